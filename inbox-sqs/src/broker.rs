@@ -10,10 +10,10 @@ use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSo
 use inbox_core::Result;
 
 use crate::connection::queue::{Queue, QueueUrl, is_fifo, seconds};
-use crate::delivery::convert::Bodies;
-use crate::delivery::receipt::{LONGEST_HIDING, Receipt};
-use crate::delivery::visibility::Visibility;
-use crate::fetch::Polls;
+use crate::delivery::convert::BodyFormat;
+use crate::delivery::receipt::{MAX_VISIBILITY, Receipt};
+use crate::delivery::visibility::VisibilityBatcher;
+use crate::fetch::Poller;
 use crate::message::format::ID_HEADER;
 use crate::message::system_attributes::SystemAttributes;
 use crate::settings::SettingsCheck;
@@ -32,11 +32,11 @@ use crate::settings::SettingsCheck;
 /// [`in_order_of_keys`](inbox_consumer::Consumer::in_order_of_keys). SQS has no log, so there are no checkpoints.
 pub struct Sqs {
     queue: Arc<Queue>,
-    visibility: Arc<Visibility>,
-    polls: Polls,
+    visibility: Arc<VisibilityBatcher>,
+    poller: Poller,
     settings: SettingsCheck,
     ids: IdSource,
-    bodies: Bodies,
+    body_format: BodyFormat,
     system_attributes: SystemAttributes,
     visibility_timeout: Duration,
 }
@@ -54,14 +54,14 @@ impl Sqs {
     pub fn new(client: Client, queue_url: impl Into<String>) -> Result<Self> {
         let url = QueueUrl::new(queue_url.into(), &client)?;
         let queue = Arc::new(Queue::new(client, url));
-        let visibility = Arc::new(Visibility::new(Arc::clone(&queue)));
+        let visibility = Arc::new(VisibilityBatcher::new(Arc::clone(&queue)));
         Ok(Self {
-            polls: Polls::new(Arc::clone(&queue), Arc::clone(&visibility)),
+            poller: Poller::new(Arc::clone(&queue), Arc::clone(&visibility)),
             queue,
             visibility,
             settings: SettingsCheck::default(),
             ids: IdSource::header(ID_HEADER),
-            bodies: Bodies::Payloads,
+            body_format: BodyFormat::Raw,
             system_attributes: SystemAttributes::Hidden,
             visibility_timeout: Duration::from_secs(30),
         })
@@ -84,7 +84,7 @@ impl Sqs {
     /// `Sns-Subject`. Its signature is not checked, so let only the topic send to the queue.
     #[must_use]
     pub const fn unwrap_sns(mut self) -> Self {
-        self.bodies = Bodies::Envelopes;
+        self.body_format = BodyFormat::SnsEnvelope;
         self
     }
 
@@ -106,7 +106,7 @@ impl Sqs {
     /// Handlers may take longer, because the consumer extends this time.
     #[must_use]
     pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
-        let timeout = timeout.clamp(Duration::from_secs(1), LONGEST_HIDING);
+        let timeout = timeout.clamp(Duration::from_secs(1), MAX_VISIBILITY);
         self.visibility_timeout = Duration::from_secs(seconds(timeout).unsigned_abs().into());
         self
     }
@@ -122,9 +122,9 @@ impl Broker for Sqs {
 
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         self.settings.run_once(&self.queue).await;
-        let deliveries = self.polls.fetch(limit, self.visibility_timeout).await?.into_iter();
+        let deliveries = self.poller.fetch(limit, self.visibility_timeout).await?.into_iter();
         let converted = deliveries
-            .map(|delivery| delivery.convert(self.queue.name(), self.bodies, self.system_attributes, &self.ids));
+            .map(|delivery| delivery.convert(self.queue.name(), self.body_format, self.system_attributes, &self.ids));
         Ok(converted.collect())
     }
 
@@ -176,7 +176,7 @@ impl Broker for Sqs {
     }
 
     async fn close(&self) -> Result<()> {
-        self.polls.close().await
+        self.poller.close().await
     }
 }
 

@@ -8,7 +8,7 @@ use inbox_core::{BoxError, Error, ErrorKind};
 use tokio::time::timeout;
 
 /// The time limit for an answer, including the SDK's own retries.
-pub(crate) const TIME_LIMIT: Duration = Duration::from_secs(10);
+pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
@@ -30,7 +30,7 @@ pub(crate) enum Cause {
 
 impl Cause {
     /// SQS has two names for most errors: that of its JSON protocol, and an older one.
-    fn of(code: &str) -> Self {
+    fn from_code(code: &str) -> Self {
         match code.strip_prefix("AWS.SimpleQueueService.").unwrap_or(code) {
             "AccessDenied" | "AccessDeniedException" | "AuthorizationError" | "NotAuthorized" => Self::Permission,
             "ExpiredToken"
@@ -78,9 +78,9 @@ impl Failure {
     }
 
     /// Describes an entry that has failed in a batch whose request has worked.
-    pub(crate) fn of_entry(code: &str, text: Option<&str>) -> Self {
+    pub(crate) fn from_code(code: &str, text: Option<&str>) -> Self {
         Self {
-            cause: Cause::of(code),
+            cause: Cause::from_code(code),
             source: describe(code, text).into(),
         }
     }
@@ -88,7 +88,7 @@ impl Failure {
     /// Returns an error that begins with "cannot" and the action. `permission` is the action's name in IAM.
     ///
     /// Its kind is never `InvalidInput`, which would make a dead letter.
-    pub(crate) fn cannot(self, action: &str, permission: &str) -> Error {
+    pub(crate) fn into_error(self, action: &str, permission: &str) -> Error {
         let (kind, advice) = match self.cause {
             Cause::Permission => (ErrorKind::Denied, &*format!("allow {permission} in the IAM policy")),
             Cause::Credentials => (
@@ -125,7 +125,7 @@ impl Failure {
 }
 
 /// Waits at most `limit` for the answer to a request. By default, the SDK would wait for ever.
-pub(crate) async fn answer<T, E>(
+pub(crate) async fn with_timeout<T, E>(
     limit: Duration,
     request: impl Future<Output = Result<T, SdkError<E>>>,
 ) -> Result<T, Failure>
@@ -133,18 +133,18 @@ where
     E: ProvideErrorMetadata + StdError + Send + Sync + 'static,
 {
     // Boxed, because the SDK's futures are large.
-    let Ok(answer) = timeout(limit, Box::pin(request)).await else {
+    let Ok(response) = timeout(limit, Box::pin(request)).await else {
         return Err(Failure::other(format!("AWS did not answer within {limit:?}")));
     };
-    answer.map_err(|error| match error.code() {
-        Some(code) => Failure::of_entry(code, error.message()),
+    response.map_err(|error| match error.code() {
+        Some(code) => Failure::from_code(code, error.message()),
         None => Failure::other(error),
     })
 }
 
 /// Returns one result per entry of a batch, whose entries have their positions as ids. Only an entry that AWS lists as
 /// successful has worked.
-pub(crate) fn by_entry<'a>(
+pub(crate) fn entry_results<'a>(
     count: usize,
     successful: impl Iterator<Item = &'a str>,
     failed: impl Iterator<Item = (&'a str, Failure)>,
@@ -153,8 +153,8 @@ pub(crate) fn by_entry<'a>(
     let mut results: Vec<_> = (0..count).map(unlisted).collect();
     let successful = successful.map(|id| (id, Ok(())));
     for (id, result) in successful.chain(failed.map(|(id, failure)| (id, Err(failure)))) {
-        if let Some(place) = id.parse().ok().and_then(|position: usize| results.get_mut(position)) {
-            *place = result;
+        if let Some(slot) = id.parse().ok().and_then(|position: usize| results.get_mut(position)) {
+            *slot = result;
         }
     }
     results

@@ -8,7 +8,7 @@ use inbox_consumer::IdSource;
 use inbox_core::{Message, Result};
 use serde_json::Value;
 
-use crate::delivery::convert::{Bodies, Delivery};
+use crate::delivery::convert::{BodyFormat, Delivery};
 use crate::error::invalid;
 use crate::message::system_attributes::SystemAttributes;
 
@@ -57,7 +57,7 @@ pub fn read_lambda_record(record: &Value, ids: &IdSource) -> Result<Message> {
         message: message.build(),
         receipt: (),
     };
-    let fetched = delivery.convert(queue, Bodies::Payloads, SystemAttributes::Hidden, ids);
+    let fetched = delivery.convert(queue, BodyFormat::Raw, SystemAttributes::Hidden, ids);
     fetched.invalid.map_or(Ok(fetched.message), Err)
 }
 

@@ -16,21 +16,21 @@ use tokio::time::Instant;
 
 use super::region;
 use super::retries::{self, BatchResult};
-use crate::error::{Cause, Failure, TIME_LIMIT, answer, by_entry};
+use crate::error::{Cause, Failure, REQUEST_TIMEOUT, entry_results, with_timeout};
 
 /// The most messages in one request.
-pub(crate) const BATCH: usize = 10;
+pub(crate) const MAX_BATCH_LEN: usize = 10;
 
 /// The most receives at a time. Each needs a connection.
-pub(crate) const PARALLEL_RECEIVES: usize = 32;
+pub(crate) const MAX_CONCURRENT_RECEIVES: usize = 32;
 
 /// The most requests of another kind at a time. Deletes come in bursts, and the consumer stops fetching if they fall
 /// behind.
-const PARALLEL: usize = 2 * PARALLEL_RECEIVES;
+const MAX_CONCURRENT_BATCHES: usize = 2 * MAX_CONCURRENT_RECEIVES;
 
 /// For this long, an answer shows that SQS can be reached. It is above the longest poll, so an idle consumer sends no
 /// pings.
-const PING_AFTER_SILENCE: Duration = Duration::from_secs(25);
+const PING_AFTER_IDLE: Duration = Duration::from_secs(25);
 
 /// The URL of a queue.
 #[derive(Debug, Clone)]
@@ -40,8 +40,8 @@ impl QueueUrl {
     pub(crate) fn new(url: String, client: &Client) -> Result<Self> {
         let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
         let name = rest.and_then(|rest| rest.rsplit_once('/')).map(|(_, name)| name);
-        if name.is_some_and(is_name) {
-            if let Some(region) = region::of_url(&url) {
+        if name.is_some_and(is_valid_name) {
+            if let Some(region) = region::from_url(&url) {
                 region::require_same(&url, &region, client.config().region())?;
             }
             return Ok(Self(url));
@@ -60,7 +60,7 @@ impl QueueUrl {
 }
 
 /// Returns whether a queue or topic can have this name.
-pub(crate) fn is_name(name: &str) -> bool {
+pub(crate) fn is_valid_name(name: &str) -> bool {
     let stem = name.strip_suffix(".fifo").unwrap_or(name);
     !stem.is_empty()
         && stem
@@ -77,9 +77,9 @@ pub(crate) struct Queue {
     pub(crate) client: Client,
     pub(crate) url: QueueUrl,
     /// When the latest request ended, if it worked.
-    answered_at: Mutex<Option<Instant>>,
+    succeeded_at: Mutex<Option<Instant>>,
     /// A handle from the latest delete, if SQS has refused or missed that whole request.
-    undeleted: Mutex<Option<String>>,
+    failed_delete: Mutex<Option<String>>,
 }
 
 impl Queue {
@@ -87,8 +87,8 @@ impl Queue {
         Self {
             client,
             url,
-            answered_at: Mutex::new(None),
-            undeleted: Mutex::new(None),
+            succeeded_at: Mutex::new(None),
+            failed_delete: Mutex::new(None),
         }
     }
 
@@ -115,31 +115,34 @@ impl Queue {
             .message_system_attribute_names(MessageSystemAttributeName::All)
             .customize()
             .config_override(Config::builder().timeout_config(no_limits.build()));
-        match self.note(answer(wait + TIME_LIMIT, request.send()).await) {
+        match self.track(with_timeout(wait + REQUEST_TIMEOUT, request.send()).await) {
             Ok(received) => Ok(received.messages.unwrap_or_default()),
-            Err(failure) => Err(self.cannot("receive from", "sqs:ReceiveMessage", failure)),
+            Err(failure) => Err(self.to_error("receive from", "sqs:ReceiveMessage", failure)),
         }
     }
 
     /// Returns one result per handle of a receipt.
     pub(crate) async fn delete(&self, handles: &[&str]) -> Vec<Result<()>> {
-        let batches = handles.chunks(BATCH).map(|batch| {
-            let fail = |failure| self.cannot("delete a message from", "sqs:DeleteMessage", failure);
-            each_result(batch.len(), self.delete_and_note(batch), fail)
+        let batches = handles.chunks(MAX_BATCH_LEN).map(|batch| {
+            let fail = |failure| self.to_error("delete a message from", "sqs:DeleteMessage", failure);
+            per_entry_results(batch.len(), self.delete_and_track(batch), fail)
         });
         in_parallel(batches.collect()).await
     }
 
-    async fn delete_and_note(&self, handles: &[&str]) -> BatchResult {
-        let answer = retries::batch(handles, |handles| self.delete_batch(handles)).await;
-        let concerns_all = match &answer {
+    async fn delete_and_track(&self, handles: &[&str]) -> BatchResult {
+        let response = retries::batch(handles, |handles| self.delete_batch(handles)).await;
+        let is_queue_failure = match &response {
             Ok(results) => results
                 .iter()
                 .all(|result| matches!(result, Err(failure) if failure.cause == Cause::Permission)),
             Err(failure) => !matches!(failure.cause, Cause::Receipt | Cause::Content),
         };
-        *self.undeleted.lock() = handles.first().filter(|_| concerns_all).map(|handle| (*handle).into());
-        answer
+        *self.failed_delete.lock() = handles
+            .first()
+            .filter(|_| is_queue_failure)
+            .map(|handle| (*handle).into());
+        response
     }
 
     async fn delete_batch(&self, handles: Vec<&str>) -> BatchResult {
@@ -150,9 +153,9 @@ impl Queue {
                 .receipt_handle(*handle);
             request = request.entries(entry.build().map_err(Failure::other)?);
         }
-        let deleted = self.note(answer(TIME_LIMIT, request.send()).await)?;
+        let deleted = self.track(with_timeout(REQUEST_TIMEOUT, request.send()).await)?;
         let successful = deleted.successful.iter().map(|entry| &*entry.id);
-        Ok(by_entry(handles.len(), successful, failures(&deleted.failed)))
+        Ok(entry_results(handles.len(), successful, failures(&deleted.failed)))
     }
 
     /// Returns the queue's settings, or `None` if the client may not read them.
@@ -161,15 +164,15 @@ impl Queue {
         let request = (self.client.get_queue_attributes())
             .queue_url(self.url.as_str())
             .attribute_names(QueueAttributeName::All);
-        let ask = || async {
-            match answer(TIME_LIMIT, request.clone().send()).await {
-                Ok(answer) => Ok(Some(answer.attributes.unwrap_or_default())),
+        let send = || async {
+            match with_timeout(REQUEST_TIMEOUT, request.clone().send()).await {
+                Ok(response) => Ok(Some(response.attributes.unwrap_or_default())),
                 Err(failure) if failure.cause == Cause::Permission => Ok(None),
                 Err(failure) => Err(failure),
             }
         };
-        self.note(retries::if_silent(ask, Result::is_ok).await)
-            .map_err(|failure| self.cannot("reach", "sqs:GetQueueAttributes", failure))
+        self.track(retries::hedged(send, Result::is_ok).await)
+            .map_err(|failure| self.to_error("reach", "sqs:GetQueueAttributes", failure))
     }
 
     /// Sends a request only if no other one has worked lately, because each costs money.
@@ -177,30 +180,30 @@ impl Queue {
     /// Fails while deletes do, because the queue then makes no progress. It repeats one itself, since no other may
     /// come.
     pub(crate) async fn ping(&self) -> Result<()> {
-        let undeleted = self.undeleted.lock().clone();
-        if let Some(handle) = undeleted {
+        let failed_delete = self.failed_delete.lock().clone();
+        if let Some(handle) = failed_delete {
             let results = self.delete(&[&handle]).await;
-            if self.undeleted.lock().is_some() {
+            if self.failed_delete.lock().is_some() {
                 return results.into_iter().collect();
             }
         }
         if self
-            .answered_at
+            .succeeded_at
             .lock()
-            .is_some_and(|at| at.elapsed() < PING_AFTER_SILENCE)
+            .is_some_and(|at| at.elapsed() < PING_AFTER_IDLE)
         {
             return Ok(());
         }
         self.settings().await.map(drop)
     }
 
-    pub(crate) fn note<T>(&self, answer: Result<T, Failure>) -> Result<T, Failure> {
-        *self.answered_at.lock() = answer.is_ok().then(Instant::now);
-        answer
+    pub(crate) fn track<T>(&self, response: Result<T, Failure>) -> Result<T, Failure> {
+        *self.succeeded_at.lock() = response.is_ok().then(Instant::now);
+        response
     }
 
-    pub(crate) fn cannot(&self, action: &str, permission: &str, failure: Failure) -> Error {
-        failure.cannot(&format!("{action} the queue {}", self.name()), permission)
+    pub(crate) fn to_error(&self, action: &str, permission: &str, failure: Failure) -> Error {
+        failure.into_error(&format!("{action} the queue {}", self.name()), permission)
     }
 }
 
@@ -210,11 +213,11 @@ pub(crate) fn seconds(time: Duration) -> i32 {
 }
 
 pub(crate) fn failures(failed: &[BatchResultErrorEntry]) -> impl Iterator<Item = (&str, Failure)> {
-    (failed.iter()).map(|entry| (entry.id(), Failure::of_entry(entry.code(), entry.message())))
+    (failed.iter()).map(|entry| (entry.id(), Failure::from_code(entry.code(), entry.message())))
 }
 
 /// Gives each entry of a batch its own result, or that of the request if it has failed as a whole.
-pub(crate) async fn each_result(
+pub(crate) async fn per_entry_results(
     count: usize,
     request: impl Future<Output = BatchResult>,
     fail: impl Fn(Failure) -> Error,
@@ -227,5 +230,5 @@ pub(crate) async fn each_result(
 
 /// Runs batches, and returns their results in order.
 pub(crate) async fn in_parallel(batches: Vec<impl Future<Output = Vec<Result<()>>>>) -> Vec<Result<()>> {
-    stream::iter(batches).buffered(PARALLEL).concat().await
+    stream::iter(batches).buffered(MAX_CONCURRENT_BATCHES).concat().await
 }

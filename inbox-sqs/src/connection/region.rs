@@ -9,7 +9,7 @@ use inbox_core::Result;
 use crate::error::invalid;
 
 /// Returns the region in the URL of a queue, if its host is one of AWS. Those of emulators and proxies say nothing.
-pub(crate) fn of_url(url: &str) -> Option<String> {
+pub(crate) fn from_url(url: &str) -> Option<String> {
     let host = url.split_once("://")?.1.split(['/', ':']).next()?.to_ascii_lowercase();
     let labels: Vec<_> = host.split('.').collect();
     match labels[..] {
@@ -23,10 +23,10 @@ pub(crate) fn of_url(url: &str) -> Option<String> {
 }
 
 /// Fails if the `address` of a queue or topic, which names `region`, is not for this client.
-pub(crate) fn require_same(address: &str, region: &str, of_client: Option<&Region>) -> Result<()> {
-    match of_client {
-        Some(of_client) if of_client.as_ref() != region => Err(invalid(format!(
-            "{address} is in the region {region}, but the client sends all requests to {of_client}; use a client for \
+pub(crate) fn require_same(address: &str, region: &str, client_region: Option<&Region>) -> Result<()> {
+    match client_region {
+        Some(client_region) if client_region.as_ref() != region => Err(invalid(format!(
+            "{address} is in the region {region}, but the client sends all requests to {client_region}; use a client for \
              {region}, or correct the address"
         ))),
         _ => Ok(()),

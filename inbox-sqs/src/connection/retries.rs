@@ -12,7 +12,7 @@ use crate::error::{Cause, Failure};
 const RESEND_AFTER: Duration = Duration::from_secs(3);
 
 /// The pauses before the further tries of an entry.
-const PAUSES: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(400)];
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(400)];
 
 /// One result per entry of a batch, unless its request has failed as a whole.
 pub(crate) type BatchResult = Result<Vec<Result<(), Failure>>, Failure>;
@@ -21,59 +21,60 @@ pub(crate) type BatchResult = Result<Vec<Result<(), Failure>>, Failure>;
 /// effect.
 ///
 /// Returns the first answer that has worked, or else the first answer.
-pub(crate) async fn if_silent<F: Future>(
+pub(crate) async fn hedged<F: Future>(
     request: impl Fn() -> F,
-    has_worked: impl Fn(&F::Output) -> bool,
+    has_succeeded: impl Fn(&F::Output) -> bool,
 ) -> F::Output {
     let mut first = Box::pin(request());
-    if let Ok(answer) = timeout(RESEND_AFTER, &mut first).await {
-        return answer;
+    if let Ok(response) = timeout(RESEND_AFTER, &mut first).await {
+        return response;
     }
     let (earlier, other) = select(first, Box::pin(request())).await.factor_first();
-    if has_worked(&earlier) {
+    if has_succeeded(&earlier) {
         return earlier;
     }
     let later = other.await;
-    if has_worked(&later) { later } else { earlier }
+    if has_succeeded(&later) { later } else { earlier }
 }
 
-/// Combines [`if_silent`] and [`failed_entries`].
+/// Combines [`hedged`] and [`retry_failed_entries`].
 pub(crate) async fn batch<T: Clone, F: Future<Output = BatchResult>>(
     entries: &[T],
     send: impl Fn(Vec<T>) -> F,
 ) -> BatchResult {
-    let has_worked = |answer: &BatchResult| answer.as_ref().is_ok_and(|results| results.iter().all(Result::is_ok));
+    let has_succeeded =
+        |response: &BatchResult| response.as_ref().is_ok_and(|results| results.iter().all(Result::is_ok));
     let send = &send;
-    failed_entries(entries, |entries: Vec<T>| {
-        if_silent(move || send(entries.clone()), has_worked)
+    retry_failed_entries(entries, |entries: Vec<T>| {
+        hedged(move || send(entries.clone()), has_succeeded)
     })
     .await
 }
 
 /// Sends a batch, and then again those entries whose failure may pass.
-pub(crate) async fn failed_entries<T: Clone, F: Future<Output = BatchResult>>(
+pub(crate) async fn retry_failed_entries<T: Clone, F: Future<Output = BatchResult>>(
     entries: &[T],
     send: impl Fn(Vec<T>) -> F,
 ) -> BatchResult {
     let mut results = send(entries.to_vec()).await?;
-    for pause in PAUSES {
+    for delay in RETRY_DELAYS {
         let failed: Vec<_> = (0..results.len())
-            .filter(|position| may_pass(&results[*position]))
+            .filter(|position| is_transient(&results[*position]))
             .collect();
         if failed.is_empty() {
             break;
         }
-        sleep(pause).await;
+        sleep(delay).await;
         let again = failed.iter().map(|position| entries[*position].clone()).collect();
         // If this request fails as a whole, its entries keep their earlier failures.
-        let answers = send(again).await.unwrap_or_default();
-        for (position, result) in failed.into_iter().zip(answers) {
+        let retried = send(again).await.unwrap_or_default();
+        for (position, result) in failed.into_iter().zip(retried) {
             results[position] = result;
         }
     }
     Ok(results)
 }
 
-const fn may_pass(result: &Result<(), Failure>) -> bool {
+const fn is_transient(result: &Result<(), Failure>) -> bool {
     matches!(result, Err(failure) if matches!(failure.cause, Cause::Throttled | Cause::Other))
 }

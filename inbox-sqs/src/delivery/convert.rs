@@ -18,9 +18,9 @@ use crate::message::xray;
 
 /// What the bodies in a queue are.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Bodies {
-    Payloads,
-    Envelopes,
+pub(crate) enum BodyFormat {
+    Raw,
+    SnsEnvelope,
 }
 
 pub(crate) struct Delivery<R = Receipt> {
@@ -35,7 +35,7 @@ impl<R> Delivery<R> {
         let sizes = attributes.map(|(name, value)| {
             name.len()
                 + value.string_value().map_or(0, str::len)
-                + value.binary_value().map_or(0, |it| it.as_ref().len())
+                + value.binary_value().map_or(0, |blob| blob.as_ref().len())
         });
         self.message.body().map_or(0, str::len) + sizes.sum::<usize>()
     }
@@ -43,7 +43,7 @@ impl<R> Delivery<R> {
     pub(crate) fn convert(
         self,
         queue: &str,
-        bodies: Bodies,
+        body_format: BodyFormat,
         system_attributes: SystemAttributes,
         ids: &IdSource,
     ) -> Fetched<R> {
@@ -58,7 +58,7 @@ impl<R> Delivery<R> {
             .and_then(|millis| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(millis.parse().ok()?)));
         let attributes = received.message_attributes.into_iter().flatten();
         let attributes = attributes.map(|(name, value)| (name, bytes(value))).collect();
-        let unreadable = read(&mut message, attributes, bodies).err();
+        let unreadable = read(&mut message, attributes, body_format).err();
         message.headers.push(SQS_ID_HEADER, sqs_id);
         if system_attributes == SystemAttributes::Shown {
             system_attributes::show(&system, &mut message.headers);
@@ -74,11 +74,11 @@ impl<R> Delivery<R> {
         let mut fetched = ids.identify(message, self.receipt);
         // Add the trace after the id is read, so that a source which reads `traceparent` finds only the producer's.
         if system_attributes == SystemAttributes::Shown {
-            xray::adopt(&mut fetched.message.headers);
+            xray::add_traceparent(&mut fetched.message.headers);
         }
         let count = system.get(&MessageSystemAttributeName::ApproximateReceiveCount);
         fetched.deliveries = count.and_then(|count| count.parse().ok()).unwrap_or(1).max(1);
-        let is_wrapped = || bodies == Bodies::Payloads && Envelope::open(&fetched.message.payload).is_some();
+        let is_wrapped = || body_format == BodyFormat::Raw && Envelope::open(&fetched.message.payload).is_some();
         fetched.invalid = match (unreadable, fetched.invalid.take()) {
             (Some(error), Some(no_id)) => Some(error.with_source(no_id)),
             (None, Some(no_id)) if is_wrapped() => {
@@ -93,8 +93,8 @@ impl<R> Delivery<R> {
 }
 
 /// Sets the payload, the subject and the headers of a message whose payload is still the body.
-fn read(message: &mut Message, attributes: Vec<(String, Vec<u8>)>, bodies: Bodies) -> Result<()> {
-    if bodies == Bodies::Payloads {
+fn read(message: &mut Message, attributes: Vec<(String, Vec<u8>)>, body_format: BodyFormat) -> Result<()> {
+    if body_format == BodyFormat::Raw {
         return decode(message, attributes);
     }
     let Some(envelope) = Envelope::open(&message.payload) else {

@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::error::TIME_LIMIT;
+use crate::error::REQUEST_TIMEOUT;
 
 /// SQS hides a message for at most this long after a receive. It refuses a request that would pass that time.
-pub(crate) const LONGEST_HIDING: Duration = Duration::from_hours(12);
+pub(crate) const MAX_VISIBILITY: Duration = Duration::from_hours(12);
 
 /// Identifies one delivery of a message from [`Sqs`](crate::Sqs).
 #[derive(Clone)]
 pub struct Receipt {
     handle: Arc<str>,
     /// When the receive was sent, which is no later than when SQS began to hide the message.
-    asked_at: Instant,
-    _count: Receipts,
+    requested_at: Instant,
+    _tracker: ReceiptTracker,
 }
 
 impl Receipt {
@@ -26,8 +26,8 @@ impl Receipt {
     }
 
     /// Returns for how long a request that is sent now can still hide the message, in whole seconds.
-    pub(crate) fn hiding_left(&self) -> Duration {
-        let left = LONGEST_HIDING.saturating_sub(self.asked_at.elapsed() + TIME_LIMIT);
+    pub(crate) fn remaining_visibility(&self) -> Duration {
+        let left = MAX_VISIBILITY.saturating_sub(self.requested_at.elapsed() + REQUEST_TIMEOUT);
         Duration::from_secs(left.as_secs())
     }
 }
@@ -41,18 +41,18 @@ impl fmt::Debug for Receipt {
 
 /// Issues receipts, and knows whether any of them still exists.
 #[derive(Clone, Default)]
-pub(crate) struct Receipts(Arc<()>);
+pub(crate) struct ReceiptTracker(Arc<()>);
 
-impl Receipts {
-    pub(crate) fn issue(&self, handle: &str, asked_at: Instant) -> Receipt {
+impl ReceiptTracker {
+    pub(crate) fn issue(&self, handle: &str, requested_at: Instant) -> Receipt {
         Receipt {
             handle: handle.into(),
-            asked_at,
-            _count: self.clone(),
+            requested_at,
+            _tracker: self.clone(),
         }
     }
 
-    pub(crate) fn any(&self) -> bool {
+    pub(crate) fn has_outstanding(&self) -> bool {
         Arc::strong_count(&self.0) > 1
     }
 }

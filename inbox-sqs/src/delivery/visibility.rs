@@ -1,4 +1,4 @@
-//! [`Visibility`]: joins the extensions and nacks of single messages into batches.
+//! [`VisibilityBatcher`]: joins the extensions and nacks of single messages into batches.
 
 use std::mem;
 use std::sync::Arc;
@@ -11,9 +11,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use super::receipt::Receipt;
-use crate::connection::queue::{BATCH, Queue, each_result, failures, in_parallel, seconds};
+use crate::connection::queue::{MAX_BATCH_LEN, Queue, failures, in_parallel, per_entry_results, seconds};
 use crate::connection::retries::{self, BatchResult};
-use crate::error::{Failure, TIME_LIMIT, answer, by_entry};
+use crate::error::{Failure, REQUEST_TIMEOUT, entry_results, with_timeout};
 
 /// How long a change waits for others. The consumer asks for all of them at the same time.
 const BATCH_WAIT: Duration = Duration::from_millis(2);
@@ -23,20 +23,20 @@ const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
 type Change = ((Receipt, Duration), oneshot::Sender<Result<()>>);
 
-pub(crate) struct Visibility {
+pub(crate) struct VisibilityBatcher {
     queue: Arc<Queue>,
     waiting: Arc<Mutex<Vec<Change>>>,
-    denied: Warning,
-    used_up: Warning,
+    denied: WarningThrottle,
+    limit_reached: WarningThrottle,
 }
 
-impl Visibility {
+impl VisibilityBatcher {
     pub(crate) fn new(queue: Arc<Queue>) -> Self {
         Self {
             queue,
             waiting: Arc::default(),
-            denied: Warning::default(),
-            used_up: Warning::default(),
+            denied: WarningThrottle::default(),
+            limit_reached: WarningThrottle::default(),
         }
     }
 
@@ -58,10 +58,10 @@ impl Visibility {
     /// Like [`change`](Self::change), but warns of failures that will not pass. The consumer does not show them.
     pub(crate) async fn extend(&self, receipt: &Receipt, time: Duration) -> Result<()> {
         let queue = self.queue.name();
-        if receipt.hiding_left().is_zero() {
+        if receipt.remaining_visibility().is_zero() {
             let text = "a message has waited for 12 hours, and SQS hides none for longer; it will deliver it again, which \
                         counts as a receive";
-            if self.used_up.is_due() {
+            if self.limit_reached.is_due() {
                 tracing::warn!(queue, "{text}");
             }
             return Err(Error::new(ErrorKind::Unavailable, text));
@@ -81,44 +81,44 @@ impl Visibility {
 
 impl Queue {
     /// Hides each message for its time from now on, or for as long as SQS still allows. Returns one result per message.
-    pub(crate) async fn hide(&self, changes: &[(Receipt, Duration)]) -> Vec<Result<()>> {
-        let batches = changes.chunks(BATCH).map(|batch| {
+    pub(crate) async fn set_visibility(&self, changes: &[(Receipt, Duration)]) -> Vec<Result<()>> {
+        let batches = changes.chunks(MAX_BATCH_LEN).map(|batch| {
             let action = "change the visibility of a message in";
-            let fail = |failure| self.cannot(action, "sqs:ChangeMessageVisibility", failure);
-            let request = retries::batch(batch, |changes| self.hide_batch(changes));
-            each_result(batch.len(), request, fail)
+            let fail = |failure| self.to_error(action, "sqs:ChangeMessageVisibility", failure);
+            let request = retries::batch(batch, |changes| self.set_visibility_batch(changes));
+            per_entry_results(batch.len(), request, fail)
         });
         in_parallel(batches.collect()).await
     }
 
-    async fn hide_batch(&self, changes: Vec<(Receipt, Duration)>) -> BatchResult {
+    async fn set_visibility_batch(&self, changes: Vec<(Receipt, Duration)>) -> BatchResult {
         let mut request = (self.client.change_message_visibility_batch()).queue_url(self.url.as_str());
         for (position, (receipt, time)) in changes.iter().enumerate() {
             let entry = ChangeMessageVisibilityBatchRequestEntry::builder()
                 .id(position.to_string())
                 .receipt_handle(receipt.handle())
-                .visibility_timeout(seconds(receipt.hiding_left().min(*time)));
+                .visibility_timeout(seconds(receipt.remaining_visibility().min(*time)));
             request = request.entries(entry.build().map_err(Failure::other)?);
         }
-        let hidden = self.note(answer(TIME_LIMIT, request.send()).await)?;
+        let hidden = self.track(with_timeout(REQUEST_TIMEOUT, request.send()).await)?;
         let successful = hidden.successful.iter().map(|entry| &*entry.id);
-        Ok(by_entry(changes.len(), successful, failures(&hidden.failed)))
+        Ok(entry_results(changes.len(), successful, failures(&hidden.failed)))
     }
 }
 
 async fn send(queue: Arc<Queue>, waiting: Arc<Mutex<Vec<Change>>>) {
     sleep(BATCH_WAIT).await;
     let (changes, senders): (Vec<_>, Vec<_>) = mem::take(&mut *waiting.lock()).into_iter().unzip();
-    for (sender, result) in senders.into_iter().zip(queue.hide(&changes).await) {
+    for (sender, result) in senders.into_iter().zip(queue.set_visibility(&changes).await) {
         let _ = sender.send(result);
     }
 }
 
 /// When a warning was last logged.
 #[derive(Default)]
-struct Warning(Mutex<Option<Instant>>);
+struct WarningThrottle(Mutex<Option<Instant>>);
 
-impl Warning {
+impl WarningThrottle {
     fn is_due(&self) -> bool {
         let mut logged_at = self.0.lock();
         let is_due = logged_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);

@@ -5,22 +5,22 @@ use inbox_core::Message;
 use sha2::{Digest, Sha256};
 
 /// The longest group that AWS accepts.
-const LONGEST: usize = 128;
+const MAX_GROUP_LEN: usize = 128;
 
 /// How the group of a message without a key begins.
-const NO_KEY: &str = "inbox-no-key-";
+const NO_KEY_PREFIX: &str = "inbox-no-key-";
 
 /// Returns the group of an outgoing message. Without a key, it has its own, so that it waits for no other message.
 pub(crate) fn group_of(message: &Message) -> String {
     match message.key() {
         Some(key) => group_of_key(key),
-        None => format!("{NO_KEY}{}", hash([message.original_id.as_bytes()])),
+        None => format!("{NO_KEY_PREFIX}{}", hash([message.original_id.as_bytes()])),
     }
 }
 
 pub(crate) fn group_of_key(key: &[u8]) -> String {
-    let is_allowed = (1..=LONGEST).contains(&key.len()) && key.iter().all(u8::is_ascii_graphic);
-    if is_allowed && !key.starts_with(NO_KEY.as_bytes()) {
+    let is_allowed = (1..=MAX_GROUP_LEN).contains(&key.len()) && key.iter().all(u8::is_ascii_graphic);
+    if is_allowed && !key.starts_with(NO_KEY_PREFIX.as_bytes()) {
         String::from_utf8_lossy(key).into_owned()
     } else {
         hash([key])
@@ -34,7 +34,7 @@ pub(crate) fn set_key(message: &mut Message, group: &str) {
         return;
     }
     message.headers.remove(Message::KEY_HEADER);
-    if !group.starts_with(NO_KEY) {
+    if !group.starts_with(NO_KEY_PREFIX) {
         message.headers.append(Message::KEY_HEADER, group.as_bytes());
     }
 }

@@ -46,7 +46,7 @@ const BASE64: &str = "base64";
 const EMPTY: &str = "empty";
 
 /// SQS refuses more, and SNS drops such a message for a queue with raw delivery.
-const MOST_ATTRIBUTES: usize = 10;
+const MAX_ATTRIBUTES: usize = 10;
 
 /// A message as AWS accepts it, apart from its size.
 pub(crate) struct Encoded {
@@ -134,12 +134,12 @@ fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
         *counts.entry(name).or_default() += 1;
     }
     let is_plain = |name: &str, value: &[u8]| counts[name] == 1 && as_text(value).is_some() && is_attribute_name(name);
-    let all_fit = attributes.len() + headers.len() <= MOST_ATTRIBUTES
-        && headers.iter().all(|(name, value)| is_plain(name, value));
-    let room = MOST_ATTRIBUTES - usize::from(!all_fit);
+    let all_fit =
+        attributes.len() + headers.len() <= MAX_ATTRIBUTES && headers.iter().all(|(name, value)| is_plain(name, value));
+    let max_plain = MAX_ATTRIBUTES - usize::from(!all_fit);
     let mut packed = Headers::new();
     for &(name, value) in &headers {
-        if attributes.len() < room && is_plain(name, value) {
+        if attributes.len() < max_plain && is_plain(name, value) {
             attributes.push(attribute(name, value));
         } else {
             packed.append(name, value);
@@ -220,12 +220,13 @@ fn as_text(bytes: &[u8]) -> Option<&str> {
 
 fn is_attribute_name(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
-    let is_of_aws = |(first, _): (&str, _)| first.eq_ignore_ascii_case("aws") || first.eq_ignore_ascii_case("amazon");
+    let is_aws_prefix =
+        |(first, _): (&str, _)| first.eq_ignore_ascii_case("aws") || first.eq_ignore_ascii_case("amazon");
     name.len() <= 256
         && name
             .split('.')
             .all(|part| !part.is_empty() && part.bytes().all(is_allowed))
-        && !name.split_once('.').is_some_and(is_of_aws)
+        && !name.split_once('.').is_some_and(is_aws_prefix)
         && ![SUBJECT, ENCODING, PACKED].contains(&name)
 }
 
@@ -261,7 +262,7 @@ mod tests {
             let mut sent = IdSource::unidentified(payload);
             (sent.original_id, sent.subject, sent.headers) = ("id".into(), subject, Headers::from_iter(headers));
             let Encoded { body, attributes } = Encoded::new(&sent);
-            prop_assert!(as_text(body.as_bytes()).is_some() && attributes.len() <= MOST_ATTRIBUTES);
+            prop_assert!(as_text(body.as_bytes()).is_some() && attributes.len() <= MAX_ATTRIBUTES);
 
             let attributes: HashMap<_, _> = attributes.iter().map(|(name, value)| (name.clone(), value.bytes().to_vec())).collect();
             prop_assert!(attributes.values().all(|value| !value.is_empty()));

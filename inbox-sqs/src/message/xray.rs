@@ -7,7 +7,7 @@ use super::system_attributes::TRACE_HEADER;
 const TRACEPARENT: &str = "traceparent";
 
 /// Derives a `traceparent` from X-Ray's header, unless the producer has set one.
-pub(crate) fn adopt(headers: &mut Headers) {
+pub(crate) fn add_traceparent(headers: &mut Headers) {
     let Some(derived) = headers.get(TRACE_HEADER).and_then(traceparent) else {
         return;
     };

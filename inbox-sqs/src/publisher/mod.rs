@@ -12,20 +12,20 @@ use tokio::time::Instant;
 
 pub use self::sns::SnsPublisher;
 pub use self::sqs::SqsPublisher;
-use crate::connection::queue::{BATCH, in_parallel, is_fifo};
+use crate::connection::queue::{MAX_BATCH_LEN, in_parallel, is_fifo};
 use crate::connection::retries::{self, BatchResult};
 use crate::error::{Cause, Failure, invalid};
 use crate::message::fifo::{deduplication_id, group_of, group_of_key};
 use crate::message::format::Encoded;
 
 /// The time limit of one call.
-const TIME_LIMIT: Duration = Duration::from_secs(14);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(14);
 
 /// No queue or topic accepts more bytes in a message.
-const LARGEST_MESSAGE: usize = 1 << 20;
+const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
 /// What a topic accepts in one request by default. A larger message is sent alone.
-const LARGEST_BATCH: usize = 256 << 10;
+const MAX_BATCH_BYTES: usize = 256 << 10;
 
 /// A queue or a topic.
 trait Destination: Sync {
@@ -53,16 +53,16 @@ struct Entry {
 /// The destination of each subject.
 #[derive(Debug, Clone)]
 struct Routes<D> {
-    usual: D,
+    default: D,
     by_subject: HashMap<String, D>,
     /// The header that names the group in a standard queue or topic.
     tenant_header: Option<String>,
 }
 
 impl<D: Destination> Routes<D> {
-    fn new(usual: D) -> Self {
+    fn new(default: D) -> Self {
         Self {
-            usual,
+            default,
             by_subject: HashMap::new(),
             tenant_header: None,
         }
@@ -74,7 +74,7 @@ impl<D: Destination> Routes<D> {
     }
 
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
-        let deadline = Instant::now() + TIME_LIMIT;
+        let deadline = Instant::now() + PUBLISH_TIMEOUT;
         let mut routes = BTreeMap::<Option<&str>, Vec<(usize, &Message)>>::new();
         for (position, message) in messages.iter().enumerate() {
             routes
@@ -83,7 +83,7 @@ impl<D: Destination> Routes<D> {
                 .push((position, message));
         }
         let calls = routes.into_iter().map(|(route, messages)| {
-            let destination = route.map_or(&self.usual, |subject| &self.by_subject[subject]);
+            let destination = route.map_or(&self.default, |subject| &self.by_subject[subject]);
             publish_to(destination, messages, self.tenant_header.as_deref(), deadline)
         });
         let mut results = join_all(calls.collect::<Vec<_>>()).await.concat();
@@ -105,7 +105,7 @@ async fn publish_to<D: Destination>(
     let mut entries = Vec::new();
     for (position, message) in messages {
         let content = D::encode(message);
-        if content.size() > LARGEST_MESSAGE {
+        if content.size() > MAX_MESSAGE_BYTES {
             results.push((position, Err(too_large(&content))));
             continue;
         }
@@ -131,9 +131,9 @@ async fn publish_to<D: Destination>(
 fn batches(mut entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
     std::iter::from_fn(move || {
         let mut bytes = 0;
-        let fitting = entries.iter().take(BATCH).take_while(|entry| {
+        let fitting = entries.iter().take(MAX_BATCH_LEN).take_while(|entry| {
             bytes += entry.content.size();
-            bytes <= LARGEST_BATCH
+            bytes <= MAX_BATCH_BYTES
         });
         entries.split_off(..fitting.count().max(1))
     })
@@ -144,13 +144,13 @@ async fn send<D: Destination>(destination: &D, batch: &[Entry], deadline: Instan
     match request(destination, batch, deadline).await {
         Ok(results) => results,
         Err(failure) if batch.len() > 1 && matches!(failure.cause, Cause::Content | Cause::Parameter) => {
-            let alone = batch.chunks(1).map(|one| async move {
-                let results = request(destination, one, deadline).await;
-                results.unwrap_or_else(|failure| refused(destination, one, failure))
+            let individually = batch.chunks(1).map(|single| async move {
+                let results = request(destination, single, deadline).await;
+                results.unwrap_or_else(|failure| failed_request_results(destination, single, failure))
             });
-            join_all(alone.collect::<Vec<_>>()).await.concat()
+            join_all(individually.collect::<Vec<_>>()).await.concat()
         }
-        Err(failure) => refused(destination, batch, failure),
+        Err(failure) => failed_request_results(destination, batch, failure),
     }
 }
 
@@ -162,29 +162,29 @@ async fn request<D: Destination>(
     let entries: Vec<_> = batch.iter().collect();
     // A silent request gets no second one. On a slow line, that would double both the load and the messages.
     let results =
-        retries::failed_entries(&entries, |entries| destination.send(entries, deadline - Instant::now())).await?;
-    let blame = |entry, failure: Failure| match failure.cause {
+        retries::retry_failed_entries(&entries, |entries| destination.send(entries, deadline - Instant::now())).await?;
+    let classify = |entry, failure: Failure| match failure.cause {
         Cause::Content | Cause::Parameter => rejection(destination, entry, failure),
         _ => outage(destination, failure),
     };
     let results = batch.iter().zip(results);
-    Ok((results.map(|(entry, result)| result.map_err(|failure| blame(entry, failure)))).collect())
+    Ok((results.map(|(entry, result)| result.map_err(|failure| classify(entry, failure)))).collect())
 }
 
 /// Returns the results of a request that has failed as a whole.
-fn refused<D: Destination>(destination: &D, batch: &[Entry], failure: Failure) -> Vec<Result<()>> {
+fn failed_request_results<D: Destination>(destination: &D, batch: &[Entry], failure: Failure) -> Vec<Result<()>> {
     let error = match (batch, failure.cause) {
         ([entry], Cause::Content) => rejection(destination, entry, failure),
         // The encoding meets all rules but the size. So with a small message, suspect the topic's ARN, which can be
         // repaired.
-        ([entry], Cause::Parameter) if entry.content.size() > LARGEST_BATCH => rejection(destination, entry, failure),
+        ([entry], Cause::Parameter) if entry.content.size() > MAX_BATCH_BYTES => rejection(destination, entry, failure),
         _ => outage(destination, failure),
     };
     vec![Err(error); batch.len()]
 }
 
 fn outage<D: Destination>(destination: &D, failure: Failure) -> Error {
-    failure.cannot(
+    failure.into_error(
         &format!("send to the {} {}", D::KIND, destination.name()),
         D::PERMISSION,
     )
@@ -202,7 +202,7 @@ fn rejection<D: Destination>(destination: &D, entry: &Entry, failure: Failure) -
 
 fn too_large(content: &Encoded) -> Error {
     invalid(format!(
-        "the message needs {} bytes with its attributes, and AWS accepts at most {LARGEST_MESSAGE}; a payload that is \
+        "the message needs {} bytes with its attributes, and AWS accepts at most {MAX_MESSAGE_BYTES}; a payload that is \
          not text grows by a third; store it elsewhere, and send a reference",
         content.size()
     ))

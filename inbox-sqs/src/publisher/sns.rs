@@ -12,10 +12,10 @@ use inbox_consumer::Publisher;
 use inbox_core::{Error, Message, Result};
 
 use super::{Destination, Entry, Routes};
-use crate::connection::queue::is_name;
+use crate::connection::queue::is_valid_name;
 use crate::connection::region;
 use crate::connection::retries::BatchResult;
-use crate::error::{Failure, answer, by_entry};
+use crate::error::{Failure, entry_results, with_timeout};
 use crate::message::format::{Encoded, Value};
 
 /// Publishes the messages of an outbox to standard or FIFO topics of SNS. The client needs `sns:Publish`.
@@ -61,7 +61,7 @@ impl SnsPublisher {
     ///
     /// Returns the same errors as [`new`](Self::new).
     pub fn route(mut self, subject: impl Into<String>, topic_arn: impl Into<String>) -> Result<Self> {
-        let topic = Topic::new(self.0.usual.client.clone(), topic_arn.into())?;
+        let topic = Topic::new(self.0.default.client.clone(), topic_arn.into())?;
         self.0.by_subject.insert(subject.into(), topic);
         Ok(self)
     }
@@ -90,7 +90,7 @@ impl Publisher for SnsPublisher {
 impl fmt::Debug for SnsPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SnsPublisher")
-            .field("topic", &self.0.usual.name())
+            .field("topic", &self.0.default.name())
             .finish_non_exhaustive()
     }
 }
@@ -98,7 +98,7 @@ impl fmt::Debug for SnsPublisher {
 impl Topic {
     fn new(client: Client, arn: String) -> Result<Self> {
         if let ["arn", _, "sns", region, _, name] = arn.split(':').collect::<Vec<_>>()[..]
-            && is_name(name)
+            && is_valid_name(name)
         {
             region::require_same(&arn, region, client.config().region())?;
             return Ok(Self { client, arn });
@@ -125,10 +125,11 @@ impl Destination for Topic {
         for (position, entry) in entries.iter().enumerate() {
             request = request.publish_batch_request_entries(convert(position, entry).map_err(Failure::other)?);
         }
-        let sent = answer(limit, request.send()).await?;
+        let sent = with_timeout(limit, request.send()).await?;
         let successful = sent.successful().iter().filter_map(|entry| entry.id());
-        let failed = (sent.failed().iter()).map(|entry| (entry.id(), Failure::of_entry(entry.code(), entry.message())));
-        Ok(by_entry(entries.len(), successful, failed))
+        let failed =
+            (sent.failed().iter()).map(|entry| (entry.id(), Failure::from_code(entry.code(), entry.message())));
+        Ok(entry_results(entries.len(), successful, failed))
     }
 }
 

@@ -14,7 +14,7 @@ use inbox_core::{Message, Result};
 use super::{Destination, Entry, Routes};
 use crate::connection::queue::{QueueUrl, failures};
 use crate::connection::retries::BatchResult;
-use crate::error::{Failure, answer, by_entry};
+use crate::error::{Failure, entry_results, with_timeout};
 use crate::message::format::{Encoded, Value};
 
 /// Publishes the messages of an outbox to standard or FIFO queues of SQS. The client needs `sqs:SendMessage`.
@@ -53,7 +53,7 @@ impl SqsPublisher {
     ///
     /// Returns the same errors as [`new`](Self::new).
     pub fn route(mut self, subject: impl Into<String>, queue_url: impl Into<String>) -> Result<Self> {
-        let client = self.0.usual.client.clone();
+        let client = self.0.default.client.clone();
         let url = QueueUrl::new(queue_url.into(), &client)?;
         self.0.by_subject.insert(subject.into(), Queue { client, url });
         Ok(self)
@@ -86,7 +86,7 @@ impl Publisher for SqsPublisher {
 impl fmt::Debug for SqsPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SqsPublisher")
-            .field("queue", &self.0.usual.name())
+            .field("queue", &self.0.default.name())
             .finish_non_exhaustive()
     }
 }
@@ -108,9 +108,9 @@ impl Destination for Queue {
         for (position, entry) in entries.iter().enumerate() {
             request = request.entries(convert(position, entry).map_err(Failure::other)?);
         }
-        let sent = answer(limit, request.send()).await?;
+        let sent = with_timeout(limit, request.send()).await?;
         let successful = sent.successful.iter().map(|entry| &*entry.id);
-        Ok(by_entry(entries.len(), successful, failures(&sent.failed)))
+        Ok(entry_results(entries.len(), successful, failures(&sent.failed)))
     }
 }
 
