@@ -23,25 +23,27 @@ use crate::settings;
 #[derive(Debug)]
 pub struct JetStream {
     puller: Puller,
-    /// Set if the consumer has ordering keys.
+    /// Restores stream order after lost deliveries. Set only if the consumer uses ordering keys.
     sequencer: OnceLock<Mutex<Sequencer>>,
-    /// Set from an acknowledgement that failed until the server answers again.
+    /// A receipt from the last failed ack. Each fetch uses it to probe the ack subject, and clears it once the server
+    /// responds.
     unconfirmed: Mutex<Option<Receipt>>,
-    /// Set if the consumer keeps checkpoints. `None` inside if the settings allow none.
+    /// Initialized when the consumer asks for the checkpoint log. Holds `None` if the JetStream consumer's settings
+    /// rule out checkpoints.
     log: OnceLock<Option<Arc<StreamLog>>>,
 }
 
 impl JetStream {
-    /// Creates a broker from a pull consumer. It reads message ids from the header `Nats-Msg-Id`, which JetStream uses
-    /// for its own deduplication.
+    /// Creates a broker from a pull consumer. Message ids are read from the `Nats-Msg-Id` header, which JetStream also
+    /// uses for its own deduplication.
     ///
-    /// It logs a warning for each setting of the consumer or its stream that drops messages. If JetStream does not
-    /// answer, it makes the client reconnect.
+    /// The broker logs a warning for each consumer or stream setting that can drop messages. If JetStream stops
+    /// responding, the broker forces the client to reconnect.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if messages would be lost because of the consumer's settings: an
-    /// acknowledgement policy other than `explicit`, or delivery of headers only.
+    /// Returns [`ErrorKind::InvalidInput`] if the consumer's settings would lose messages: an ack policy other than
+    /// `explicit`, or `headers_only`.
     pub fn new(consumer: PullConsumer) -> Result<Self> {
         if let Some(problem) = settings::unsuitable(consumer.cached_info()) {
             return Err(Error::new(ErrorKind::InvalidInput, problem));
@@ -54,19 +56,19 @@ impl JetStream {
         })
     }
 
-    /// Gives the broker the context that its consumer came from, so that
-    /// [checkpoints](inbox_consumer::Consumer::checkpoints) work from the start.
+    /// Sets the JetStream context that the pull consumer was created from, so that
+    /// [checkpoints](inbox_consumer::Consumer::checkpoints) work from startup.
     ///
-    /// A `PullConsumer` does not reveal its context, so the broker otherwise has to wait for the first delivery. After
-    /// a restore of the database, it then processes the lost messages only when a new one arrives. Only the first call
-    /// counts.
+    /// A `PullConsumer` does not expose its context, so without this call the broker obtains it from the first
+    /// delivery. After a database restore, lost messages would then not be reprocessed until a new message arrives.
+    /// Only the first call has an effect.
     #[must_use]
     pub fn context(self, context: Context) -> Self {
         self.puller.shared.context.get_or_init(|| context);
         self
     }
 
-    /// Reads message ids from another header. The name is not case-sensitive.
+    /// Reads message ids from the header `name` instead of `Nats-Msg-Id`. The name is case-insensitive.
     ///
     /// A message without this header, or with several different values of it, becomes a dead letter.
     #[must_use]
@@ -85,7 +87,8 @@ impl JetStream {
         self.log.get()?.as_deref()
     }
 
-    /// Fails while acknowledgements do not work. Pulls would still succeed, and so hide the outage.
+    /// After a failed ack, returns an error until the ack subject responds again. Pulls can succeed while acks fail,
+    /// which would otherwise hide the outage.
     async fn require_acks(&self) -> Result<()> {
         let Some(receipt) = self.unconfirmed.lock().clone() else {
             return Ok(());
@@ -98,7 +101,8 @@ impl JetStream {
         Ok(())
     }
 
-    /// Returns messages that no lost delivery precedes. Returns none if it is still waiting for lost ones.
+    /// Returns messages in stream order, holding back any that follow a lost delivery. Returns an empty batch if the
+    /// lost messages have not been redelivered yet.
     async fn fetch_in_order(&self, sequencer: &Mutex<Sequencer>, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         let started = Instant::now();
         loop {
@@ -108,7 +112,8 @@ impl JetStream {
             }
             let pull_started = Instant::now();
             let pulled = if sequencer.lock().is_full(limit) {
-                // Lost messages only return to a client that pulls. They come before new ones, so one is enough.
+                // The buffer is full, but the server redelivers lost messages only if we keep pulling. Redeliveries
+                // come before new messages, so pulling one message is enough.
                 sleep(2 * PULL_WAIT).await;
                 self.puller.pull(FetchLimit::new(1, limit.bytes)).await?
             } else {
@@ -119,7 +124,8 @@ impl JetStream {
                 let info = self.puller.info().await?;
                 let recovery = sequencer.lock().recover(&info, pull_started.elapsed());
                 match recovery {
-                    // A message that cannot be read would break the connection again.
+                    // Do not nack while we suspect a message with non-UTF-8 headers. Its immediate redelivery would
+                    // make async-nats drop the connection again.
                     Recovery::Nack(lost) if !self.puller.is_one_by_one() => {
                         Receipt::send_all(&lost.iter().collect::<Vec<_>>(), AckKind::Nak(None)).await?;
                     }
@@ -154,7 +160,7 @@ impl Broker for JetStream {
         self.ack_batch(vec![delivery]).await.into_iter().collect()
     }
 
-    /// Asks the server to confirm only the last acknowledgement, because it reads them in order.
+    /// Requests a confirmation only for the last ack. The server processes acks in order, so that covers the batch.
     async fn ack_batch(&self, deliveries: Vec<Committed<Receipt>>) -> Vec<Result<()>> {
         let receipts: Vec<&Receipt> = deliveries.iter().map(Committed::receipt).collect();
         if let Some(sequencer) = self.sequencer.get() {
@@ -182,7 +188,7 @@ impl Broker for JetStream {
         Some(*self.puller.ack_waits().start())
     }
 
-    /// Asks for the consumer's state, unless a request for messages has just worked.
+    /// Requests the consumer info from the server, unless a pull has succeeded recently.
     async fn ping(&self) -> Result<()> {
         if self.puller.succeeded_recently() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! What the consumer and the publisher need beside the application's client.
+//! Helpers around the application's NATS client, shared by the consumer and the publisher.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -9,14 +9,15 @@ use async_nats::jetstream::{self, Context, ErrorCode};
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
-/// The time limit for a request to JetStream's API. The application may have turned the client's own limit off.
+/// Timeout for JetStream API requests. We need our own, because the application may have disabled the client's.
 pub(crate) const API_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long to wait before asking again whether something exists. A server that is starting answers before it has
-/// loaded its streams.
+/// Delay before checking again that a stream or consumer is really missing. A server that is starting up responds
+/// before it has loaded its streams.
 pub(crate) const RECHECK_DELAY: Duration = Duration::from_secs(1);
 
-/// The connection that a client has when a request begins.
+/// Identifies the client's connection at the start of a request, so that we can tell later whether the client has
+/// reconnected since.
 pub(crate) struct Connection<'a> {
     client: &'a Client,
     pub(crate) number: u64,
@@ -33,20 +34,23 @@ impl<'a> Connection<'a> {
     }
 }
 
-/// Replaces a connection on which JetStream's API does not answer, or whose server is [cut off](is_cut_off).
+/// Forces a reconnect when the JetStream API stops responding, or the server has [lost its
+/// cluster](is_cluster_unavailable).
 ///
-/// By default, async-nats notices a silent connection only after minutes. And if the server has refused or removed the
-/// client's subscription for replies, the client subscribes again only on a new connection.
+/// By default, async-nats takes minutes to notice a dead connection. And if the server has rejected or removed the
+/// client's reply subscription, the client resubscribes only after reconnecting.
 #[derive(Debug, Default)]
 pub(crate) struct Reconnector {
     last: Mutex<Option<Instant>>,
 }
 
 impl Reconnector {
-    /// The application's other subscriptions can miss messages in a reconnect, so keep them rare.
+    /// Minimum interval between forced reconnects. Each one can make the application's other subscriptions miss
+    /// messages.
     const INTERVAL: Duration = Duration::from_secs(10);
 
-    /// A request that was lost with an earlier connection says nothing about the present one.
+    /// Forces a reconnect, unless the `failed` connection has already been closed or replaced. A request lost on an
+    /// earlier connection says nothing about the current one.
     pub(crate) async fn reconnect(&self, failed: Connection<'_>) {
         if failed.is_open() && self.start_reconnect_if_due() {
             tracing::info!("JetStream does not answer; connecting again");
@@ -64,12 +68,14 @@ impl Reconnector {
     }
 }
 
-/// Returns whether a server says that it has no contact with the majority of its cluster. Another server may have.
+/// Returns whether the error means that this server has lost contact with the majority of its cluster. Reconnecting to
+/// another server may help.
 pub(crate) fn is_cluster_unavailable(response: &jetstream::Error) -> bool {
     response.error_code() == ErrorCode::CLUSTER_NOT_AVAILABLE
 }
 
-/// Returns a context for the domain that a confirmation names, unless it is that of the client's server.
+/// Returns a context for the JetStream `domain` named in a publish ack. Returns `None` if the domain is empty or is the
+/// connected server's own.
 pub(crate) fn other_domain(context: &Context, domain: &str) -> Option<Context> {
     let client = context.client();
     let is_other = !domain.is_empty() && client.server_info().domain.as_deref() != Some(domain);

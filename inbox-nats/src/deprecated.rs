@@ -1,4 +1,4 @@
-//! Items of earlier versions. See the page *Upgrading* of the guide.
+//! Deprecated items from earlier versions. See the guide's *Upgrading* page.
 
 #![allow(deprecated, reason = "these items use each other")]
 
@@ -29,12 +29,12 @@ enum Source {
 }
 
 impl MessageIds {
-    /// Reads the header `Nats-Msg-Id`.
+    /// Reads the `Nats-Msg-Id` header.
     pub const fn header() -> Self {
         Self::new(Source::Header)
     }
 
-    /// Reads the header `Nats-Msg-Id`. Without it, uses the message's position in its stream.
+    /// Reads the `Nats-Msg-Id` header, and falls back to the message's position in its stream if the header is missing.
     pub const fn header_or_place() -> Self {
         Self::new(Source::HeaderOrPosition)
     }
@@ -44,7 +44,7 @@ impl MessageIds {
         Self::new(Source::Function(IdSource::from_fn(read)))
     }
 
-    /// Makes the stream's name a part of the id.
+    /// Includes the stream name in the id.
     #[must_use]
     pub const fn with_stream_name(mut self) -> Self {
         self.has_stream_name = true;
@@ -101,7 +101,8 @@ fn position(message: &Message) -> Result<MessageId> {
         .unwrap_or_default()
         .as_nanos();
     let own = format!("{}/{nanos}", message.origin);
-    // The earlier `put_back` published a copy, with the position of the original in this header.
+    // In earlier versions, `put_back` republished a message with the original's stream position in the `Inbox-Origin`
+    // header. Use that position, so that both get the same id.
     let position = header(message, "Inbox-Origin").unwrap_or(own.as_bytes());
     MessageId::from_parts([b"jetstream".as_slice(), position])
 }

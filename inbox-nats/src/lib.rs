@@ -1,4 +1,4 @@
-//! Consumes messages from **NATS JetStream** with the [consumer of the inbox pattern](inbox_consumer::Consumer).
+//! Consumes messages from **NATS JetStream** with the [inbox consumer](inbox_consumer::Consumer).
 //!
 //! ```
 //! use inbox_consumer::Consumer;
@@ -43,17 +43,17 @@
 //!
 //! # The consumer on the server
 //!
-//! Use a durable pull consumer with explicit acknowledgement, which is the default. Leave `max_deliver` unlimited: the
-//! inbox limits the attempts itself and keeps failed messages as dead letters, but the server would drop them.
-//! `ack_wait` is how long the server waits before it redelivers the messages of a crashed process.
+//! Use a durable pull consumer with explicit acks, which is the default. Leave `max_deliver` unlimited: the inbox
+//! limits attempts itself and keeps failed messages as dead letters, whereas the server would drop them. `ack_wait`
+//! determines how soon the server redelivers the messages of a crashed process.
 //!
-//! The NATS user needs permission to publish to `$JS.API.CONSUMER.MSG.NEXT.STREAM.CONSUMER`,
-//! `$JS.API.CONSUMER.INFO.STREAM.CONSUMER`, `$JS.ACK.STREAM.CONSUMER.>` and `$JS.ACK.*.*.STREAM.CONSUMER.>` (the form
-//! that newer servers can use), and to subscribe to `_INBOX.>`. [Checkpoints](inbox_consumer::Consumer::checkpoints)
-//! also need `$JS.API.STREAM.MSG.GET.STREAM`. With `$JS.API.STREAM.INFO.STREAM`, the consumer warns of settings with
-//! which the stream drops messages.
+//! The NATS user needs permission to subscribe to `_INBOX.>`, and to publish to
+//! `$JS.API.CONSUMER.MSG.NEXT.STREAM.CONSUMER`, `$JS.API.CONSUMER.INFO.STREAM.CONSUMER`, `$JS.ACK.STREAM.CONSUMER.>`
+//! and `$JS.ACK.*.*.STREAM.CONSUMER.>` (the ack subject that newer servers may use).
+//! [Checkpoints](inbox_consumer::Consumer::checkpoints) also need `$JS.API.STREAM.MSG.GET.STREAM`. If you also allow
+//! `$JS.API.STREAM.INFO.STREAM`, the consumer warns about stream settings that can drop messages.
 //!
-//! For TLS and credentials, enable features of async-nats in your own `Cargo.toml`.
+//! For TLS and credentials, enable the relevant async-nats features in your own `Cargo.toml`.
 
 mod broker;
 mod connection;

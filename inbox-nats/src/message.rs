@@ -1,4 +1,4 @@
-//! How a message of the inbox looks in JetStream.
+//! Conversion from JetStream messages to inbox messages.
 
 use std::time::SystemTime;
 
@@ -9,8 +9,8 @@ use base64::engine::general_purpose::STANDARD;
 use inbox_consumer::{Fetched, IdSource};
 use inbox_core::{Headers, Message};
 
-/// Converts a message that was read from a stream, to the same as its delivery. Returns `None` if it cannot be
-/// delivered, because async-nats refuses its headers.
+/// Converts a stored message to exactly the message that a delivery would produce. Returns `None` if async-nats would
+/// reject its headers, because such a message can never be delivered.
 pub(crate) fn convert_stored(stored: &RawMessage, stream: &str, ids: &IdSource) -> Option<Fetched<u64>> {
     let mut message = message_with_origin(STANDARD.decode(&stored.payload).ok()?, stream, stored.sequence);
     message.subject.clone_from(&stored.subject);
@@ -21,14 +21,15 @@ pub(crate) fn convert_stored(stored: &RawMessage, stream: &str, ids: &IdSource) 
     Some(ids.identify(message, stored.sequence))
 }
 
-/// Creates a message without an id, whose origin is this position of a stream.
+/// Creates a message that has no id yet, with the origin `stream/position`.
 pub(crate) fn message_with_origin(payload: Vec<u8>, stream: &str, position: u64) -> Message {
     let mut message = IdSource::unidentified(payload);
     message.origin = [stream, "/", itoa::Buffer::new().format(position)].concat();
     message
 }
 
-/// Reads headers as async-nats does for a delivery. For a stored message, it would keep only the last value of each.
+/// Parses a header block the way async-nats does for deliveries. Its parser for stored messages keeps only the last
+/// value of a repeated header, so we cannot use that.
 fn parse_headers(block: &[u8]) -> Option<HeaderMap> {
     let mut parsed = HeaderMap::new();
     let mut lines = std::str::from_utf8(block).ok()?.lines().skip(1).peekable();
@@ -42,7 +43,8 @@ fn parse_headers(block: &[u8]) -> Option<HeaderMap> {
 }
 
 pub(crate) fn headers(original: &HeaderMap) -> Headers {
-    // async-nats preserves the order of one header's values, but not the order of the headers.
+    // Sort by name for a deterministic result. async-nats preserves the order of one header's values, but not the order
+    // of different headers.
     let mut sorted: Vec<_> = original.iter().collect();
     sorted.sort_unstable_by_key(|(name, _)| AsRef::<str>::as_ref(*name));
     let mut headers = Headers::new();

@@ -1,4 +1,4 @@
-//! Converts a delivery of JetStream to a message with its receipt.
+//! Converts a JetStream delivery to an inbox message and its receipt.
 
 use std::sync::{Arc, OnceLock};
 use std::time::SystemTime;

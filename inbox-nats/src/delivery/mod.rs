@@ -1,4 +1,4 @@
-//! What the broker knows of a delivery, and how it acknowledges one.
+//! Converts, tracks and acknowledges JetStream deliveries.
 
 pub(crate) mod convert;
 pub(crate) mod numbers;

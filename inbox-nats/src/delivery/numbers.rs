@@ -1,6 +1,7 @@
-//! [`DeliveryNumbers`]: what the numbers of this client's deliveries say about the consumer. It does no I/O.
+//! [`DeliveryNumbers`] tracks the consumer sequence numbers of this client's deliveries. Does no I/O.
 //!
-//! The server numbers the deliveries to all clients from 1, and begins again when the consumer is created or reset.
+//! The server numbers deliveries consecutively across all clients, and restarts at 1 when the consumer is created or
+//! reset. A gap therefore suggests that another client got a delivery, and a lower number suggests a reset.
 
 use std::time::Duration;
 
@@ -9,21 +10,24 @@ use tokio::time::Instant;
 
 use super::receipt::Receipt;
 
-/// The first checkpoints of all shards are written within this time.
+/// How long we keep reporting an [`ExclusiveRun`]. It matters only for each shard's first checkpoint, which is written
+/// within this time.
 const EXCLUSIVE_RUN_MAX_AGE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DeliveryNumbers {
-    /// The number of the latest delivery, or 0.
+    /// The consumer sequence of this client's latest delivery, or 0 if there has been none.
     pub(crate) last: u64,
-    /// How often the numbers have gone back.
+    /// How many times a delivery's consumer sequence was not higher than the previous delivery's.
     pub(crate) regressions: u64,
-    /// The position of this client's first delivery, if that was also the consumer's first.
+    /// The stream sequence of the consumer's very first delivery (consumer sequence 1), if this client received it as
+    /// its first message.
     pub(crate) first_ever_position: Option<u64>,
     exclusive_run: ExclusiveRun,
 }
 
-/// The deliveries from this client's first new message until another client gets one.
+/// The initial run of deliveries that all went to this client. It starts with our first message that is not a
+/// redelivery, and ends at the first gap in the consumer sequence.
 #[derive(Debug, Clone, Copy, Default)]
 enum ExclusiveRun {
     #[default]
@@ -53,8 +57,8 @@ impl DeliveryNumbers {
         self.last = delivery;
     }
 
-    /// Returns the position from which only this client has had deliveries, up to the number [`last`](Self::last). That
-    /// is known only for a while after its first.
+    /// Returns the stream sequence from which every delivery, up to consumer sequence [`last`](Self::last), went to
+    /// this client. Returns `None` once that run has ended or is older than [`EXCLUSIVE_RUN_MAX_AGE`].
     pub(crate) fn exclusive_from(&self) -> Option<u64> {
         match self.exclusive_run {
             ExclusiveRun::Active { from, began } if began.elapsed() < EXCLUSIVE_RUN_MAX_AGE => Some(from),

@@ -1,4 +1,4 @@
-//! [`Receipt`], which answers a delivery.
+//! [`Receipt`] acks, nacks or extends a delivery.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,27 +8,29 @@ use async_nats::{Client, Request, RequestErrorKind, Subject};
 use inbox_core::{BoxError, Error, ErrorKind, Result};
 use tokio::time::timeout;
 
-/// The time limit for a reply from the server.
+/// Timeout for the server's response to an ack or a pull request.
 pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Identifies a delivery when it is acknowledged.
+/// Identifies a JetStream delivery, so that it can be acknowledged.
 #[derive(Debug, Clone)]
 pub struct Receipt {
-    /// Shared, because a clone of a client costs a dozen atomic operations.
+    /// Wrapped in an `Arc`, because cloning a `Client` takes about a dozen atomic operations.
     pub(crate) client: Arc<Client>,
     pub(crate) reply: Subject,
-    /// The message's position in the stream.
+    /// The message's stream sequence.
     pub(crate) position: u64,
-    /// The consumer's sequence, which counts all deliveries to all clients.
+    /// The consumer sequence, which counts every delivery to any client of this consumer.
     pub(crate) delivery: u64,
 }
 
 impl Receipt {
-    /// Returns a receipt for another message of the same consumer. The server finds a message by its position.
+    /// Builds a receipt for the message at stream sequence `position` by rewriting this receipt's reply subject. This
+    /// works because the server identifies an acked message by its stream sequence.
     pub(crate) fn for_position(&self, position: u64) -> Self {
         let number = position.to_string();
         let mut tokens: Vec<&str> = self.reply.split('.').collect();
-        // `$JS.ACK.STREAM.CONSUMER.DELIVERIES.POSITION...` has nine tokens. The longer form adds two after `ACK`.
+        // The short reply subject, `$JS.ACK.STREAM.CONSUMER.DELIVERIES.POSITION...`, has nine tokens. The long form has
+        // two extra tokens after `ACK`, which shifts `POSITION` by two.
         let index = if tokens.len() == 9 { 5 } else { 7 };
         if let Some(token) = tokens.get_mut(index) {
             *token = &number;
@@ -40,7 +42,7 @@ impl Receipt {
         }
     }
 
-    /// Sends an answer without asking for a confirmation.
+    /// Publishes an ack of the given `kind` without waiting for the server to confirm it.
     pub(crate) async fn send(&self, kind: AckKind) -> Result<()> {
         self.with_timeout(async {
             self.client.publish(self.reply.clone(), kind.into()).await?;
@@ -49,14 +51,14 @@ impl Receipt {
         .await
     }
 
-    /// Sends the same answer for all receipts, and waits until the server has confirmed the last one.
+    /// Publishes an ack of the given `kind` for every receipt, and waits for the server to confirm the last one.
     pub(crate) async fn send_all(receipts: &[&Self], kind: AckKind) -> Result<()> {
         let Some((last, others)) = receipts.split_last() else {
             return Ok(());
         };
         last.with_timeout(async {
             for receipt in others {
-                // An empty payload also means ack, and the server does not have to copy it.
+                // The server treats an empty payload as an ack, and saves itself a copy.
                 let payload = if matches!(kind, AckKind::Ack) {
                     "".into()
                 } else {
@@ -73,13 +75,14 @@ impl Receipt {
         .await
     }
 
-    /// Fails if the server does not answer on the subject for acknowledgements. It only extends the deadline, because
-    /// an old position can mean another message if the consumer was created again.
+    /// Checks that the server responds on the ack subject. The probe only extends the ack deadline. A real ack would be
+    /// unsafe, because the stream sequence may refer to a different message if the consumer was recreated.
     pub(crate) async fn probe(&self) -> Result<()> {
         self.with_timeout(async {
             let request = Request::new().payload(AckKind::Progress.into());
             match self.client.send_request(self.reply.clone(), request).await {
-                // The user may publish. The next pull finds out what has happened to the consumer.
+                // "No responders" counts as success, because it proves that we may publish to the subject. The next
+                // pull will detect whether the consumer is gone.
                 Err(error) if error.kind() != RequestErrorKind::NoResponders => Err(error.into()),
                 _ => Ok(()),
             }

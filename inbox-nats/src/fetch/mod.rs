@@ -1,4 +1,5 @@
-//! Gets messages from JetStream. [`pull`] sends the requests, and [`order`] restores the order after a lost delivery.
+//! Fetches messages from JetStream. [`pull`] sends the pull requests, and [`order`] restores stream order after a lost
+//! delivery.
 
 pub(crate) mod order;
 pub(crate) mod pull;

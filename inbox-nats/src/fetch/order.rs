@@ -1,8 +1,8 @@
-//! [`Sequencer`]: holds messages back while earlier deliveries are lost. It does no I/O.
+//! [`Sequencer`] restores stream order by holding messages back while earlier deliveries are missing. Does no I/O.
 //!
-//! JetStream redelivers a lost message only after `ack_wait`, and delivers later ones meanwhile. But it numbers its
-//! deliveries. So after a gap in these numbers, and at the start, the sequencer holds messages back until this client
-//! has every message that the server counts as unacknowledged. Then it releases them in the order of the stream.
+//! JetStream redelivers a lost message only after `ack_wait`, and keeps delivering later messages in the meantime. We
+//! detect a loss as a gap in the consumer sequence. After a gap, and at startup, the sequencer buffers messages until
+//! this client has every message that the server counts as unacked. It then releases them in stream order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -12,28 +12,31 @@ use inbox_consumer::{FetchLimit, Fetched};
 
 use crate::delivery::receipt::Receipt;
 
-/// The most positions to recall at once. Other lost messages return after `ack_wait`.
+/// Maximum number of missing messages to nack at once. The server redelivers the rest after `ack_wait`.
 const MAX_NACKS: usize = 20_000;
 
 #[derive(Debug)]
 pub(crate) struct Sequencer {
     state: State,
     last: Option<Receipt>,
-    /// The positions of the messages that the consumer has, and has not answered.
+    /// Stream sequences of the messages that were handed to the consumer and are not yet acked or nacked.
     released: BTreeSet<u64>,
     held_back: BTreeMap<u64, Fetched<Receipt>>,
-    /// Whether the last pull ended with a redelivery, so that more may follow.
+    /// Whether the last pull ended with the redelivery of a message that we were missing, in which case more may
+    /// follow.
     is_redelivering: bool,
-    /// How long to wait for a lost message while the server answers.
+    /// How long to wait for a lost message before continuing without it. Only time during which the server responds
+    /// counts.
     max_wait: Duration,
-    /// Messages that never came. The sequencer does not wait for them again.
+    /// The missing messages that we last gave up on, remembered so that we do not wait for them again.
     skipped: Option<Missing>,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum State {
     InOrder,
-    /// Deliveries may be lost. `has_nacked` says whether the server was asked for them since the last gap.
+    /// Deliveries may have been lost, so new messages are held back. `has_nacked` is set once we have requested
+    /// redelivery of the missing messages since the last gap.
     Recovering {
         has_nacked: bool,
         waited: Duration,
@@ -49,7 +52,8 @@ struct Missing {
 /// What the caller has to do before it pulls again.
 pub(crate) enum Recovery {
     Continue,
-    /// Nack these messages, so that they return at once. The server ignores those that are acknowledged.
+    /// Nack these messages to get them redelivered immediately. The server ignores nacks for messages that are already
+    /// acked.
     Nack(Vec<Receipt>),
 }
 
@@ -74,7 +78,8 @@ impl Sequencer {
                 self.record_gap();
             }
             self.last = Some(fetched.receipt.clone());
-            // The receipt of an earlier delivery also acknowledges this one.
+            // Drop a redelivery of a message that we already hold. Acking the earlier delivery's receipt acks the
+            // message.
             let is_known = self.released.contains(&position) || self.held_back.contains_key(&position);
             self.is_redelivering = fetched.deliveries > 1 && !is_known;
             if !is_known {
@@ -94,7 +99,8 @@ impl Sequencer {
         };
     }
 
-    /// Returns whether more pulls would mostly bring new messages, for which there is no room.
+    /// Returns whether the held-back messages have reached `limit` and no redeliveries are arriving. Further pulls
+    /// would then mostly return new messages that we have no space for.
     pub(crate) fn is_full(&self, limit: FetchLimit) -> bool {
         let bytes = || {
             self.held_back
@@ -109,12 +115,13 @@ impl Sequencer {
         matches!(self.state, State::Recovering { .. }) && !self.held_back.is_empty() && !self.is_redelivering
     }
 
-    /// Compares this client's messages with the server's state, after a pull that took the time `took`.
+    /// Compares the messages that we hold with the server's unacked messages, and decides whether to nack missing ones,
+    /// keep waiting or resume delivery. `took` is the duration of the last pull, which counts toward `max_wait`.
     pub(crate) fn recover(&mut self, info: &Info, took: Duration) -> Recovery {
         let (State::Recovering { has_nacked, waited }, Some(last)) = (self.state, &self.last) else {
             return Recovery::Continue;
         };
-        // A cluster without a leader can answer with an old or empty state.
+        // A cluster without a leader can return stale or empty consumer info.
         let is_current = info.delivered.consumer_sequence >= last.delivery;
         let ack_floor = info.ack_floor.stream_sequence;
         let waited = waited + took;
@@ -123,7 +130,8 @@ impl Sequencer {
             waited,
         };
 
-        // Recall even if the numbers agree: another client may have acknowledged a message that this one counts.
+        // Nack the sequences that we do not hold even if our count matches the server's. Another client may have acked
+        // a message that we still count, which would mask a missing one.
         if is_current && !has_nacked {
             let positions = ack_floor + 1..=info.delivered.stream_sequence;
             let absent = positions.filter(|at| !self.released.contains(at) && !self.held_back.contains_key(at));
@@ -150,7 +158,7 @@ impl Sequencer {
         Recovery::Continue
     }
 
-    /// Returns the next messages, unless earlier ones may be lost.
+    /// Returns the next messages in stream order, or nothing while earlier deliveries may still be missing.
     pub(crate) fn release(&mut self, limit: FetchLimit) -> Vec<Fetched<Receipt>> {
         let mut messages = Vec::new();
         let mut bytes = 0;
@@ -165,7 +173,8 @@ impl Sequencer {
         messages
     }
 
-    /// Call this before the acks are sent, so that this client never counts more messages than the server.
+    /// Stops counting these messages as unacked. Call this before sending the acks: if we ever counted more unacked
+    /// messages than the server, the surplus could mask a missing one.
     pub(crate) fn acknowledged(&mut self, receipts: &[&Receipt]) {
         for receipt in receipts {
             self.released.remove(&receipt.position);

@@ -1,4 +1,4 @@
-//! [`Puller`]: requests messages within the limits of the server.
+//! [`Puller`] sends pull requests within the consumer's server-side limits, and diagnoses those that fail.
 
 use std::collections::HashSet;
 use std::ops::RangeInclusive;
@@ -25,11 +25,11 @@ use crate::delivery::receipt::{REPLY_TIMEOUT, Receipt};
 use crate::settings;
 use crate::settings::streams::StreamMonitor;
 
-/// How long a request waits for a message. It is short, because at `max_ack_pending` the server keeps a request open
-/// that already has some messages.
+/// How long a pull request waits for a message. It is short because, once `max_ack_pending` is reached, the server
+/// keeps a partly filled request open until it expires.
 pub(crate) const PULL_WAIT: Duration = Duration::from_millis(100);
 
-/// The most bytes in one request. The server drops a client for which it has to buffer 64 MiB.
+/// Maximum bytes per pull request. The server disconnects a client once it has buffered 64 MiB for it.
 const MAX_BYTES: usize = 8 << 20;
 
 #[derive(Debug)]
@@ -37,34 +37,36 @@ pub(crate) struct Puller {
     consumer: PullConsumer,
     pub(crate) ids: IdSource,
     pub(crate) shared: Arc<SharedState>,
-    /// Known from the first message on.
+    /// The NATS client, taken from the first delivery because `PullConsumer` does not expose it.
     client: OnceLock<Arc<Client>>,
-    /// Stands in until then.
+    /// The client of the application's JetStream context, used until the first delivery sets `client`.
     context_client: OnceLock<Client>,
     reconnector: Reconnector,
     streams: StreamMonitor,
     end_check: StreamEndCheck,
     stall: Mutex<StallWarning>,
-    /// The warnings about the consumer's settings that were logged.
+    /// Warnings about the consumer's settings that were already logged, so that each appears only once.
     warnings: Mutex<HashSet<&'static str>>,
-    /// Kept only after a request that the server has ended, so that no message can arrive unnoticed.
+    /// The reply subscription to reuse for the next pull. We keep it only if the previous request completed, so that no
+    /// message for an abandoned request can arrive unnoticed.
     replies: Mutex<Option<Replies>>,
     limits: Mutex<Limits>,
     unreadable: Mutex<UnreadableMessage>,
     last_delivery: Mutex<Option<u64>>,
-    /// When a request has last worked.
+    /// When a pull request last succeeded.
     succeeded_at: Mutex<Option<Instant>>,
 }
 
-/// What the log learns from the deliveries.
+/// State that the puller collects from deliveries and shares with the checkpoint log (`StreamLog`).
 #[derive(Debug, Default)]
 pub(crate) struct SharedState {
-    /// Unless the application has given it, the first message brings it. A consumer does not reveal its own.
+    /// The JetStream context, which `PullConsumer` does not expose. Set by `JetStream::context`, or else taken from the
+    /// first delivery.
     pub(crate) context: OnceLock<Context>,
     pub(crate) deliveries: Mutex<DeliveryNumbers>,
 }
 
-/// What one request asks for.
+/// The size and expiry of one pull request.
 #[derive(Debug, Clone, Copy)]
 struct Limits {
     messages: usize,
@@ -73,29 +75,31 @@ struct Limits {
     wait: Duration,
 }
 
-/// Whether the stream contains a message with a header that is not UTF-8. async-nats closes the connection at each of
-/// its deliveries, which also loses the messages after it.
+/// Tracks whether the stream appears to contain a message with a non-UTF-8 header. async-nats closes the connection
+/// every time such a message is delivered, which also loses the rest of the batch.
 #[derive(Debug, Clone, Copy)]
 enum UnreadableMessage {
     NotSuspected,
-    /// A request got no answer when the consumer had this ack floor and had made this many deliveries.
+    /// A pull got no response. Holds the consumer's ack floor and delivery count at that time.
     Possible {
         ack_floor: u64,
         deliveries: u64,
     },
-    /// It happened again at the same ack floor, so messages are fetched one by one until this time.
+    /// Another pull got no response at the same ack floor, although the server had delivered more. We pull one message
+    /// at a time until `until`, so that the bad message cannot take others with it.
     Likely {
         until: Instant,
     },
 }
 
-/// How a request ended.
+/// How a pull request ended.
 enum PullOutcome {
     Complete,
-    /// The server ended it with an error. It also does so if the next message exceeds the request's bytes.
+    /// The request failed with an error. The server also returns one if the next message exceeds the request's byte
+    /// limit.
     Rejected(BoxError),
     NoResponse,
-    /// The client has stopped for good.
+    /// The NATS client has shut down permanently.
     Closed,
 }
 
@@ -151,7 +155,7 @@ impl Puller {
         }
     }
 
-    /// Returns the consumer's state at the start.
+    /// Returns the consumer info that was cached at startup.
     pub(crate) fn initial_info(&self) -> &Info {
         self.consumer.cached_info()
     }
@@ -167,8 +171,8 @@ impl Puller {
         format!("{}.{}", info.stream_name, info.name)
     }
 
-    /// Returns how long the server waits for an acknowledgement. If the consumer has a backoff, the server ignores
-    /// `ack_wait`.
+    /// Returns the range of ack deadlines that the server may apply. If the consumer has a `backoff` list, the server
+    /// uses those values instead of `ack_wait`.
     pub(crate) fn ack_waits(&self) -> RangeInclusive<Duration> {
         let Config { backoff, ack_wait, .. } = &self.consumer.cached_info().config;
         *backoff.iter().min().unwrap_or(ack_wait)..=*backoff.iter().max().unwrap_or(ack_wait)
@@ -184,7 +188,7 @@ impl Puller {
             .is_some_and(|time| time.elapsed() < REPLY_TIMEOUT)
     }
 
-    /// Waits briefly for a message, and returns all that are available then.
+    /// Waits briefly for a message, then returns all available messages up to `limit`.
     pub(crate) async fn pull(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
         let mut limits = *self.limits.lock();
         limits.messages = if self.is_one_by_one() {
@@ -203,7 +207,8 @@ impl Puller {
             outcome = Box::pin(self.retry_without_wait(&mut messages)).await;
         }
         if messages.is_empty() && matches!(outcome, PullOutcome::Rejected(_)) {
-            // The next message is too large for the request, or the consumer's limits have changed.
+            // Either the next message exceeds the request's byte limit, or the consumer's limits have changed. Reload
+            // the limits, and retry for one message of any size.
             let wait = Limits::from_config(&self.info().await?.config).wait;
             outcome = self
                 .request(
@@ -226,7 +231,8 @@ impl Puller {
             self.streams
                 .record(context, &self.consumer.cached_info().stream_name, "");
         }
-        // Somebody may have set `headers_only` since the start.
+        // Stripped payloads suggest that `headers_only` was enabled after startup. If so, `info` returns an error
+        // before we hand out these messages.
         let is_stripped =
             |message: &Message| message.payload.is_empty() && message.headers.get("Nats-Msg-Size").is_some();
         if messages.iter().any(|fetched| is_stripped(&fetched.message)) {
@@ -243,7 +249,7 @@ impl Puller {
                 Error::new(ErrorKind::Unavailable, text).with_source(error)
             }
             PullOutcome::NoResponse => self.diagnose_no_response().await,
-            // Only the application can create another client.
+            // Stop the consumer. We cannot recover, because only the application can create a new client.
             PullOutcome::Closed => Error::new(
                 ErrorKind::Broker,
                 "the NATS client is closed; do not drain it while the consumer runs, and leave \
@@ -281,7 +287,7 @@ impl Puller {
         let earlier = self.replies.lock().take();
         let mut replies = match timeout(REPLY_TIMEOUT, Replies::request(earlier, &self.consumer, request)).await {
             Ok(Ok(replies)) => replies,
-            // Subscribing needs no answer, so it fails only if the client's task has ended.
+            // Subscribing does not wait for the server, so it fails only if the client's background task has exited.
             Ok(Err(error)) if error.downcast_ref().map(BatchError::kind) == Some(BatchErrorKind::Subscribe) => {
                 return PullOutcome::Closed;
             }
@@ -289,7 +295,7 @@ impl Puller {
             Err(_elapsed) => return PullOutcome::NoResponse,
         };
         loop {
-            // The timers start only if no message is ready.
+            // `biased` and the `async` wrappers ensure that the timers are created only if no message is ready.
             let next = tokio::select! {
                 biased;
                 next = replies.next() => next,
@@ -301,7 +307,8 @@ impl Puller {
                 Ok(Some(message)) => {
                     let fetched = convert(message, &self.ids, &self.client);
                     messages.extend(fetched.inspect(|fetched| self.shared.deliveries.lock().record(fetched)));
-                    // Last, because the log looks at the deliveries as soon as it has the context.
+                    // Set the context only after recording the delivery. The checkpoint log starts reading the delivery
+                    // numbers as soon as the context is available.
                     self.shared.context.get_or_init(|| message.context.clone());
                 }
                 Ok(None) => break,
@@ -312,11 +319,12 @@ impl Puller {
         PullOutcome::Complete
     }
 
-    /// Returns whether an overdue request is gone without losing a delivery. nats-server 2.9 sends no answer if a
-    /// request expires just when it has a message for it.
+    /// Returns whether an overdue pull request has expired on the server without any delivery being lost. nats-server
+    /// 2.9 sends no response if a request expires just as a message becomes available for it.
     async fn has_expired(&self, wait: Duration, last: Option<&Fetched<Receipt>>) -> bool {
         sleep(wait + PULL_WAIT).await;
-        // Only once without a message, so that missing permissions are still reported.
+        // `take` lets this excuse only one empty pull in a row. Otherwise a missing permission, which also causes no
+        // response, would never be reported.
         let Some(seen) = last
             .map(|last| last.receipt.delivery)
             .or_else(|| self.last_delivery.lock().take())
@@ -328,9 +336,11 @@ impl Puller {
             .is_ok_and(|info| info.num_waiting == 0 && info.delivered.consumer_sequence == seen)
     }
 
-    /// Sends a request that does not wait, and so cannot expire.
+    /// Retries a pull that got no response, this time without waiting. Such a request cannot expire, so a second
+    /// timeout rules out a silent expiry.
     async fn retry_without_wait(&self, messages: &mut Vec<Fetched<Receipt>>) -> PullOutcome {
-        // The stream's server may have restarted, although our own connection is open.
+        // Schedule a new stream end check. The stream's server may have restarted even though our connection stayed
+        // open.
         self.end_check.record_failure();
         let no_wait = Limits {
             messages: 1,
@@ -343,8 +353,10 @@ impl Puller {
         }
     }
 
-    /// Returns whether `max_ack_pending` is reached, so that the server holds back even a request that does not wait.
-    /// Until a request has worked, a missing permission is the likelier cause. Warns if the window stays full without acks.
+    /// Returns whether `max_ack_pending` is reached, in which case the server may not respond even to a no-wait pull.
+    /// Logs a warning if the window stays full without any acks.
+    ///
+    /// Returns `false` until a pull has succeeded, because a missing permission is then the more likely cause.
     async fn is_ack_window_full(&self) -> bool {
         let is_full = |info: &Info| {
             usize::try_from(info.config.max_ack_pending).is_ok_and(|max| max > 0 && info.num_ack_pending >= max)
@@ -359,19 +371,21 @@ impl Puller {
         true
     }
 
-    /// Returns whether a silent request on this connection may only have expired. [`has_expired`](Self::has_expired)
-    /// cannot prove that if other processes share the consumer, because their requests and deliveries count too.
+    /// Returns whether a pull that got no response may simply have expired, rather than lost its connection.
+    /// [`has_expired`](Self::has_expired) cannot tell when other instances share the consumer, because the server's
+    /// counters include their requests and deliveries.
     async fn may_have_expired(&self, connection: Option<Connection<'_>>) -> bool {
         if let Some(connection) = connection {
             return connection.is_open();
         }
-        // Without the client, only the consumer's state shows a message that closes the connection.
+        // We have no client to inspect yet, so use the consumer info to check whether an unreadable message is closing
+        // the connection.
         let Ok(info) = self.info().await else { return false };
         self.check_for_unreadable(&info);
         !self.is_one_by_one()
     }
 
-    /// Looks for signs of an [unreadable](Unreadable) message.
+    /// Updates our suspicion of an [unreadable message](UnreadableMessage) after a pull got no response.
     fn check_for_unreadable(&self, info: &Info) {
         let floor = info.ack_floor.stream_sequence;
         let delivered = info.delivered.consumer_sequence;
@@ -406,7 +420,7 @@ impl Puller {
         Error::new(ErrorKind::Unavailable, text)
     }
 
-    /// Returns the consumer's current state, and adopts its limits.
+    /// Fetches the current consumer info, checks its settings, and updates our pull limits from it.
     pub(crate) async fn info(&self) -> Result<Info> {
         let info = match self.request_info().await {
             Err(error) if error.kind() == ErrorKind::Broker => {

@@ -1,7 +1,7 @@
-//! [`Replies`]: receives the answers to one request for messages after another.
+//! [`Replies`] receives the responses to consecutive pull requests on one long-lived subscription.
 //!
-//! async-nats subscribes and unsubscribes for each request, and clones its client for each message. With small batches,
-//! that slows the consumer down.
+//! The async-nats batch API subscribes and unsubscribes for every request, and clones the client for every message.
+//! That overhead reduces throughput when batches are small.
 
 use std::time::Duration;
 
@@ -12,23 +12,25 @@ use futures_util::StreamExt;
 use inbox_core::BoxError;
 use tokio::time::Instant;
 
-/// Requests take turns with this many reply subjects, because the server can send a status after a request's last
-/// message. They are few, so that the server can cache their routes.
+/// Number of reply subjects that pull requests rotate through. The server can send a status after a request's last
+/// message, and a distinct subject keeps us from attributing that status to the next request. The number is small so
+/// that the server can cache the subjects' routes.
 const REPLY_SUBJECTS: u64 = 16;
 
-/// After this time, async-nats ends a silent batch as if the server had no messages. Our own time limit is shorter, but
-/// a blocked thread sees both at once.
+/// After this long without a response, async-nats ends a batch as if no messages were available, so we must treat that
+/// as an error. Our own timeout is shorter, but a blocked thread can see both expire at once.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The answers to the latest request. Dropping this unsubscribes, and the server then forgets the request.
+/// The responses to the latest pull request. Dropping this unsubscribes, which cancels the request on the server.
 pub(crate) struct Replies {
     source: ReplySource,
-    /// The last message, which is also the only way from a consumer to its client.
+    /// The most recent message. It is also our only way to get the client, which `PullConsumer` does not expose.
     last: Option<jetstream::Message>,
 }
 
 enum ReplySource {
-    /// Until the client is known. The request was sent at this time.
+    /// An async-nats batch and the time it was requested. Used until the first message gives us a client to subscribe
+    /// with.
     OneShot(Box<Batch>, Instant),
     Persistent(Subscription),
 }
@@ -39,12 +41,13 @@ struct Subscription {
     requests: u64,
     /// The reply subject of the latest request.
     subject: Subject,
-    /// How many more messages the request can get.
+    /// How many more messages the current pull request can deliver.
     remaining: usize,
 }
 
 impl Replies {
-    /// Sends a request. `earlier` must have returned all its messages.
+    /// Sends a pull request, reusing the subscription in `earlier` if there is one. The earlier request must have been
+    /// read to its end.
     pub(crate) async fn request(
         earlier: Option<Self>,
         consumer: &PullConsumer,

@@ -17,7 +17,8 @@ pub(super) struct StallWarning {
     warned_at: Option<Instant>,
 }
 
-/// Changes with every ack. An out-of-order ack leaves the floor alone, but frees a slot or admits a new message.
+/// A snapshot of the consumer's unacked messages that changes with every ack. The floor alone is not enough: an
+/// out-of-order ack leaves it unchanged, but lowers `unacked` or lets a new message be delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct AckWindow {
     floor: u64,

@@ -1,8 +1,8 @@
-//! [`StreamEndCheck`]: notices a durable consumer that is beyond the end of its stream.
+//! [`StreamEndCheck`] detects a durable consumer whose position is past the end of its stream.
 //!
-//! After a power cut, nats-server 2.9 keeps a consumer's position even if the stream has lost its last messages. It
-//! never delivers the new messages up to there. To checkpoints, that looks like deleted messages, because only the
-//! stream's state has its true end.
+//! After a power failure, nats-server 2.9 keeps a consumer's position even if the stream has lost its newest messages.
+//! New messages then reuse the lost sequences and are never delivered. Checkpoints cannot detect this, because it looks
+//! like deleted messages to them. Only the stream info shows where the stream really ends.
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::consumer::PullConsumer;
@@ -13,13 +13,15 @@ use tracing::Instrument;
 use crate::connection::{API_TIMEOUT, RECHECK_DELAY};
 use crate::settings::streams::stream_info;
 
-/// A server that is starting, or a stream without a leader, is asked this often.
+/// Maximum attempts per check. A server that is starting up, or a stream without a leader, may need more than one.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// Checks at the start, and after each sign that a server may have restarted.
+/// Compares the consumer's position with the end of its stream at startup, and after any reconnect or failed request,
+/// which may indicate a server restart.
 #[derive(Debug, Default)]
 pub(crate) struct StreamEndCheck {
-    /// The number of the connection of the last check, unless a request has failed since.
+    /// The connection on which the last check started. A failed request resets this to `None`, which triggers a new
+    /// check.
     checked_on: Mutex<Option<u64>>,
 }
 
@@ -28,8 +30,8 @@ impl StreamEndCheck {
         *self.checked_on.lock() = None;
     }
 
-    /// Notes that a request for messages has worked. The check runs in a task, because a user without its permission
-    /// gets no answer.
+    /// Records a successful pull, and starts a check if one is due. The check runs in a background task, because the
+    /// server never responds if the user lacks permission to read the stream info.
     pub(crate) fn record_success(&self, connection: u64, context: &Context, consumer: &PullConsumer) {
         if self.checked_on.lock().replace(connection) != Some(connection) {
             tokio::spawn(check_with_retries(context.clone(), consumer.clone()).in_current_span());
@@ -47,12 +49,13 @@ async fn check_with_retries(context: Context, consumer: PullConsumer) {
     }
 }
 
-/// Returns `None` if the server has not answered.
+/// Logs an error if the consumer is past the end of its stream. Returns `None` if the server did not respond, so that
+/// the caller can retry.
 async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
-    // Ask for the consumer before the stream. Both advance, so the other order could find a healthy consumer beyond the
-    // end.
+    // Read the consumer's position before the stream's end. Both keep advancing, so in the opposite order a healthy
+    // consumer could appear to be past the end.
     let info = timeout(API_TIMEOUT, consumer.get_info()).await.ok()?.ok()?;
-    // A consumer may have been told to begin at a future position.
+    // Skip a consumer that has delivered nothing yet. It may be configured to start at a future sequence.
     if info.delivered.consumer_sequence == 0 {
         return Some(());
     }
@@ -60,7 +63,8 @@ async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
     let last = last_position(context, &info.stream_name).await?;
     let mut is_beyond = last < delivered;
     if is_beyond && info.cluster.is_some() {
-        // The consumer's server can store a message a moment before the stream's leader does.
+        // In a cluster, the consumer's server can store a message slightly before the stream leader does, so check
+        // again before reporting.
         sleep(RECHECK_DELAY).await;
         is_beyond = last_position(context, &info.stream_name).await? < delivered;
     }
@@ -77,7 +81,7 @@ async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
     Some(())
 }
 
-/// Returns `None` unless the stream's leader answers.
+/// Returns the stream's last sequence, or `None` if the request failed or the stream has no leader.
 async fn last_position(context: &Context, stream: &str) -> Option<u64> {
     let info = stream_info(context, stream).await?;
     let has_leader = info.get("cluster").is_none_or(|cluster| cluster["leader"].is_string());

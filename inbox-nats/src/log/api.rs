@@ -1,4 +1,5 @@
-//! [`Api`]: the two requests that the log sends. Only leaders answer them, and they change nothing.
+//! [`Api`] wraps the two JetStream API requests that the checkpoint log needs: consumer info and message get. Both are
+//! read-only, and we accept responses only from leaders.
 
 use std::time::Duration;
 
@@ -14,19 +15,21 @@ use tokio::time::{sleep, timeout};
 use super::durable::DurableInfo;
 use crate::connection::API_TIMEOUT;
 
-/// The pause between two tries of a request that may be forbidden.
+/// Interval between attempts when probing for permission to get stored messages.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// After so many tries without an answer, while the consumer's state is readable, the request is forbidden.
+/// If this many probes get no response while consumer info requests succeed, we conclude that the user lacks
+/// permission.
 const PROBES: u32 = 4;
 
-/// The number of tries while the stream may have no leader.
+/// Replaces [`PROBES`] while a replica is unreachable, because a leader election would also explain the missing
+/// responses.
 const PROBES_IN_ELECTION: u32 = 30;
 
 #[derive(Clone, Copy)]
 pub(super) struct Api<'a> {
     pub(super) context: &'a Context,
-    /// The consumer's state at the start.
+    /// The consumer info from startup.
     pub(super) consumer: &'a Info,
 }
 
@@ -38,7 +41,7 @@ impl Api<'_> {
         if !response["config"].is_object() {
             return Err(api_error(&subject, &response));
         }
-        // A leaf node without a cluster names itself as one.
+        // A leaf node that is not clustered reports its own server name as the cluster name.
         let server = self.context.client().server_info();
         let is_in_cluster =
             self.consumer.cluster.is_some() || server.cluster.is_some_and(|name| name != server.server_name);
@@ -47,26 +50,28 @@ impl Api<'_> {
             .ok_or_else(|| Error::new(ErrorKind::Unavailable, format!("the consumer {name} has no leader")))
     }
 
-    /// Returns the message at a position.
+    /// Returns the stored message at stream sequence `position`, if there is one.
     pub(super) async fn message_at(self, position: u64) -> Result<Option<RawMessage>> {
-        // Positions begin at 1, and the server refuses to look for 0.
+        // Stream sequences start at 1, and the server rejects a request for 0.
         if position == 0 {
             return Ok(None);
         }
         self.message(json!({"seq": position})).await
     }
 
-    /// Returns the first position with a message of this subject. `from` has a position or a time.
+    /// Returns the stream sequence of the first message that matches `subject`. `from` is a JSON object that gives the
+    /// starting point as either `seq` or `start_time`.
     pub(super) async fn next_position(self, mut from: Value, subject: &str) -> Result<Option<u64>> {
         from["next_by_subj"] = subject.into();
         Ok(self.message(from).await?.map(|message| message.sequence))
     }
 
-    /// Fails with [`ErrorKind::Denied`] if this user may not get messages. The server shows that only by its silence.
+    /// Fails with [`ErrorKind::Denied`] if the user may not get stored messages. The server does not respond to
+    /// forbidden requests, so we infer this from repeated probes that get no response.
     pub(super) async fn require_permission(self) -> Result<()> {
         let subject = self.message_get_subject();
         let beyond_the_end = json!({"seq": i64::MAX});
-        // Earlier tries stay open, so that a slow answer counts.
+        // Keep earlier probes in flight, so that a slow response still counts as success.
         let mut in_flight = FuturesUnordered::new();
         for tries in 1.. {
             in_flight.push(self.request(&subject, &beyond_the_end));
@@ -92,8 +97,8 @@ impl Api<'_> {
         Ok(())
     }
 
-    /// Returns the subject on which the leader answers. The direct get would not do, because a replica that lacks the
-    /// message may answer it.
+    /// Returns the API subject for reading a stored message from the stream leader. We avoid direct get, because a
+    /// lagging replica could respond that the message does not exist.
     fn message_get_subject(self) -> String {
         format!("STREAM.MSG.GET.{}", self.consumer.stream_name)
     }
@@ -110,7 +115,8 @@ impl Api<'_> {
             .map_err(|error| api_error(&subject, &response).with_source(error))
     }
 
-    /// Sends a request. It never reconnects, because fetches do that if the connection is at fault.
+    /// Sends a JetStream API request. A timeout does not force a reconnect here, because the fetch path already does
+    /// that when the connection is broken.
     async fn request(self, subject: &str, request: &Value) -> Result<Value> {
         let response = async {
             Ok::<_, BoxError>(timeout(API_TIMEOUT, self.context.request(subject.to_owned(), request)).await??)
@@ -122,7 +128,8 @@ impl Api<'_> {
     }
 }
 
-/// Reports a refusal as an outage. If the stream or the consumer is gone, a fetch finds that out.
+/// Converts an API error response to a retryable error. If the stream or consumer was deleted, the next fetch detects
+/// that.
 fn api_error(subject: &str, response: &Value) -> Error {
     let text = format!("the NATS server refused $JS.API.{subject}: {}", response["error"]);
     Error::new(ErrorKind::Unavailable, text)

@@ -1,18 +1,19 @@
-//! [`DurableInfo`]: what the server says about a consumer. It does no I/O.
+//! [`DurableInfo`] interprets the server's consumer info response. Does no I/O.
 
 use serde_json::{Value, json};
 
-/// The API level of nats-server 2.14, which can reset a consumer.
+/// The JetStream API level of nats-server 2.14, the first version that can reset a consumer.
 const RESET_API_LEVEL: u32 = 4;
 
-/// The state of a consumer at one moment.
+/// A snapshot of a durable consumer's configuration and state.
 #[derive(Debug, Clone)]
 pub(super) struct DurableInfo {
-    /// The server's JSON, because the client's types lack newer settings, such as `filter_subjects`.
+    /// The raw JSON response. The async-nats types lack newer settings, such as `filter_subjects`.
     info: Value,
 }
 
-/// Returns why the ack floor of a consumer with these settings does not show which messages are finished.
+/// Returns why this consumer config rules out checkpoints, if it does. Checkpoints need a durable ack floor that
+/// advances only past acked messages.
 pub(super) fn unsupported_setting(config: &Value) -> Option<&'static str> {
     if config["durable_name"].as_str().is_none_or(str::is_empty) {
         Some("it is ephemeral; give it a `durable_name`")
@@ -56,7 +57,8 @@ impl DurableInfo {
     }
 
     pub(super) fn floor(&self) -> u64 {
-        // The ack floor stays behind the start of a new consumer, and behind messages that the filter leaves out.
+        // If nothing is unacked, use the delivered position. The server's ack floor lags behind a new consumer's start
+        // position, and behind messages that the filter excludes.
         if self.info["num_ack_pending"] == 0 {
             self.delivered_until()
         } else {
@@ -64,7 +66,7 @@ impl DurableInfo {
         }
     }
 
-    /// Returns the position at which the consumer was told to begin.
+    /// Returns the configured start sequence, or `None` if the deliver policy does not specify one.
     pub(super) fn start(&self) -> Option<u64> {
         match self.config()["deliver_policy"].as_str() {
             Some("all") => Some(1),
@@ -72,7 +74,8 @@ impl DurableInfo {
         }
     }
 
-    /// Returns a position below which no client has had a delivery. This client may have had the `first_ever_position`.
+    /// Returns a stream sequence below which nothing was ever delivered to any client, if known. `first_ever_position`
+    /// is the sequence of the consumer's very first delivery, if this client received it.
     pub(super) fn first_delivery(&self, first_ever_position: Option<u64>) -> Option<u64> {
         if self.deliveries() == 0 {
             Some(self.floor())
@@ -81,8 +84,8 @@ impl DurableInfo {
         }
     }
 
-    /// Returns where the consumer was told to begin, as a request for a message, which can also name a time. `None` if
-    /// the server cannot move the consumer.
+    /// Returns the consumer's configured start (a sequence or a time) as the body of a message get request. Returns
+    /// `None` if there is no such start, or if the server is too old to reset consumers.
     pub(super) fn configured_start_query(&self) -> Option<Value> {
         let by_time = || Some(json!({"start_time": self.config()["opt_start_time"].as_str()?}));
         let by_position = self.start().map(|start| json!({"seq": start}));
@@ -106,7 +109,7 @@ impl DurableInfo {
         Filter(subjects)
     }
 
-    /// Returns whether the consumer's leader has answered. Other servers of a cluster answer with an old or empty
+    /// Returns whether this response came from the consumer's leader. Other servers in a cluster return stale or empty
     /// state.
     pub(super) fn is_from_leader(&self, is_in_cluster: bool) -> bool {
         match self.info.get("cluster") {
@@ -115,7 +118,8 @@ impl DurableInfo {
         }
     }
 
-    /// Returns whether a server of the consumer has missed a heartbeat, so that the stream may be electing a leader.
+    /// Returns whether one of the consumer's replicas is offline or has missed a heartbeat, in which case the stream
+    /// may be electing a leader.
     pub(super) fn has_unreachable_replica(&self) -> bool {
         const HEARTBEAT_NANOS: u64 = 1_500_000_000;
         let mut replicas = self.info["cluster"]["replicas"].as_array().into_iter().flatten();
@@ -123,7 +127,7 @@ impl DurableInfo {
     }
 }
 
-/// The sorted filter subjects of a consumer. None selects all messages.
+/// A consumer's filter subjects, sorted. An empty list matches all messages.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Filter(Vec<String>);
 
@@ -132,12 +136,13 @@ impl Filter {
         self.0.join(" ")
     }
 
-    /// Reverses [`describe`](Self::describe). Subjects have no spaces.
+    /// Parses the output of [`describe`](Self::describe). Splitting on spaces is safe, because subjects cannot contain
+    /// them.
     pub(super) fn parse(text: &str) -> Self {
         Self(text.split_terminator(' ').map(Into::into).collect())
     }
 
-    /// Returns at least one subject, possibly with wildcards.
+    /// Returns the filter's subject patterns, or the `>` wildcard if the filter is empty.
     pub(super) fn patterns(&self) -> impl Iterator<Item = &str> {
         let all = self.0.is_empty().then_some(">");
         self.0.iter().map(String::as_str).chain(all)

@@ -1,4 +1,5 @@
-//! [`StreamLog`], the [`Log`] of a durable consumer: one partition, whose positions are the stream's sequence numbers.
+//! [`StreamLog`] implements [`Log`] for a durable consumer. The stream is a single partition, and positions are stream
+//! sequences.
 
 mod api;
 mod durable;
@@ -27,25 +28,27 @@ use crate::message::convert_stored;
 
 #[derive(Debug)]
 pub(crate) struct StreamLog {
-    /// The consumer's state at the start.
+    /// The consumer info from startup.
     consumer: Info,
     partition: Arc<str>,
     ids: IdSource,
     shared: Arc<SharedState>,
-    /// The last look that was reported. Shards take turns, so that looks are compared in their order.
+    /// The observation behind the last progress report. Each shard polls for progress separately, so the lock is held
+    /// across the request to ensure that observations are compared in order.
     last: Mutex<Option<Observation>>,
-    /// Whether the settings or permissions allow no checkpoints. It stays set, because the floor may have passed
-    /// unfinished messages meanwhile.
+    /// Set if the consumer's settings or the user's permissions rule out checkpoints. It stays set even if they are
+    /// fixed, because the ack floor may have skipped unfinished messages in the meantime.
     is_off: AtomicBool,
     is_closed: AtomicBool,
     context_hint: Once,
 }
 
 impl StreamLog {
-    /// Returns `None`, and logs why, if the consumer's settings allow no checkpoints.
+    /// Creates the log. Logs a warning and returns `None` if the consumer's settings rule out checkpoints.
     pub(crate) fn new(consumer: &Info, ids: IdSource, shared: Arc<SharedState>) -> Option<Self> {
         if shared.context.get().is_some() {
-            // The first look then comes before the first delivery.
+            // With a context, we can query the server before the first delivery, so we do not need to track which early
+            // deliveries went only to this client.
             shared.deliveries.lock().end_exclusive_run();
         }
         let log = Self {
@@ -62,7 +65,8 @@ impl StreamLog {
         (!log.is_off()).then_some(log)
     }
 
-    /// Gives the deliveries of a fetch their positions and numbers.
+    /// Sets each delivery's log position (its stream sequence) and delivery number (its consumer sequence), unless
+    /// checkpoints are disabled.
     pub(crate) fn assign_positions(&self, deliveries: &mut [Fetched<Receipt>]) {
         if self.shared.context.get().is_none() {
             self.context_hint.call_once(|| {
@@ -114,7 +118,7 @@ impl StreamLog {
         self.api().ok_or_else(|| Error::new(ErrorKind::Unavailable, text))
     }
 
-    /// Returns the filter that was last reported.
+    /// Returns the subject filter from the last progress report, or fetches it from the server if there has been none.
     async fn filter(&self, api: Api<'_>) -> Result<Filter> {
         let reported = self
             .last
@@ -128,7 +132,8 @@ impl StreamLog {
         }
     }
 
-    /// Asks the server. Returns `None` if the consumer's settings have come to allow no checkpoints.
+    /// Fetches the consumer info, and compares it with `before` to detect a reset. Returns `None` if the consumer's
+    /// settings now rule out checkpoints.
     async fn observe(&self, api: Api<'_>, before: Option<&Observation>) -> Result<Option<Observation>> {
         if before.is_none() {
             let allowed = api.require_permission().await;
@@ -152,13 +157,13 @@ impl StreamLog {
         }))
     }
 
-    /// Returns the position from which only this client has had deliveries, if that is known.
+    /// Returns the stream sequence from which all deliveries went to this client, if known.
     ///
-    /// A client that gets its context with its first message cannot look before that. This lets its first checkpoint
-    /// begin with that message all the same.
+    /// A client that obtains its context from the first delivery cannot query the server any earlier. Knowing that no
+    /// other client had those deliveries lets its first checkpoint still start at that first message.
     async fn exclusive_from(&self, durable: &DurableInfo) -> Option<u64> {
         const POLL_INTERVAL: Duration = Duration::from_millis(5);
-        // The last deliveries may be on their way.
+        // The server may count deliveries that are still in transit to us, so wait up to a second for them.
         for _ in 0..10 * PULL_WAIT.as_millis() / POLL_INTERVAL.as_millis() {
             let own = *self.shared.deliveries.lock();
             let from = own.exclusive_from()?;
@@ -198,7 +203,7 @@ impl Log for StreamLog {
     }
 
     async fn progress(&self) -> Result<Vec<LogProgress>> {
-        // Read this flag before the request, so that the answer for a closed log has the last acks.
+        // Read the flag before querying the server, so that a report marked as final includes the last acks.
         let is_closed = self.is_closed.load(Ordering::Acquire);
         let mut last = self.last.lock().await;
         if let Some(api) = self.api().filter(|_| !self.is_off())
@@ -210,7 +215,8 @@ impl Log for StreamLog {
             return Ok(Vec::new());
         };
         let mut progress = self.to_progress(observation);
-        // With other settings, the last progress closes the checkpoint, so that purges do not wait for it.
+        // Also mark the report as final if checkpoints were disabled. That closes the checkpoint, so that purges do not
+        // wait for it to advance.
         progress.is_over = is_closed || self.is_off();
         if let Some(from) = self.exclusive_from(&observation.durable).await {
             progress.shared_until = from;

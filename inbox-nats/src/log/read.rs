@@ -1,7 +1,7 @@
-//! Reads a range of a stream, by asking for many positions at a time.
+//! Reads a range of a stream with concurrent message get requests, one per sequence.
 //!
-//! A temporary consumer would need more permissions, keep or take the messages of some streams, and not show which
-//! positions are deleted.
+//! We avoid a temporary consumer, because it would need more permissions, would affect which messages some streams
+//! retain, and would not show which sequences were deleted.
 
 use std::ops::Range;
 
@@ -15,17 +15,18 @@ use super::api::Api;
 use super::durable::Filter;
 use crate::message::convert_stored;
 
-/// The most requests for one excerpt, so that it does not take long if the filter selects little.
+/// Maximum number of sequences to request for one excerpt. This bounds the latency when the filter matches few
+/// messages.
 const MAX_REQUESTS: u64 = 2_048;
 
-/// The most bytes that open requests may bring. The server drops a client for which it has to buffer 64 MiB, and Base64
-/// adds a third.
+/// Maximum total payload that in-flight requests could return. The server disconnects a client once it has buffered 64
+/// MiB for it, and Base64 encoding adds a third to each payload.
 const MAX_IN_FLIGHT_BYTES: usize = 24 << 20;
 
 const MAX_IN_FLIGHT_REQUESTS: usize = 32;
 
-/// After so many messages of other subjects in a row, the server searches for the next that the filter selects. It does
-/// not say what is deleted on the way, but the stream then seems to keep its messages.
+/// After this many consecutive messages that do not match the filter, we ask the server to skip to the next match.
+/// Skipping does not reveal deleted messages, but a run this long suggests that the stream retains its messages.
 const SEARCH_AFTER_UNSELECTED: u32 = 16;
 
 pub(super) async fn read(
@@ -37,7 +38,8 @@ pub(super) async fn read(
 ) -> Result<Excerpt> {
     let mut excerpt = Excerpt::new(Vec::new(), positions.start);
     if positions.end.saturating_sub(positions.start) > 1 {
-        // A stream deletes its oldest messages by the million.
+        // Jump to the first stored message with a single request. Retention can delete millions of old messages, far
+        // too many to request one by one.
         excerpt.end = next_matching(api, &[">"], positions.clone()).await?;
         excerpt.deleted = excerpt.end - positions.start;
     }
@@ -77,14 +79,14 @@ pub(super) async fn read(
     Ok(excerpt)
 }
 
-/// Returns the position after the last message that the filter selects. It searches by halves, because the stream's
-/// state needs another permission, and ignores the filter.
+/// Returns the sequence after the last message that matches the filter. We use binary search, because the stream info
+/// needs an extra permission and ignores the filter.
 pub(super) async fn end(api: Api<'_>, filter: &Filter) -> Result<u64> {
     let patterns: Vec<&str> = filter.patterns().collect();
     let mut low = 1_u64;
     let mut high = u64::MAX;
     while low < high {
-        // Doubles until it has passed the end.
+        // The upper bound is unknown at first, so double the probe position until it passes the last message.
         let from = low.midpoint(high).min(low.saturating_mul(2));
         match next_matching(api, &patterns, from..high).await? {
             found if found < high => low = found + 1,
@@ -94,7 +96,8 @@ pub(super) async fn end(api: Api<'_>, filter: &Filter) -> Result<u64> {
     Ok(low)
 }
 
-/// Returns the first of these positions that has a message with one of the subjects, or else their end.
+/// Returns the first sequence in `positions` whose message matches one of `subjects`, or `positions.end` if there is
+/// none.
 async fn next_matching(api: Api<'_>, subjects: &[&str], positions: Range<u64>) -> Result<u64> {
     let mut first = positions.end;
     for subject in subjects {

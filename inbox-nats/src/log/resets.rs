@@ -1,11 +1,11 @@
-//! Finds out whether an operator has reset a consumer, which the server does not record.
+//! Detects that an operator has reset a consumer to another position, which the server does not record.
 //!
-//! A reset numbers the deliveries from 1 again. That shows to a client that is running, and to the first that starts
-//! afterwards. If neither has checkpoints, the only trace is that the gap has more messages than there were deliveries.
-//! The consumer counts them before it processes any again.
+//! A reset restarts the consumer sequence at 1. A running client sees that, and so does the first client to start
+//! afterward. If neither keeps checkpoints, the only evidence left is that the checkpoint gap holds more messages than
+//! the server has delivered. The inbox consumer therefore counts a gap's messages before reprocessing any.
 //!
-//! A server that passes messages without delivering them has the same effect. nats-server 2.9.10 does that after a
-//! filter has gained a wildcard.
+//! A server that skips messages without delivering them has the same effect as a reset. nats-server 2.9.10 does so
+//! after a wildcard is added to a consumer's filter.
 
 use inbox_core::Result;
 use serde_json::{Value, json};
@@ -14,26 +14,27 @@ use super::api::Api;
 use super::durable::DurableInfo;
 use crate::delivery::numbers::DeliveryNumbers;
 
-/// The floor has passed messages without their acks.
+/// A detected reset: the consumer's ack floor jumped past messages that were never acked.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Reset {
-    /// Where the consumer began again, if that is known.
+    /// The stream sequence at which the consumer restarted, if known.
     pub(super) start: Option<u64>,
-    /// The floor when this was noticed.
+    /// The ack floor when we detected the reset.
     pub(super) floor: u64,
 }
 
-/// One answer of the server.
+/// One consumer info response, along with what we need to detect a reset by the next one.
 #[derive(Debug)]
 pub(super) struct Observation {
     pub(super) durable: DurableInfo,
-    /// This client's [`DeliveryNumbers::regressions`] before the request.
+    /// The value of [`DeliveryNumbers::regressions`] just before the request was sent.
     pub(super) regressions: u64,
-    /// The last that this client knows of.
+    /// The most recent reset that this client has detected.
     pub(super) reset: Option<Reset>,
 }
 
-/// Returns the last reset. `own` are this client's deliveries after the answer `now`.
+/// Returns the consumer's most recent reset, if we know of one. `before` is the previous observation, and `own` is a
+/// snapshot of this client's delivery numbers, taken after `now` was received.
 pub(super) async fn find(
     api: Api<'_>,
     before: Option<&Observation>,
@@ -49,6 +50,7 @@ pub(super) async fn find(
     }
 }
 
+/// Detects a reset between two observations of the same consumer.
 async fn find_since(
     api: Api<'_>,
     before: &Observation,
@@ -58,7 +60,8 @@ async fn find_since(
     let earlier = &before.durable;
     let has_gone_back = now.deliveries() < earlier.deliveries() || own.regressions > before.regressions;
     let has_skipped = if has_gone_back {
-        // The numbers also go back if the server loses its last state. Unless the floor has risen, that is harmless.
+        // The consumer sequence also goes back if the server loses its latest state. That is harmless unless the ack
+        // floor has advanced.
         now.can_be_reset() && now.floor() > earlier.floor()
     } else {
         let from = earlier.delivered_until();
@@ -72,7 +75,8 @@ async fn find_since(
     }))
 }
 
-/// A consumer was reset if it has passed one of its messages before its first delivery.
+/// Detects a reset without a previous observation. The consumer must have been reset if a matching message lies between
+/// its configured start and its first delivery.
 async fn find_before_first_delivery(
     api: Api<'_>,
     now: &DurableInfo,
@@ -88,7 +92,8 @@ async fn find_before_first_delivery(
     }))
 }
 
-/// Returns whether the stream has a message for the consumer, from a position or time to below `end`.
+/// Returns whether the stream has a message that matches the consumer's filter, starting at `from` (a sequence or a
+/// time) and below the sequence `end`.
 async fn selects_any(api: Api<'_>, durable: &DurableInfo, from: Value, end: u64) -> Result<bool> {
     let filter = durable.filter();
     for subject in filter.patterns() {

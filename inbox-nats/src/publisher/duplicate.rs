@@ -1,4 +1,5 @@
-//! Finds out whether a message that JetStream has dropped as a duplicate really is one. The server compares only ids.
+//! Verifies that a message that JetStream dropped as a duplicate really is one. The server compares only message ids,
+//! so it also drops a different message that reuses an id.
 
 use std::borrow::Cow;
 
@@ -13,12 +14,14 @@ use tokio::time::timeout;
 
 use crate::connection::{API_TIMEOUT, other_domain};
 
-/// The subject under which a message was published. Mappings, imports and transforms change the stored one.
+/// Header that records the subject that we published to. Subject mappings, imports and transforms can change the
+/// subject that the stream stores.
 pub(crate) const SUBJECT_HEADER: &str = "Inbox-Subject";
 
-/// Returns the value of a message's header `Nats-Msg-Id`.
+/// Returns the value to send in the message's `Nats-Msg-Id` header.
 pub(crate) fn id_of(message: &Message) -> Cow<'_, str> {
-    // Receivers trim headers, which could give two messages the same id. The UUID stands for the exact text.
+    // Receivers trim header values, which could make two different ids collide. If the id has surrounding whitespace or
+    // control characters, send its UUID instead, which is derived from the exact text.
     let id = &message.original_id;
     if id.trim() == id && !id.contains(char::is_control) {
         id.into()
@@ -27,7 +30,8 @@ pub(crate) fn id_of(message: &Message) -> Cow<'_, str> {
     }
 }
 
-/// Fails unless the message counts as published.
+/// Handles a publish ack that is flagged as a duplicate. Returns an error if the stored original differs from
+/// `message`, or if the check has to be retried.
 pub(crate) async fn check(context: &Context, message: &Message, ack: &PublishAck) -> Result<()> {
     if ack.sequence == 0 {
         let text = "the cluster knows the id of the message, but has not stored it yet";
@@ -48,7 +52,8 @@ pub(crate) async fn check(context: &Context, message: &Message, ack: &PublishAck
         first = find(&remote, message, ack).await.ok().flatten();
     }
     let Some(first) = first else {
-        // It is most likely a copy, whose dead letter would invite an operator to repeat its effects.
+        // We cannot read the original, so assume a true duplicate, which is the most likely case. A dead letter would
+        // tempt an operator to resend the message and repeat its effects.
         tracing::warn!(
             id = ?message.original_id,
             subject = message.subject,
@@ -82,8 +87,8 @@ fn compare(first: &StreamMessage, message: &Message, stream: &str) -> Result<()>
     Err(Error::new(ErrorKind::InvalidInput, text))
 }
 
-/// Returns the message that `ack` refers to. A work queue has often deleted it by now, and a leaf node has other
-/// streams than its hub.
+/// Fetches the stored message that `ack` refers to. Returns `None` if we cannot find it: a work queue has often deleted
+/// it already, and a leaf node has different streams than its hub.
 async fn find(context: &Context, message: &Message, ack: &PublishAck) -> Result<Option<StreamMessage>, BoxError> {
     let stream = context.get_stream_no_info(&ack.stream).await?;
     match timeout(API_TIMEOUT, stream.get_raw_message(ack.sequence)).await? {

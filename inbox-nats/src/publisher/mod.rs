@@ -29,13 +29,14 @@ use self::positions::ConfirmedPositions;
 use crate::connection::{API_TIMEOUT, Connection, RECHECK_DELAY, Reconnector, is_cluster_unavailable};
 use crate::settings::streams::StreamMonitor;
 
-/// The server closes the connection if a line of the protocol exceeds 4,096 bytes.
+/// Maximum subject length in bytes. The server closes the connection if a protocol line exceeds 4,096 bytes.
 const MAX_SUBJECT: usize = 3_900;
 
-/// How long the first message of a stream waits for the check of its settings, so that a short job also warns.
+/// How long the first publish to a stream waits for the check of the stream's settings, so that even a short-lived
+/// process logs the warnings.
 const FIRST_CHECK_WAIT: Duration = Duration::from_millis(500);
 
-/// The server's errors that concern one message, and that waiting does not cure.
+/// Server errors that are specific to one message and permanent, so retrying would not help.
 const REJECTIONS: [ErrorCode; 10] = [
     ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM,
     ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM,
@@ -49,47 +50,49 @@ const REJECTIONS: [ErrorCode; 10] = [
     ErrorCode::MESSAGE_TTL_DISABLED,
 ];
 
-/// Publishes the messages of an outbox to JetStream, with their ids in the header `Nats-Msg-Id`.
+/// Publishes outbox messages to JetStream, with each message's id in the `Nats-Msg-Id` header.
 ///
-/// A message becomes a dead letter if no stream has its subject, if it is too large, or if a header is not one line of
-/// text. A stream that refuses messages or has no leader counts as an outage. So does a subject whose stream may be on
-/// the other side of a leaf node.
+/// A message becomes a dead letter if no stream covers its subject, if it is too large, or if a header value is not a
+/// single line of text. A stream that is not accepting messages or has no leader counts as an outage. So does a subject
+/// whose stream may be behind a leaf node.
 ///
-/// **By default, a full stream drops its oldest messages and confirms new ones.** The publisher logs a warning for each
-/// such setting. It logs an error if a stream's sequence goes back, as after a power cut without
-/// `sync_interval: always`.
+/// **By default, a full stream accepts new messages and drops its oldest ones.** The publisher logs a warning for each
+/// stream setting that can drop messages. It logs an error if a stream's sequence goes backward, which can happen after
+/// a power failure without `sync_interval: always`.
 ///
-/// Ids must be unique in the whole stream, because it drops a message that has the id of a recent one. To recognize its
-/// own copies, the publisher repeats the subject in the header `Inbox-Subject`.
+/// Ids must be unique across the whole stream, because JetStream drops a message that has the same id as a recent one.
+/// To recognize duplicates of its own messages, the publisher also writes the subject to the `Inbox-Subject` header.
 ///
-/// The NATS user needs permission to publish to the subjects, `$JS.API.STREAM.NAMES` and `$JS.API.STREAM.MSG.GET.*`,
-/// and to subscribe to `_INBOX.>`. The warnings need `$JS.API.STREAM.INFO.*`. If JetStream does not answer and
-/// confirms no other message, the publisher makes the client reconnect.
+/// The NATS user needs permission to publish to the message subjects, `$JS.API.STREAM.NAMES` and
+/// `$JS.API.STREAM.MSG.GET.*`, and to subscribe to `_INBOX.>`. The settings warnings need `$JS.API.STREAM.INFO.*`. If
+/// JetStream stops responding and confirms no other message in the meantime, the publisher forces the client to
+/// reconnect.
 #[derive(Debug, Clone)]
 pub struct JetStreamPublisher {
     context: Context,
-    /// Created at its first use, because the constructor is `const`.
+    /// Initialized lazily, because the constructor is `const`.
     state: OnceLock<Arc<PublisherState>>,
 }
 
 #[derive(Debug, Default)]
 struct PublisherState {
-    /// The streams that have confirmed a message.
+    /// Checks the settings of every stream that has confirmed one of our messages.
     streams: StreamMonitor,
     confirmations: AtomicU64,
     confirmed: ConfirmedPositions,
     reconnector: Reconnector,
 }
 
-/// Why the server has not confirmed a message.
+/// Why a publish was not confirmed.
 enum Failure {
-    /// Either no stream has the subject, or the stream is unavailable.
+    /// No stream responded. Either none covers the subject, or the stream is unavailable.
     NoResponse,
     Other(Error),
 }
 
 impl JetStreamPublisher {
-    /// Creates a publisher. It waits for each confirmation as long as the context's timeout, which is 5 s by default.
+    /// Creates a publisher. Each publish waits for its confirmation for up to the context's timeout, which is 5 s by
+    /// default.
     pub const fn new(context: Context) -> Self {
         Self {
             context,
@@ -104,7 +107,8 @@ impl JetStreamPublisher {
     async fn send(&self, message: &Message, is_connected: bool) -> Result<(), Failure> {
         check_subject(&message.subject).map_err(Failure::Other)?;
         let headers = headers(message).map_err(Failure::Other)?;
-        // Before its first connection, the client only guesses the server's limit on the size.
+        // Do not publish while disconnected. Until its first connection, the client only guesses the server's maximum
+        // payload size, and could reject a valid message as too large.
         if !is_connected {
             return Err(Failure::Other(unavailable(
                 "the client is not connected to a NATS server; it stays so if it is drained or has reached its \
@@ -156,7 +160,8 @@ impl JetStreamPublisher {
         }
     }
 
-    /// Returns whether the JetStream of the context answers that it has no stream for the subject.
+    /// Returns `true` only if the JetStream API confirms that no stream covers `subject`. May force a reconnect if the
+    /// API is unreachable.
     async fn is_stream_missing(&self, subject: &str) -> bool {
         let confirmations = || self.state().confirmations.load(Ordering::Relaxed);
         let client = self.context.client();
@@ -173,7 +178,8 @@ impl JetStreamPublisher {
         match found {
             Ok(Ok(_name)) => false,
             Ok(Err(error)) if !needs_reconnect(&error) => error.kind() == GetStreamByNameErrorKind::NotFound,
-            // The connection works, and a new one would lose the confirmations that other subjects wait for.
+            // Other messages were confirmed in the meantime, so the connection works. Reconnecting would lose the
+            // confirmations still pending for other subjects.
             _ if confirmations() != before => false,
             Ok(Err(_)) | Err(_) => {
                 self.state().reconnector.reconnect(connection).await;
@@ -182,7 +188,8 @@ impl JetStreamPublisher {
         }
     }
 
-    /// Messages cross leaf nodes, but requests to JetStream's API stay in their domain.
+    /// Returns whether the context's JetStream API can see every stream that our messages might reach. Messages cross
+    /// leaf node connections but API requests stay within one domain, so a stream behind a leaf node can look missing.
     async fn sees_all_streams(&self) -> bool {
         let mut remote = self.state().streams.possibly_remote();
         let mut names = self.context.stream_names();
@@ -192,12 +199,13 @@ impl JetStreamPublisher {
             };
             remote.remove(&name);
         }
-        // With a context for another domain, the application has said where its streams are.
+        // If our server has a domain, streams may exist in other domains. We trust the lookup only if the application
+        // pointed the context at another domain, which tells us where its streams are.
         let server = self.context.client().server_info();
         let Some(own) = server.domain.filter(|own| !own.is_empty()) else {
             return true;
         };
-        // The client's `query_account` cannot read the answer of nats-server 2.9.
+        // Send a raw request, because `query_account` in async-nats cannot parse the response of nats-server 2.9.
         let account: Result<Value, _> = self.context.request("INFO", &json!({})).await;
         account.is_ok_and(|account| account["domain"].as_str().is_some_and(|asked| asked != own))
     }
@@ -234,7 +242,8 @@ impl From<PublishError> for Failure {
             .source()
             .and_then(|source| source.downcast_ref::<jetstream::Error>());
         let is_rejected = match error.kind() {
-            // A plain subscriber of the subject turns "no responders" into a timeout.
+            // Treat a timeout like a missing stream. If a core NATS subscriber listens on the subject, we get a timeout
+            // instead of "no responders".
             PublishErrorKind::StreamNotFound | PublishErrorKind::TimedOut => return Self::NoResponse,
             PublishErrorKind::MaxPayloadExceeded => true,
             _ => response.is_some_and(|response| REJECTIONS.contains(&response.error_code())),

@@ -1,4 +1,5 @@
-//! [`ConfirmedPositions`]: notices a stream that has lost confirmed messages, because it uses their positions again.
+//! [`ConfirmedPositions`] detects that a stream has lost confirmed messages, by noticing when it reuses their
+//! sequences.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -7,11 +8,11 @@ use async_nats::jetstream::publish::PublishAck;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// The shortest time between two errors of one stream. Two streams with the same name and domain would cause one in
-/// each batch.
+/// Minimum interval between error logs for one stream. Without it, two streams that share a name and domain would
+/// trigger the error in every batch.
 const ERROR_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The highest position that each stream has confirmed, by its domain and name.
+/// The highest sequence that each stream has confirmed, keyed by domain and stream name.
 #[derive(Debug, Default)]
 pub(crate) struct ConfirmedPositions(Mutex<HashMap<(String, String), Highest>>);
 
@@ -23,8 +24,8 @@ struct Highest {
 }
 
 impl ConfirmedPositions {
-    /// Notes that a message was stored, which was sent at this time or later. A duplicate has the position of its first
-    /// copy, so it must not be noted.
+    /// Records the ack of a message sent no earlier than `sent_at`, and logs an error if the stream's sequence went
+    /// backward. Do not pass acks of duplicates, which carry the original message's older sequence.
     pub(crate) fn record(&self, ack: PublishAck, sent_at: Instant) {
         let now = Instant::now();
         let mut streams = self.0.lock();
@@ -34,7 +35,8 @@ impl ConfirmedPositions {
             reported_at: None,
         });
         if ack.sequence <= highest.position {
-            // Messages that are under way together are confirmed in any order.
+            // Concurrent publishes can be confirmed in any order. A lower sequence is suspicious only if the message
+            // was sent after we saw the higher one.
             if sent_at <= highest.known_since {
                 return;
             }

@@ -1,4 +1,4 @@
-//! Finds the settings with which JetStream drops or changes messages. Only [`streams`] asks the server.
+//! Detects consumer and stream settings that make JetStream drop or alter messages. Only [`streams`] does I/O.
 
 pub(crate) mod streams;
 
@@ -7,7 +7,7 @@ use std::time::Duration;
 use async_nats::jetstream::consumer::{AckPolicy, Info};
 use serde_json::Value;
 
-/// Returns why the inbox cannot use a consumer.
+/// Returns why the inbox cannot use this consumer, or `None` if its settings are acceptable.
 pub(crate) fn unsuitable(info: &Info) -> Option<String> {
     let problem = if info.config.ack_policy != AckPolicy::Explicit {
         "does not require an acknowledgement for each message; create one with `AckPolicy::Explicit`"
@@ -40,10 +40,11 @@ pub(crate) fn consumer_warnings(info: &Info) -> impl Iterator<Item = &'static st
         .filter_map(|(applies, text)| applies.then_some(text))
 }
 
-/// Returns a warning for each setting of a stream that can lose confirmed messages. `info` is the server's JSON,
-/// because the client's types lack newer settings.
+/// Returns a warning for each stream setting that can lose confirmed messages. `info` is the raw JSON response, because
+/// the async-nats types lack newer settings.
 ///
-/// `max_age` is not among them, because a stream needs it if records are deleted.
+/// `max_age` causes no warning. Applications that purge old inbox records need it, so that the stream cannot redeliver
+/// a message whose record is gone.
 pub(crate) fn stream_warnings(info: &Value) -> impl Iterator<Item = &'static str> + use<> {
     let config = &info["config"];
     let is_limited = |name: &str| config[name].as_i64() > Some(0);

@@ -1,4 +1,4 @@
-//! [`StreamMonitor`]: reads the settings of the streams in use, and warns of those that drop messages.
+//! [`StreamMonitor`] periodically checks the settings of the streams in use, and warns about those that drop messages.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -14,11 +14,11 @@ use tracing::Instrument;
 use crate::connection::{API_TIMEOUT, other_domain};
 use crate::settings;
 
-/// The time between two looks at a stream.
+/// Interval between checks of a stream's settings.
 const INTERVAL: Duration = Duration::from_secs(60);
 
-/// The time between two looks if none has succeeded yet. It is long, because the server logs each request that the user
-/// may not send.
+/// Interval between checks if none has ever succeeded, which usually means a missing permission. It is long because the
+/// server logs every forbidden request.
 const DENIED_INTERVAL: Duration = Duration::from_secs(3_600);
 
 #[derive(Debug, Clone, Default)]
@@ -27,15 +27,17 @@ pub(crate) struct StreamMonitor(Arc<Mutex<HashMap<String, Stream>>>);
 #[derive(Debug)]
 struct Stream {
     next_check: Instant,
-    /// Whether the JetStream of the context has described it.
+    /// Whether the context's own JetStream API has returned this stream's info, which shows that the stream is not
+    /// behind a leaf node.
     is_local: bool,
-    /// The warnings of the last look that succeeded.
+    /// The warnings from the last successful check, or `None` if no check has succeeded yet.
     warnings: Option<HashSet<&'static str>>,
 }
 
 impl StreamMonitor {
-    /// Notes that a stream is in use, and looks at it in a task if that is due. The user may lack the permission, and
-    /// then gets no answer. Returns the task of the first look.
+    /// Records that a stream is in use, and checks its settings if a check is due. The check runs in a background task,
+    /// because the server never responds if the user lacks permission. Returns the task's handle for a stream's first
+    /// check only.
     pub(crate) fn record(&self, context: &Context, name: &str, domain: &str) -> Option<JoinHandle<()>> {
         let now = Instant::now();
         let mut streams = self.0.lock();
@@ -61,7 +63,8 @@ impl StreamMonitor {
         is_first.then_some(task)
     }
 
-    /// Returns the streams that may belong to another JetStream than that of the context.
+    /// Returns the streams that the context's own JetStream API has never reported, and that may therefore be behind a
+    /// leaf node.
     pub(crate) fn possibly_remote(&self) -> HashSet<String> {
         let streams = self.0.lock();
         let remote = streams.iter().filter(|(_, stream)| !stream.is_local);
