@@ -18,18 +18,20 @@ use crate::message::format::ID_HEADER;
 use crate::message::system_attributes::SystemAttributes;
 use crate::settings::SettingsCheck;
 
-/// A standard or FIFO queue of SQS, for a [`Consumer`](inbox_consumer::Consumer). Any number of processes can share it.
+/// Connects a standard or FIFO SQS queue to a [`Consumer`](inbox_consumer::Consumer). Any number of processes can share
+/// the queue.
 ///
 /// An ack deletes the message. The client needs `sqs:ReceiveMessage`, `sqs:DeleteMessage` and
-/// `sqs:ChangeMessageVisibility`. With `sqs:GetQueueAttributes`, the first fetch also warns of settings that lose
-/// messages.
+/// `sqs:ChangeMessageVisibility`. If it also has `sqs:GetQueueAttributes`, the first fetch warns about queue settings
+/// that can lose messages.
 ///
-/// A request receives up to ten messages, but only if the consumer has room for them. So give it a
-/// [batch size](inbox_consumer::Consumer::batch) or [prefetch](inbox_consumer::Consumer::prefetch) of ten or more. An
-/// idle consumer sends three requests per minute.
+/// One request can receive up to ten messages, but the broker asks only for as many as the consumer has capacity for.
+/// To fill each request, set a [batch size](inbox_consumer::Consumer::batch) or
+/// [prefetch](inbox_consumer::Consumer::prefetch) of at least ten. An idle consumer sends three requests per minute.
 ///
-/// To keep the order of a FIFO queue's message groups, call
-/// [`in_order_of_keys`](inbox_consumer::Consumer::in_order_of_keys). SQS has no log, so there are no checkpoints.
+/// To preserve the order within a FIFO queue's message groups, call
+/// [`in_order_of_keys`](inbox_consumer::Consumer::in_order_of_keys). SQS cannot replay deleted messages, so checkpoints
+/// are not available.
 pub struct Sqs {
     queue: Arc<Queue>,
     visibility: Arc<VisibilityBatcher>,
@@ -42,15 +44,15 @@ pub struct Sqs {
 }
 
 impl Sqs {
-    /// Creates a broker for the queue with this URL. It sends no request before the consumer runs.
+    /// Creates a broker for the queue at `queue_url`. No request is sent until the consumer runs.
     ///
-    /// The client's credentials, region and retries apply. Its time limits do not apply to receives, which wait for up
-    /// to 20 seconds.
+    /// The broker uses the client's credentials, region and retry settings. The client's timeouts do not apply to
+    /// receive requests, which long-poll for up to 20 seconds.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the URL is not that of a queue,
-    /// or names another region than the client's.
+    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if `queue_url` is not a queue URL, or
+    /// if its region differs from the client's.
     pub fn new(client: Client, queue_url: impl Into<String>) -> Result<Self> {
         let url = QueueUrl::new(queue_url.into(), &client)?;
         let queue = Arc::new(Queue::new(client, url));
@@ -67,7 +69,7 @@ impl Sqs {
         })
     }
 
-    /// Sets where the id of a message is. The default is the attribute [`Message-Id`](ID_HEADER).
+    /// Sets where message ids come from. The default is the [`Message-Id`](ID_HEADER) attribute.
     ///
     /// If the producer sets no id, see [`SQS_ID_HEADER`](crate::SQS_ID_HEADER) and
     /// [`SNS_ID_HEADER`](crate::SNS_ID_HEADER).
@@ -77,33 +79,36 @@ impl Sqs {
         self
     }
 
-    /// Takes each message out of the envelope in which SNS delivers it. Call this if the queue's subscriptions do not
-    /// have raw message delivery. A message without an envelope then becomes a dead letter.
+    /// Extracts each message from its SNS JSON envelope. Call this if the queue's SNS subscriptions do not use raw
+    /// message delivery. A message without an envelope then becomes a dead letter.
     ///
-    /// The envelope's fields become the headers [`Sns-Message-Id`](crate::SNS_ID_HEADER), `Sns-Topic-Arn` and
-    /// `Sns-Subject`. Its signature is not checked, so let only the topic send to the queue.
+    /// The envelope's fields become the [`Sns-Message-Id`](crate::SNS_ID_HEADER), `Sns-Topic-Arn` and `Sns-Subject`
+    /// headers. The envelope's signature is not verified, so allow only the topic to send to the queue.
     #[must_use]
     pub const fn unwrap_sns(mut self) -> Self {
         self.body_format = BodyFormat::SnsEnvelope;
         self
     }
 
-    /// Shows SQS's own attributes, where a message has them, as the headers `AWS.MessageDeduplicationId`,
-    /// `AWS.MessageGroupId`, `AWS.SequenceNumber`, `AWS.SenderId` and `AWS.TraceHeader`. Headers of these names from
-    /// the producer are dropped. A sampled trace of X-Ray also becomes the `traceparent`, unless the message has one.
+    /// Exposes SQS system attributes, when present, as message headers.
     ///
-    /// **This changes an id or a fingerprint that you derive from all headers**, so make such a function skip the added
-    /// ones first.
+    /// The headers are `AWS.MessageDeduplicationId`, `AWS.MessageGroupId`, `AWS.SequenceNumber`, `AWS.SenderId` and
+    /// `AWS.TraceHeader`. Producer headers with these names are dropped. A sampled X-Ray trace is also converted to a
+    /// `traceparent` header, unless the message already has one.
+    ///
+    /// **This changes any id or fingerprint that you derive from all headers.** Before you enable it, update that
+    /// function to skip the added headers.
     #[must_use]
     pub const fn system_attributes(mut self) -> Self {
         self.system_attributes = SystemAttributes::Shown;
         self
     }
 
-    /// Sets how long the messages of a crashed process stay hidden. The default is 30 seconds, whatever the queue's
-    /// setting. It is rounded up to whole seconds, and limited to between one second and 12 hours.
+    /// Sets the visibility timeout, which determines how soon the messages of a crashed process are redelivered.
     ///
-    /// Handlers may take longer, because the consumer extends this time.
+    /// The default is 30 seconds, regardless of the queue's own setting. The value is rounded up to whole seconds, and
+    /// clamped to between one second and 12 hours. Handlers may run longer, because the consumer keeps extending the
+    /// timeout.
     #[must_use]
     pub fn visibility_timeout(mut self, timeout: Duration) -> Self {
         let timeout = timeout.clamp(Duration::from_secs(1), MAX_VISIBILITY);
@@ -166,7 +171,7 @@ impl Broker for Sqs {
         Some(self.ids.clone())
     }
 
-    /// Names the queue instead of its URL, because one queue has several URLs.
+    /// Identifies the queue by name, because the same queue can have several URLs.
     fn source(&self) -> Option<String> {
         Some(format!("SQS queue {:?}", self.queue.name()))
     }

@@ -1,4 +1,4 @@
-//! What the errors of AWS mean, by their codes.
+//! Classifies AWS errors by code, and converts them to inbox errors.
 
 use std::error::Error as StdError;
 use std::time::Duration;
@@ -7,7 +7,7 @@ use aws_sdk_sqs::error::{ProvideErrorMetadata, SdkError};
 use inbox_core::{BoxError, Error, ErrorKind};
 use tokio::time::timeout;
 
-/// The time limit for an answer, including the SDK's own retries.
+/// Timeout for one AWS request, including the SDK's own retries.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -19,17 +19,18 @@ pub(crate) enum Cause {
     /// The queue or topic does not exist.
     Missing,
     Throttled,
-    /// AWS refuses what a message contains, or its size.
+    /// AWS rejected a message's content or size.
     Content,
-    /// SNS has one code for a wrong topic and a wrong message.
+    /// An invalid parameter. SNS uses the same code for a bad topic ARN and a bad message.
     Parameter,
-    /// The delivery has ended.
+    /// The receipt handle is no longer valid, or the message is no longer in flight.
     Receipt,
     Other,
 }
 
 impl Cause {
-    /// SQS has two names for most errors: that of its JSON protocol, and an older one.
+    /// Classifies an AWS error code. Most SQS errors have two codes, one from the JSON protocol and a legacy one, so we
+    /// match both.
     fn from_code(code: &str) -> Self {
         match code.strip_prefix("AWS.SimpleQueueService.").unwrap_or(code) {
             "AccessDenied" | "AccessDeniedException" | "AuthorizationError" | "NotAuthorized" => Self::Permission,
@@ -77,7 +78,7 @@ impl Failure {
         }
     }
 
-    /// Describes an entry that has failed in a batch whose request has worked.
+    /// Creates a failure from an AWS error code and message, for a request or for one entry of a batch.
     pub(crate) fn from_code(code: &str, text: Option<&str>) -> Self {
         Self {
             cause: Cause::from_code(code),
@@ -85,9 +86,10 @@ impl Failure {
         }
     }
 
-    /// Returns an error that begins with "cannot" and the action. `permission` is the action's name in IAM.
+    /// Converts the failure to an error of the form "cannot {action}; {advice}". `permission` is the IAM action to
+    /// suggest if access was denied.
     ///
-    /// Its kind is never `InvalidInput`, which would make a dead letter.
+    /// The error kind is never `InvalidInput`, because that would dead-letter the message.
     pub(crate) fn into_error(self, action: &str, permission: &str) -> Error {
         let (kind, advice) = match self.cause {
             Cause::Permission => (ErrorKind::Denied, &*format!("allow {permission} in the IAM policy")),
@@ -118,13 +120,13 @@ impl Failure {
         Error::new(kind, format!("cannot {action}; {advice}")).with_source(self.source)
     }
 
-    /// Returns the error of a message that AWS will never accept.
+    /// Converts the failure to a permanent `InvalidInput` error, for a message that AWS will never accept.
     pub(crate) fn into_rejection(self, text: String) -> Error {
         Error::new(ErrorKind::InvalidInput, text).with_source(self.source)
     }
 }
 
-/// Waits at most `limit` for the answer to a request. By default, the SDK would wait for ever.
+/// Awaits an SDK request for at most `limit`, and classifies its error. By default, the SDK would wait forever.
 pub(crate) async fn with_timeout<T, E>(
     limit: Duration,
     request: impl Future<Output = Result<T, SdkError<E>>>,
@@ -142,8 +144,8 @@ where
     })
 }
 
-/// Returns one result per entry of a batch, whose entries have their positions as ids. Only an entry that AWS lists as
-/// successful has worked.
+/// Converts a batch response to one result per entry, in request order. Each entry's id must be its index in the batch.
+/// An entry that the response does not mention counts as failed.
 pub(crate) fn entry_results<'a>(
     count: usize,
     successful: impl Iterator<Item = &'a str>,

@@ -1,10 +1,13 @@
-//! [`Poller`]: receives messages in the background, and keeps them hidden until a fetch takes them.
+//! [`Poller`] receives messages in background tasks, and keeps extending their visibility timeout until a fetch takes
+//! them.
 //!
-//! A poll outlasts its fetch, because the consumer waits for a fetch at its shutdown. But only a fetch begins one. So
-//! while the store is down or the group is paused, no receive counts are used up.
+//! Polls run in the background so that fetches can return quickly, because the consumer's shutdown waits for the
+//! current fetch. Only a fetch starts a poll, however, so we do not use up receive counts while the store is down or
+//! the group is paused.
 //!
-//! No message that has arrived is ever dropped or passed over, even if SQS has given it to another process since. Each
-//! answer of a FIFO queue begins with the oldest messages of its groups, so this keeps their order.
+//! We never drop or skip a buffered message, even if SQS has since redelivered it to another process. Every response
+//! from a FIFO queue starts with the oldest messages of each group, so returning everything in arrival order preserves
+//! the order within each group.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -25,26 +28,28 @@ use crate::delivery::convert::Delivery;
 use crate::delivery::receipt::{Receipt, ReceiptTracker};
 use crate::delivery::visibility::VisibilityBatcher;
 
-/// How long a poll of an idle consumer waits for a message. SQS allows no more.
+/// Long-poll duration for an idle consumer. This is the maximum that SQS allows.
 const LONG_WAIT: Duration = Duration::from_secs(20);
 
-/// How long other polls wait. SQS can give messages to a poll that was abandoned, so a shutdown waits for these.
+/// Poll duration unless the consumer is idle. It is short because shutdown waits for these polls: SQS can still hand
+/// messages to a poll that we have abandoned.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a fetch waits for a message.
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 
-/// How long a fetch collects answers from a backlog. With one answer per fetch, each transaction would have ten
-/// messages.
+/// How long a fetch keeps collecting responses when the queue has a backlog. Returning after the first response would
+/// limit each transaction to ten messages.
 const GATHER_TIME: Duration = Duration::from_millis(30);
 
 pub(crate) struct Poller {
     receiver: Arc<Receiver>,
-    /// The open polls, and the task that keeps messages hidden. Dropping the set ends them.
+    /// The in-flight polls, and the task that extends the visibility of buffered messages. Dropping the set aborts
+    /// them.
     tasks: Mutex<JoinSet<()>>,
 }
 
-/// What the tasks of the polls share with the fetches.
+/// State shared between the background poll tasks and `fetch`.
 struct Receiver {
     queue: Arc<Queue>,
     visibility: Arc<VisibilityBatcher>,
@@ -58,20 +63,21 @@ struct State {
     status: QueueStatus,
     in_flight: Vec<Poll>,
     buffered: VecDeque<Delivery>,
-    /// The bytes of the largest message in the latest answer that had any.
+    /// Size in bytes of the largest message in the latest non-empty response. Used to estimate how many messages fit in
+    /// a fetch's byte limit.
     largest_message: usize,
 }
 
-/// What the latest answer has shown.
+/// The state of the queue, according to the latest receive response.
 #[derive(Default)]
 enum QueueStatus {
     #[default]
     Unknown,
-    /// One poll has failed after others had worked. That is no outage yet.
+    /// A single poll failed with a retryable error after a successful one. We do not report an outage yet.
     Interrupted,
     Failing(Error),
     Empty,
-    /// The queue has messages for this many polls at a time.
+    /// The queue has messages. The value is how many concurrent polls to run.
     HasMessages(usize),
 }
 
@@ -96,7 +102,7 @@ impl Poller {
         }
     }
 
-    /// Waits briefly for messages, which are hidden for `hide_for`. Cancel safe.
+    /// Waits briefly for messages. `hide_for` is the visibility timeout to request for them. Cancel safe.
     pub(crate) async fn fetch(&self, limit: FetchLimit, hide_for: Duration) -> Result<Vec<Delivery>> {
         let deadline = Instant::now() + FETCH_WAIT;
         let _ = timeout(GATHER_TIME, self.gather(limit, hide_for)).await;
@@ -114,7 +120,7 @@ impl Poller {
         }
     }
 
-    /// Begins polls, and replaces them for as long as the queue has a backlog and the limit has room.
+    /// Starts polls, and keeps replacing completed ones while the queue has a backlog and `limit` is not yet reached.
     async fn gather(&self, limit: FetchLimit, hide_for: Duration) {
         loop {
             let poll_done = self.receiver.poll_done.notified();
@@ -139,7 +145,7 @@ impl Poller {
         }
     }
 
-    /// Ends the polls, and returns the messages that no fetch has taken to the queue.
+    /// Stops polling, and makes the buffered messages that no fetch has taken visible in the queue again.
     pub(crate) async fn close(&self) -> Result<()> {
         let Receiver { state, poll_done, .. } = &*self.receiver;
         let short_polls = async {
@@ -164,8 +170,8 @@ impl Poller {
 impl Receiver {
     async fn poll(self: Arc<Self>, poll: Poll, hide_for: Duration) {
         let requested_at = Instant::now();
-        // Catch a panic, or the poll would count as open for ever. The client runs the application's code, such as for
-        // credentials.
+        // Catch panics, or this poll would count as in flight forever. The SDK can call application code, such as a
+        // credentials provider.
         let received = AssertUnwindSafe(self.queue.receive(poll.count, poll.wait, hide_for)).catch_unwind();
         let panicked = |_| Err(Error::new(ErrorKind::Unavailable, "the client of SQS has panicked"));
         let response = received.await.unwrap_or_else(panicked).map(|messages| {
@@ -179,9 +185,11 @@ impl Receiver {
         self.poll_done.notify_waiters();
     }
 
-    /// Extends the messages that the consumer does not know yet, in an endless loop.
+    /// Periodically extends the visibility timeout of buffered messages, which the consumer cannot do until it has
+    /// fetched them. Runs until aborted.
     async fn extend_buffered(self: Arc<Self>, hide_for: Duration) {
-        // Extend often enough that a message has time left for the consumer's first extension.
+        // Extend well before the timeout, so that a just-fetched message stays invisible until the consumer's own first
+        // extension.
         let interval = hide_for / 4;
         sleep(interval).await;
         loop {
@@ -196,7 +204,8 @@ impl Receiver {
 }
 
 impl State {
-    /// Returns another poll, if the limit has room for its messages and the queue seems to have them.
+    /// Returns the next poll to start, or `None` if buffered and requested messages already cover `limit`, or enough
+    /// polls are in flight for the queue's backlog.
     fn next_poll(&self, limit: FetchLimit, holds_messages: bool) -> Option<Poll> {
         let (parallel, wait) = match self.status {
             QueueStatus::HasMessages(parallel) => (parallel, SHORT_WAIT),
@@ -207,7 +216,8 @@ impl State {
         };
         let wanted = limit.messages.min((limit.bytes / self.largest_message.max(1)).max(1));
         let expected = self.buffered.len() + self.in_flight.iter().map(|poll| poll.count).sum::<usize>();
-        // A full request costs no more than one for the rest. A low limit is kept, because its handlers may be slow.
+        // Request a full batch even if we need fewer messages, because AWS charges the same. Stay within a limit
+        // smaller than one batch, though, because it suggests that handlers are slow.
         let count = if wanted < MAX_BATCH_LEN {
             wanted.saturating_sub(expected)
         } else {
@@ -246,13 +256,14 @@ impl State {
         self.buffered.extend(deliveries);
     }
 
-    /// Returns what a fetch returns now, or `None` if it waits for an answer.
+    /// Returns the result of the current fetch, or `None` if it should keep waiting for a poll.
     fn result(&mut self, limit: FetchLimit, is_past_deadline: bool) -> Option<Result<Vec<Delivery>>> {
         if !self.buffered.is_empty() {
             return Some(Ok(self.take(limit)));
         }
         match &self.status {
-            // An empty list would say that SQS works.
+            // Wait for the first response even past the deadline. The consumer would take an empty result as proof that
+            // SQS is reachable.
             QueueStatus::Unknown if !self.in_flight.is_empty() => None,
             _ if !is_past_deadline && !self.in_flight.is_empty() => None,
             QueueStatus::Failing(error) => Some(Err(error.clone())),

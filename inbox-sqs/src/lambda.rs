@@ -1,4 +1,4 @@
-//! [`read_lambda_record`]: a message as AWS Lambda passes it to a function.
+//! [`read_lambda_record`] converts a record of an AWS Lambda SQS event to an inbox message.
 
 use aws_sdk_sqs::primitives::Blob;
 use aws_sdk_sqs::types::{self, MessageAttributeValue};
@@ -14,11 +14,11 @@ use crate::message::system_attributes::SystemAttributes;
 
 const ADVICE: &str = "pass an unchanged element of `Records`, from an event of SQS";
 
-/// Reads one of the `Records` of the event that AWS Lambda passes to a function for a queue.
+/// Converts one element of `Records` in an AWS Lambda SQS event to a message.
 ///
-/// The message has the id, payload, subject, key and headers that [`Sqs`](crate::Sqs) would give it by default. SQS's
-/// own attributes stay in the record's `attributes`. A subscription of SNS needs raw message delivery.
-/// `examples/aws/lambda.rs` has a whole function.
+/// The message has the same id, payload, subject, key and headers as it would from an [`Sqs`](crate::Sqs) broker with
+/// default settings. SQS system attributes are not copied to headers; read them from the record's `attributes`. An SNS
+/// subscription must use raw message delivery. See `examples/aws/lambda.rs` for a complete function.
 ///
 /// ```
 /// use inbox_consumer::IdSource;
@@ -37,7 +37,7 @@ const ADVICE: &str = "pass an unchanged element of `Records`, from an event of S
 ///
 /// # Errors
 ///
-/// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if this is no record from SQS, if the
+/// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if `record` is not an SQS record, if the
 /// message cannot be decoded, or if `ids` finds no id.
 pub fn read_lambda_record(record: &Value, ids: &IdSource) -> Result<Message> {
     let queue = text(record, "eventSourceARN")?.rsplit(':').next().unwrap_or_default();

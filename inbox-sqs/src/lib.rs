@@ -1,5 +1,5 @@
-//! Consumes messages from **Amazon SQS** with the [consumer of the inbox pattern](inbox_consumer::Consumer), and
-//! publishes those of an outbox to SQS or **Amazon SNS**.
+//! Consumes messages from **Amazon SQS** with the [inbox consumer](inbox_consumer::Consumer), and publishes outbox
+//! messages to SQS or **Amazon SNS**.
 //!
 //! ```no_run
 //! use inbox_consumer::Consumer;
@@ -23,18 +23,20 @@
 //! }
 //! ```
 //!
-//! This crate turns on no HTTP client in AWS's SDK. Your own dependency on `aws-config` does that by default.
+//! This crate does not enable an HTTP client in the AWS SDK. Your own dependency on `aws-config` enables one by
+//! default.
 //!
 //! # Messages
 //!
-//! The attributes of a message are its headers, and its id is the attribute [`Message-Id`](ID_HEADER). Its subject is
-//! the attribute `Inbox-Subject`, or else the name of the queue. On a FIFO queue, its [key](inbox_core::Message::key)
-//! is its message group.
+//! SQS message attributes become headers, and the [`Message-Id`](ID_HEADER) attribute supplies the message id. The
+//! subject comes from the `Inbox-Subject` attribute, and defaults to the queue name. On a FIFO queue, the message group
+//! is the message's [key](inbox_core::Message::key).
 //!
-//! [`Sqs::system_attributes`] adds SQS's own attributes to the headers, and continues traces of X-Ray.
+//! [`Sqs::system_attributes`] adds SQS system attributes to the headers, and propagates X-Ray traces.
 //!
-//! The publishers send text as it is. Another payload is sent in base64, with the attribute `Inbox-Encoding`. Headers
-//! that cannot be attributes of text share the attribute `Inbox-Headers`. [`Sqs`] reverses both.
+//! The publishers send text payloads unchanged. Other payloads are base64-encoded and marked with the `Inbox-Encoding`
+//! attribute. Headers that cannot be sent as string attributes are packed into the `Inbox-Headers` attribute. [`Sqs`]
+//! decodes both.
 
 mod broker;
 mod connection;
@@ -46,10 +48,10 @@ mod message;
 mod publisher;
 mod settings;
 
-/// AWS's client for SNS.
+/// The AWS SDK for SNS.
 #[doc(no_inline)]
 pub use aws_sdk_sns;
-/// AWS's client for SQS.
+/// The AWS SDK for SQS.
 #[doc(no_inline)]
 pub use aws_sdk_sqs;
 pub use broker::Sqs;

@@ -1,4 +1,4 @@
-//! [`SettingsCheck`]: names the settings of a queue that lose messages.
+//! [`SettingsCheck`] warns about queue settings that can lose messages.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,13 +11,15 @@ use tokio::time::Instant;
 
 use crate::connection::queue::Queue;
 
-/// The default of SQS. A shorter retention may not outlast an outage over a weekend.
+/// We warn if the queue's retention period is below this, the SQS default. A shorter period may not outlast a weekend
+/// outage.
 const MIN_RETENTION: Duration = Duration::from_hours(4 * 24);
 
-/// Restarts, crashes and lost answers all count as receives, also of messages that never ran.
+/// We warn if the redrive policy's `maxReceiveCount` is below this. Restarts, crashes and lost responses all increase
+/// the receive count, even for messages that never reached a handler.
 const MIN_RECEIVE_COUNT: u64 = 100;
 
-/// The time between two tries, if SQS does not answer.
+/// Delay before retrying a failed request for the queue's settings.
 const RETRY_INTERVAL: Duration = Duration::from_secs(30);
 
 #[derive(Default)]
@@ -32,7 +34,8 @@ enum Progress {
 }
 
 impl SettingsCheck {
-    /// Logs the warnings, unless it has done so. A failure must not keep the consumer from working.
+    /// Checks the queue's settings and logs any warnings, unless that has already been done. Errors are not returned,
+    /// because a failed check must not stop the consumer. A later call retries instead.
     pub(crate) async fn run_once(&self, queue: &Queue) {
         match *self.0.lock() {
             Progress::Done => return,
@@ -90,7 +93,7 @@ fn warnings(settings: &HashMap<QueueAttributeName, String>) -> Vec<String> {
     warnings
 }
 
-/// The count can be a number or a text.
+/// Extracts `maxReceiveCount` from a redrive policy, where it can be a JSON number or a string.
 fn max_receive_count(policy: &str) -> Option<u64> {
     let policy: Value = serde_json::from_str(policy).ok()?;
     let count = policy.get("maxReceiveCount")?;

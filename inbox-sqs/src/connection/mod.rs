@@ -1,4 +1,4 @@
-//! Sends requests through the application's client, and repeats those that the SDK does not.
+//! Sends requests through the application's AWS client, and adds the retries that the SDK lacks.
 
 pub(crate) mod queue;
 pub(crate) mod region;

@@ -1,4 +1,4 @@
-//! [`Queue`]: the requests of a consumer to SQS.
+//! [`Queue`] sends the consumer's SQS requests.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -18,18 +18,18 @@ use super::region;
 use super::retries::{self, BatchResult};
 use crate::error::{Cause, Failure, REQUEST_TIMEOUT, entry_results, with_timeout};
 
-/// The most messages in one request.
+/// The AWS limit on messages per batch request.
 pub(crate) const MAX_BATCH_LEN: usize = 10;
 
-/// The most receives at a time. Each needs a connection.
+/// Maximum number of concurrent receive requests. Each needs its own connection.
 pub(crate) const MAX_CONCURRENT_RECEIVES: usize = 32;
 
-/// The most requests of another kind at a time. Deletes come in bursts, and the consumer stops fetching if they fall
-/// behind.
+/// Maximum number of concurrent batch requests for deletes, visibility changes or sends. It is higher than the receive
+/// limit, because deletes come in bursts and the consumer stops fetching if they fall behind.
 const MAX_CONCURRENT_BATCHES: usize = 2 * MAX_CONCURRENT_RECEIVES;
 
-/// For this long, an answer shows that SQS can be reached. It is above the longest poll, so an idle consumer sends no
-/// pings.
+/// How long a successful request counts as proof that SQS is reachable, so that `ping` need not send one. This is
+/// longer than a long poll, so an idle consumer never sends pings.
 const PING_AFTER_IDLE: Duration = Duration::from_secs(25);
 
 /// The URL of a queue.
@@ -59,7 +59,7 @@ impl QueueUrl {
     }
 }
 
-/// Returns whether a queue or topic can have this name.
+/// Returns whether `name` is a valid queue or topic name.
 pub(crate) fn is_valid_name(name: &str) -> bool {
     let stem = name.strip_suffix(".fifo").unwrap_or(name);
     !stem.is_empty()
@@ -68,7 +68,8 @@ pub(crate) fn is_valid_name(name: &str) -> bool {
             .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
 }
 
-/// AWS requires this ending of FIFO queues and topics, and forbids it for others. So this needs no permission.
+/// Returns whether a queue or topic is FIFO. AWS requires the `.fifo` suffix for those and forbids it for others, so we
+/// need no request or permission to find out.
 pub(crate) fn is_fifo(name: &str) -> bool {
     name.strip_suffix(".fifo").is_some()
 }
@@ -76,9 +77,10 @@ pub(crate) fn is_fifo(name: &str) -> bool {
 pub(crate) struct Queue {
     pub(crate) client: Client,
     pub(crate) url: QueueUrl,
-    /// When the latest request ended, if it worked.
+    /// When the latest request completed, or `None` if it failed.
     succeeded_at: Mutex<Option<Instant>>,
-    /// A handle from the latest delete, if SQS has refused or missed that whole request.
+    /// A receipt handle from the latest delete batch, if the whole batch failed for a reason unrelated to its messages,
+    /// such as a timeout or a missing permission. `ping` retries this delete.
     failed_delete: Mutex<Option<String>>,
 }
 
@@ -96,14 +98,15 @@ impl Queue {
         self.url.name()
     }
 
-    /// Waits up to `wait` for at most `count` messages, and hides them for `visibility`.
+    /// Receives up to `count` messages, waiting up to `wait` for them. `visibility` is their visibility timeout.
     pub(crate) async fn receive(&self, count: usize, wait: Duration, visibility: Duration) -> Result<Vec<Message>> {
-        // The client's own limits may be shorter than a long poll.
+        // Disable the client's timeouts for this request, because they may be shorter than a long poll.
         let no_limits = TimeoutConfig::builder()
             .disable_read_timeout()
             .disable_operation_attempt_timeout()
             .disable_operation_timeout();
-        // If an answer is lost, the SDK's retry then gets the same messages. Otherwise, their groups would wait.
+        // On a FIFO queue, an attempt id makes the SDK's retry return the same messages if the response is lost.
+        // Otherwise their message groups would be blocked until the visibility timeout expires.
         let attempt = is_fifo(self.name()).then(|| Uuid::new_v4().to_string());
         let request = (self.client.receive_message())
             .queue_url(self.url.as_str())
@@ -121,7 +124,7 @@ impl Queue {
         }
     }
 
-    /// Returns one result per handle of a receipt.
+    /// Deletes messages in batches, and returns one result per receipt handle.
     pub(crate) async fn delete(&self, handles: &[&str]) -> Vec<Result<()>> {
         let batches = handles.chunks(MAX_BATCH_LEN).map(|batch| {
             let fail = |failure| self.to_error("delete a message from", "sqs:DeleteMessage", failure);
@@ -158,9 +161,10 @@ impl Queue {
         Ok(entry_results(handles.len(), successful, failures(&deleted.failed)))
     }
 
-    /// Returns the queue's settings, or `None` if the client may not read them.
+    /// Returns the queue's attributes, or `None` if the client lacks permission to read them.
     pub(crate) async fn settings(&self) -> Result<Option<HashMap<QueueAttributeName, String>>> {
-        // Ask for all settings, because a standard queue refuses the names of a FIFO queue's settings.
+        // Request `All` instead of specific attributes, because a standard queue rejects the names of FIFO-only
+        // attributes.
         let request = (self.client.get_queue_attributes())
             .queue_url(self.url.as_str())
             .attribute_names(QueueAttributeName::All);
@@ -175,10 +179,10 @@ impl Queue {
             .map_err(|failure| self.to_error("reach", "sqs:GetQueueAttributes", failure))
     }
 
-    /// Sends a request only if no other one has worked lately, because each costs money.
+    /// Checks that SQS is reachable. AWS bills every request, so we send one only if no other has succeeded recently.
     ///
-    /// Fails while deletes do, because the queue then makes no progress. It repeats one itself, since no other may
-    /// come.
+    /// Also fails while deletes are failing, because the queue then makes no progress. To detect recovery, it retries
+    /// the failed delete itself, since the consumer may have nothing else to delete.
     pub(crate) async fn ping(&self) -> Result<()> {
         let failed_delete = self.failed_delete.lock().clone();
         if let Some(handle) = failed_delete {
@@ -197,6 +201,7 @@ impl Queue {
         self.settings().await.map(drop)
     }
 
+    /// Records whether a request succeeded, for [`ping`](Self::ping), and passes its result through.
     pub(crate) fn track<T>(&self, response: Result<T, Failure>) -> Result<T, Failure> {
         *self.succeeded_at.lock() = response.is_ok().then(Instant::now);
         response
@@ -207,7 +212,7 @@ impl Queue {
     }
 }
 
-/// Converts a time to whole seconds, rounded up.
+/// Converts a duration to whole seconds, rounding up.
 pub(crate) fn seconds(time: Duration) -> i32 {
     time.as_nanos().div_ceil(1_000_000_000).try_into().unwrap_or(i32::MAX)
 }
@@ -216,7 +221,7 @@ pub(crate) fn failures(failed: &[BatchResultErrorEntry]) -> impl Iterator<Item =
     (failed.iter()).map(|entry| (entry.id(), Failure::from_code(entry.code(), entry.message())))
 }
 
-/// Gives each entry of a batch its own result, or that of the request if it has failed as a whole.
+/// Awaits a batch request and returns one result per entry. If the whole request failed, every entry gets that error.
 pub(crate) async fn per_entry_results(
     count: usize,
     request: impl Future<Output = BatchResult>,
@@ -228,7 +233,7 @@ pub(crate) async fn per_entry_results(
     }
 }
 
-/// Runs batches, and returns their results in order.
+/// Runs batch requests concurrently, and concatenates their results in order.
 pub(crate) async fn in_parallel(batches: Vec<impl Future<Output = Vec<Result<()>>>>) -> Vec<Result<()>> {
     stream::iter(batches).buffered(MAX_CONCURRENT_BATCHES).concat().await
 }

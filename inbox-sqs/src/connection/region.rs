@@ -1,14 +1,14 @@
-//! Refuses a queue or topic in another region than the client's.
+//! Rejects a queue or topic whose region differs from the client's.
 //!
-//! The SDK sends each request to its client's region, whatever the URL or ARN in it says. SQS then uses the queue of
-//! that name there.
+//! The SDK always sends requests to the client's region, regardless of the queue URL or topic ARN. SQS would then
+//! silently use the queue of the same name in the client's region.
 
 use aws_sdk_sqs::config::Region;
 use inbox_core::Result;
 
 use crate::error::invalid;
 
-/// Returns the region in the URL of a queue, if its host is one of AWS. Those of emulators and proxies say nothing.
+/// Extracts the region from a queue URL. Returns `None` for non-AWS hosts, such as emulators and proxies.
 pub(crate) fn from_url(url: &str) -> Option<String> {
     let host = url.split_once("://")?.1.split(['/', ':']).next()?.to_ascii_lowercase();
     let labels: Vec<_> = host.split('.').collect();
@@ -22,7 +22,8 @@ pub(crate) fn from_url(url: &str) -> Option<String> {
     }
 }
 
-/// Fails if the `address` of a queue or topic, which names `region`, is not for this client.
+/// Fails if the client is configured for a region other than `region`. `address` is the queue URL or topic ARN, for the
+/// error message.
 pub(crate) fn require_same(address: &str, region: &str, client_region: Option<&Region>) -> Result<()> {
     match client_region {
         Some(client_region) if client_region.as_ref() != region => Err(invalid(format!(

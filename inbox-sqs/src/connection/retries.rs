@@ -1,4 +1,5 @@
-//! Repeats what the SDK does not: a request without an answer, and the failed entries of a batch.
+//! Retries that the SDK does not provide: hedging a request that gets no response, and resending the failed entries of
+//! a batch.
 
 use std::time::Duration;
 
@@ -7,20 +8,20 @@ use tokio::time::{sleep, timeout};
 
 use crate::error::{Cause, Failure};
 
-/// The silence after which a request is sent again. It is shorter than the five seconds after which the consumer takes
-/// silence for an outage.
+/// How long to wait for a response before sending a second, hedged request. This must be less than the five seconds
+/// after which the consumer reports an outage.
 const RESEND_AFTER: Duration = Duration::from_secs(3);
 
-/// The pauses before the further tries of an entry.
+/// The delay before each retry of a batch's failed entries.
 const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(100), Duration::from_millis(400)];
 
-/// One result per entry of a batch, unless its request has failed as a whole.
+/// The outcome of a batch request: one result per entry, or a single failure if the whole request failed.
 pub(crate) type BatchResult = Result<Vec<Result<(), Failure>>, Failure>;
 
-/// Sends a second request if the first seems lost. That one goes on, because it may only be slow. So both can take
-/// effect.
+/// Sends a request, and sends it again if there is no response within [`RESEND_AFTER`]. The first request is not
+/// canceled, because it may just be slow, so both can take effect.
 ///
-/// Returns the first answer that has worked, or else the first answer.
+/// Returns the first successful response, or the first response if neither succeeds.
 pub(crate) async fn hedged<F: Future>(
     request: impl Fn() -> F,
     has_succeeded: impl Fn(&F::Output) -> bool,
@@ -37,7 +38,7 @@ pub(crate) async fn hedged<F: Future>(
     if has_succeeded(&later) { later } else { earlier }
 }
 
-/// Combines [`hedged`] and [`retry_failed_entries`].
+/// Sends a batch as a [`hedged`] request, and [retries](retry_failed_entries) entries that fail transiently.
 pub(crate) async fn batch<T: Clone, F: Future<Output = BatchResult>>(
     entries: &[T],
     send: impl Fn(Vec<T>) -> F,
@@ -51,7 +52,7 @@ pub(crate) async fn batch<T: Clone, F: Future<Output = BatchResult>>(
     .await
 }
 
-/// Sends a batch, and then again those entries whose failure may pass.
+/// Sends a batch, then retries the entries that failed with a transient error.
 pub(crate) async fn retry_failed_entries<T: Clone, F: Future<Output = BatchResult>>(
     entries: &[T],
     send: impl Fn(Vec<T>) -> F,
@@ -66,7 +67,7 @@ pub(crate) async fn retry_failed_entries<T: Clone, F: Future<Output = BatchResul
         }
         sleep(delay).await;
         let again = failed.iter().map(|position| entries[*position].clone()).collect();
-        // If this request fails as a whole, its entries keep their earlier failures.
+        // If the whole retry request fails, its entries keep their previous errors.
         let retried = send(again).await.unwrap_or_default();
         for (position, result) in failed.into_iter().zip(retried) {
             results[position] = result;

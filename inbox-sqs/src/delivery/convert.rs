@@ -1,4 +1,4 @@
-//! [`Delivery`]: a message as SQS has delivered it, and its conversion.
+//! [`Delivery`] is a raw SQS message with its receipt, and converts to an inbox message.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,7 +16,7 @@ use crate::message::format::{SQS_ID_HEADER, decode};
 use crate::message::system_attributes::{self, SystemAttributes};
 use crate::message::xray;
 
-/// What the bodies in a queue are.
+/// Whether a queue's message bodies are the payloads themselves or SNS envelopes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum BodyFormat {
     Raw,
@@ -29,7 +29,7 @@ pub(crate) struct Delivery<R = Receipt> {
 }
 
 impl<R> Delivery<R> {
-    /// Returns the bytes of the body and the attributes.
+    /// Returns the size in bytes of the body and the message attributes.
     pub(crate) fn size(&self) -> usize {
         let attributes = self.message.message_attributes().into_iter().flatten();
         let sizes = attributes.map(|(name, value)| {
@@ -63,7 +63,8 @@ impl<R> Delivery<R> {
         if system_attributes == SystemAttributes::Shown {
             system_attributes::show(&system, &mut message.headers);
         }
-        // On a standard queue, a group only shares the deliveries fairly among tenants.
+        // Use the message group as the ordering key only on FIFO queues. On a standard queue, groups provide fairness
+        // between tenants but no ordering.
         if let Some(group) = system
             .get(&MessageSystemAttributeName::MessageGroupId)
             .filter(|_| is_fifo(queue))
@@ -72,7 +73,8 @@ impl<R> Delivery<R> {
         }
 
         let mut fetched = ids.identify(message, self.receipt);
-        // Add the trace after the id is read, so that a source which reads `traceparent` finds only the producer's.
+        // Derive `traceparent` from X-Ray only after extracting the id, so that an id source that reads `traceparent`
+        // sees only the producer's value.
         if system_attributes == SystemAttributes::Shown {
             xray::add_traceparent(&mut fetched.message.headers);
         }
@@ -92,13 +94,13 @@ impl<R> Delivery<R> {
     }
 }
 
-/// Sets the payload, the subject and the headers of a message whose payload is still the body.
+/// Decodes the payload, subject and headers into `message`. On entry, `message.payload` must hold the raw SQS body.
 fn read(message: &mut Message, attributes: Vec<(String, Vec<u8>)>, body_format: BodyFormat) -> Result<()> {
     if body_format == BodyFormat::Raw {
         return decode(message, attributes);
     }
     let Some(envelope) = Envelope::open(&message.payload) else {
-        // Decode it all the same, so that the dead letter has its id, and a retry its payload.
+        // Decode the message anyway, so that the dead letter has the right id and a retry gets the right payload.
         decode(message, attributes)?;
         return Err(invalid(
             "the message is not in an envelope of SNS; remove `Sqs::unwrap_sns` if the subscription has raw message \

@@ -1,4 +1,4 @@
-//! What the broker knows of a delivery, and how it keeps its message hidden until the ack.
+//! Converts SQS deliveries, and keeps them invisible to other consumers until they are acked.
 
 pub(crate) mod convert;
 pub(crate) mod receipt;

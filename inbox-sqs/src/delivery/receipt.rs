@@ -1,4 +1,4 @@
-//! [`Receipt`], by which a delivery is deleted or hidden.
+//! [`Receipt`] holds the handle needed to delete a delivered message or change its visibility.
 
 use std::fmt;
 use std::sync::Arc;
@@ -8,14 +8,15 @@ use tokio::time::Instant;
 
 use crate::error::REQUEST_TIMEOUT;
 
-/// SQS hides a message for at most this long after a receive. It refuses a request that would pass that time.
+/// SQS keeps a message invisible for at most this long after it is received, and rejects a visibility change that would
+/// exceed the limit.
 pub(crate) const MAX_VISIBILITY: Duration = Duration::from_hours(12);
 
 /// Identifies one delivery of a message from [`Sqs`](crate::Sqs).
 #[derive(Clone)]
 pub struct Receipt {
     handle: Arc<str>,
-    /// When the receive was sent, which is no later than when SQS began to hide the message.
+    /// When we sent the receive request. The visibility timeout cannot have started any earlier.
     requested_at: Instant,
     _tracker: ReceiptTracker,
 }
@@ -25,21 +26,22 @@ impl Receipt {
         &self.handle
     }
 
-    /// Returns for how long a request that is sent now can still hide the message, in whole seconds.
+    /// Returns the longest visibility timeout that we can still request without exceeding [`MAX_VISIBILITY`]. Leaves a
+    /// margin for request latency, and rounds down to whole seconds.
     pub(crate) fn remaining_visibility(&self) -> Duration {
         let left = MAX_VISIBILITY.saturating_sub(self.requested_at.elapsed() + REQUEST_TIMEOUT);
         Duration::from_secs(left.as_secs())
     }
 }
 
-/// Omits the handle, which is long and lets its reader delete the message.
+/// Omits the receipt handle, which is long and would let anyone who reads it delete the message.
 impl fmt::Debug for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Receipt").finish_non_exhaustive()
     }
 }
 
-/// Issues receipts, and knows whether any of them still exists.
+/// Issues receipts, and uses a reference count to tell whether any of them are still alive.
 #[derive(Clone, Default)]
 pub(crate) struct ReceiptTracker(Arc<()>);
 

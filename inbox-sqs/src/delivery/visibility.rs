@@ -1,4 +1,4 @@
-//! [`VisibilityBatcher`]: joins the extensions and nacks of single messages into batches.
+//! [`VisibilityBatcher`] combines individual visibility extensions and nacks into batch requests.
 
 use std::mem;
 use std::sync::Arc;
@@ -15,10 +15,11 @@ use crate::connection::queue::{MAX_BATCH_LEN, Queue, failures, in_parallel, per_
 use crate::connection::retries::{self, BatchResult};
 use crate::error::{Failure, REQUEST_TIMEOUT, entry_results, with_timeout};
 
-/// How long a change waits for others. The consumer asks for all of them at the same time.
+/// How long a visibility change waits for others to join its batch. A short wait is enough, because the consumer
+/// requests its changes all at once.
 const BATCH_WAIT: Duration = Duration::from_millis(2);
 
-/// The shortest time between two equal warnings.
+/// Minimum interval between repetitions of the same warning.
 const WARNING_INTERVAL: Duration = Duration::from_mins(10);
 
 type Change = ((Receipt, Duration), oneshot::Sender<Result<()>>);
@@ -40,7 +41,7 @@ impl VisibilityBatcher {
         }
     }
 
-    /// Hides a message for `time` from now on. The request is also sent if the future is dropped.
+    /// Sets a message's visibility timeout to `time` from now. The request is sent even if the future is dropped.
     pub(crate) async fn change(&self, receipt: &Receipt, time: Duration) -> Result<()> {
         let (sender, result) = oneshot::channel();
         let is_first = {
@@ -55,7 +56,8 @@ impl VisibilityBatcher {
         result.await.unwrap_or_else(cancelled)
     }
 
-    /// Like [`change`](Self::change), but warns of failures that will not pass. The consumer does not show them.
+    /// Like [`change`](Self::change), but also warns about persistent failures: denied access, or reaching the 12-hour
+    /// visibility limit. The consumer does not surface failed extensions itself.
     pub(crate) async fn extend(&self, receipt: &Receipt, time: Duration) -> Result<()> {
         let queue = self.queue.name();
         if receipt.remaining_visibility().is_zero() {
@@ -80,7 +82,8 @@ impl VisibilityBatcher {
 }
 
 impl Queue {
-    /// Hides each message for its time from now on, or for as long as SQS still allows. Returns one result per message.
+    /// Sets each message's visibility timeout to the given duration from now, clamped to what SQS still allows. Returns
+    /// one result per message.
     pub(crate) async fn set_visibility(&self, changes: &[(Receipt, Duration)]) -> Vec<Result<()>> {
         let batches = changes.chunks(MAX_BATCH_LEN).map(|batch| {
             let action = "change the visibility of a message in";
@@ -114,7 +117,7 @@ async fn send(queue: Arc<Queue>, waiting: Arc<Mutex<Vec<Change>>>) {
     }
 }
 
-/// When a warning was last logged.
+/// Rate-limits a warning to once per [`WARNING_INTERVAL`].
 #[derive(Default)]
 struct WarningThrottle(Mutex<Option<Instant>>);
 

@@ -1,4 +1,5 @@
-//! [`Envelope`]: the JSON in which SNS delivers a message to a queue, unless the subscription has raw delivery.
+//! [`Envelope`] parses the JSON wrapper that SNS puts around a message unless the subscription uses raw message
+//! delivery.
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
@@ -10,12 +11,12 @@ use super::format::{SNS_ID_HEADER, SNS_SUBJECT_HEADER, SNS_TOPIC_HEADER};
 pub(crate) struct Envelope {
     pub(crate) body: String,
     pub(crate) attributes: Vec<(String, Vec<u8>)>,
-    /// What SNS says about the message.
+    /// SNS metadata as headers: the SNS message id, the topic ARN and the optional subject.
     pub(crate) headers: Headers,
 }
 
 impl Envelope {
-    /// Returns `None` unless this is a whole envelope.
+    /// Parses an SNS notification. Returns `None` if `json` is not a complete, valid envelope.
     pub(crate) fn open(json: &[u8]) -> Option<Self> {
         let envelope: Value = serde_json::from_slice(json).ok()?;
         let text = |field| envelope.get(field).and_then(Value::as_str);
@@ -41,7 +42,7 @@ impl Envelope {
 
 fn attribute((name, attribute): (&String, &Value)) -> Option<(String, Vec<u8>)> {
     let value = attribute.get("Value")?.as_str()?;
-    // A type can have a label, as in `Binary.gzip`.
+    // Match by prefix, because an attribute type can have a custom suffix, as in `Binary.gzip`.
     let bytes = if attribute.get("Type")?.as_str()?.starts_with("Binary") {
         BASE64_STANDARD.decode(value).ok()?
     } else {

@@ -1,16 +1,17 @@
-//! The message groups and deduplication ids of FIFO queues and topics. Other processes rely on these texts, so they
-//! must not change.
+//! Derives message group ids and deduplication ids for FIFO queues and topics. Other processes rely on these values, so
+//! the derivation must not change.
 
 use inbox_core::Message;
 use sha2::{Digest, Sha256};
 
-/// The longest group that AWS accepts.
+/// Maximum length of a message group id that AWS accepts.
 const MAX_GROUP_LEN: usize = 128;
 
-/// How the group of a message without a key begins.
+/// Prefix of the message group id generated for a message without an ordering key.
 const NO_KEY_PREFIX: &str = "inbox-no-key-";
 
-/// Returns the group of an outgoing message. Without a key, it has its own, so that it waits for no other message.
+/// Returns the message group id for an outgoing message. A message without a key gets a group of its own, so that it
+/// never waits for other messages.
 pub(crate) fn group_of(message: &Message) -> String {
     match message.key() {
         Some(key) => group_of_key(key),
@@ -27,8 +28,8 @@ pub(crate) fn group_of_key(key: &[u8]) -> String {
     }
 }
 
-/// Makes the group of an incoming message its key. A key in its headers stays only if the group was derived from it,
-/// because SQS keeps the order of nothing else.
+/// Sets an incoming message's key from its message group id. An existing key header is kept only if the group id was
+/// derived from it, because SQS guarantees order only within a group.
 pub(crate) fn set_key(message: &mut Message, group: &str) {
     if message.key().is_some_and(|key| group_of_key(key) == group) {
         return;
@@ -39,8 +40,9 @@ pub(crate) fn set_key(message: &mut Message, group: &str) {
     }
 }
 
-/// AWS confirms and drops a message that repeats this text within five minutes. So it covers more than the id: only a
-/// copy is dropped, and the receiver decides about the rest.
+/// Returns the FIFO deduplication id. AWS accepts but silently drops a message that repeats this id within five
+/// minutes. We hash the whole message rather than just its id, so that AWS drops only exact duplicates and the receiver
+/// handles the rest.
 pub(crate) fn deduplication_id(message: &Message) -> String {
     let fields = [
         message.original_id.as_bytes(),

@@ -1,4 +1,5 @@
-//! How a message fits into a body and ten attributes, and back. Queues hold this format, so it must not change.
+//! Encodes a message as an SQS body with at most ten attributes, and decodes it again. Messages in this format are
+//! stored in queues, so the format must not change.
 
 use std::collections::HashMap;
 
@@ -8,25 +9,27 @@ use inbox_core::{Headers, Message, Result};
 
 use crate::error::invalid;
 
-/// The attribute in which the publishers write the message id, and where the consumer looks for it by default.
+/// The attribute that carries the message id. The publishers set it, and the consumer reads it by default.
 pub const ID_HEADER: &str = "Message-Id";
 
-/// The header in which the consumer shows the id that SQS gave a message.
+/// The header in which the consumer exposes the message id assigned by SQS.
 ///
-/// As a [source of ids](crate::Sqs::ids), it detects redeliveries, but **not a message that is sent twice**. A
-/// producer's retry, a second delivery by SNS and a redrive from a dead-letter queue each get a new one.
+/// As an [id source](crate::Sqs::ids), it detects redeliveries, but **not a message that was sent twice**. A producer
+/// retry, a duplicate delivery from SNS and a redrive from a dead-letter queue each get a new SQS id.
 pub const SQS_ID_HEADER: &str = "Sqs-Message-Id";
 
-/// The header in which the consumer shows the id that SNS gave a message, if it [unwraps](crate::Sqs::unwrap_sns)
+/// The header in which the consumer exposes the message id assigned by SNS, if it [unwraps](crate::Sqs::unwrap_sns) SNS
 /// envelopes.
 ///
-/// As a [source of ids](crate::Sqs::ids), it also detects a second delivery by SNS, but **not a producer's retry**.
+/// As an [id source](crate::Sqs::ids), it detects redeliveries and duplicate deliveries from SNS, but **not a producer
+/// retry**.
 pub const SNS_ID_HEADER: &str = "Sns-Message-Id";
 
 pub(crate) const SNS_TOPIC_HEADER: &str = "Sns-Topic-Arn";
 pub(crate) const SNS_SUBJECT_HEADER: &str = "Sns-Subject";
 
-/// These describe one delivery, so they are neither sent nor accepted. A forwarded id could make a false duplicate.
+/// Headers that describe a single delivery, which we strip when encoding and decoding. If one of these ids were
+/// forwarded, a new message could be mistaken for a duplicate.
 const LOCAL_HEADERS: [&str; 5] = [
     SQS_ID_HEADER,
     SNS_ID_HEADER,
@@ -36,19 +39,20 @@ const LOCAL_HEADERS: [&str; 5] = [
 ];
 
 const SUBJECT: &str = "Inbox-Subject";
-/// Says how the body differs from the payload: [`BASE64`] or [`EMPTY`].
+/// Attribute that names the body's encoding, [`BASE64`] or [`EMPTY`]. Absent if the body is the payload itself.
 const ENCODING: &str = "Inbox-Encoding";
-/// The headers that have no attribute of their own, as [`Headers::to_json`] writes them.
+/// Attribute that holds all headers without an attribute of their own, in the format of [`Headers::to_json`].
 const PACKED: &str = "Inbox-Headers";
 
 const BASE64: &str = "base64";
-/// AWS refuses an empty body, so this word is also the body.
+/// Encoding name for an empty payload. It also serves as the placeholder body, because AWS rejects empty bodies.
 const EMPTY: &str = "empty";
 
-/// SQS refuses more, and SNS drops such a message for a queue with raw delivery.
+/// Maximum attributes per message. SQS rejects a message with more, and SNS drops it for queues that use raw message
+/// delivery.
 const MAX_ATTRIBUTES: usize = 10;
 
-/// A message as AWS accepts it, apart from its size.
+/// A message encoded to satisfy all AWS rules except the size limit.
 pub(crate) struct Encoded {
     pub(crate) body: String,
     pub(crate) attributes: Vec<(String, Value)>,
@@ -56,7 +60,7 @@ pub(crate) struct Encoded {
 
 pub(crate) enum Value {
     Text(String),
-    /// Only for a value with characters that AWS refuses or mishandles.
+    /// Used only for values that AWS would reject or mishandle as strings.
     Binary(Vec<u8>),
 }
 
@@ -98,14 +102,15 @@ impl Encoded {
         Self { body, attributes }
     }
 
-    /// Gives the type `Binary` to texts that SNS would drop or refuse.
+    /// Converts string attributes to `Binary` if they would make SNS drop or reject the message.
     ///
-    /// A filter policy of SNS reads each text as the inside of a JSON string. If one is invalid there, it drops the
-    /// message, which SNS has confirmed by then. It ignores binary attributes, and [`decode`] gets the same bytes from
-    /// both types.
+    /// An SNS filter policy parses each string attribute as the contents of a JSON string. If that fails, SNS drops the
+    /// message after having confirmed it. Filter policies ignore binary attributes, and [`decode`] returns the same
+    /// bytes for either type.
     ///
-    /// SNS refuses a text that needs surrogates in UTF-16, as most emoji do. Such a subject still stays text: policies
-    /// select it, and a dead letter is better than a message that they drop.
+    /// SNS also rejects strings that need UTF-16 surrogate pairs, as most emoji do. We leave such a subject as a string
+    /// anyway: filter policies match on the subject, and a dead letter is better than a message that is silently
+    /// filtered out.
     pub(crate) fn for_topic(mut self) -> Self {
         let is_unsafe = |character| matches!(character, '"' | '\\' | ..' ');
         let needs_surrogates = |character: char| character.len_utf16() > 1;
@@ -118,14 +123,15 @@ impl Encoded {
         self
     }
 
-    /// Returns the bytes that count towards AWS's limits.
+    /// Returns the message size in bytes, as AWS counts it for its limits.
     pub(crate) fn size(&self) -> usize {
         let size = |(name, value): &(String, Value)| name.len() + value.data_type().len() + value.bytes().len();
         self.body.len() + self.attributes.iter().map(size).sum::<usize>()
     }
 }
 
-/// Gives the first headers that AWS accepts as text an attribute each, and packs the others into one.
+/// Adds headers as individual string attributes while slots remain. Headers that do not fit, are repeated, or are not
+/// valid attributes are packed into one JSON attribute.
 fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
     let is_sent = |(name, _): &(&str, &[u8])| !is_local(name) && !name.eq_ignore_ascii_case(ID_HEADER);
     let headers: Vec<_> = headers.iter().filter(is_sent).collect();
@@ -146,7 +152,7 @@ fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
         }
     }
     if !packed.is_empty() {
-        // Of the characters that AWS refuses, JSON leaves only these as they are.
+        // U+FFFE and U+FFFF are the only characters that AWS rejects and JSON encoding does not already escape.
         let json = packed
             .to_json()
             .replace('\u{fffe}', r"\ufffe")
@@ -155,10 +161,10 @@ fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
     }
 }
 
-/// Restores a message whose payload is still the body, from its attributes. After an error, it has all that was
-/// readable.
+/// Reverses [`Encoded::new`]. On entry, `message.payload` must hold the raw body. On error, `message` still contains
+/// everything that could be decoded.
 pub(crate) fn decode(message: &mut Message, mut attributes: Vec<(String, Vec<u8>)>) -> Result<()> {
-    // AWS keeps no order, and each delivery should look the same.
+    // AWS does not preserve attribute order, so sort to give every delivery of a message identical headers.
     attributes.sort_unstable();
     let mut result = Ok(());
     for (name, value) in &attributes {
@@ -211,7 +217,7 @@ fn is_local(name: &str) -> bool {
     LOCAL_HEADERS.iter().any(|local| local.eq_ignore_ascii_case(name))
 }
 
-/// Returns the bytes as text, if they are not blank and have only the characters of XML.
+/// Returns the bytes as a string if AWS accepts them as text: UTF-8, not blank, and only characters allowed in XML.
 fn as_text(bytes: &[u8]) -> Option<&str> {
     let is_allowed = |character| matches!(character, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..);
     let text = str::from_utf8(bytes).ok()?;
@@ -243,7 +249,7 @@ mod tests {
         prop_oneof![vec(any::<u8>(), 0..4), "(?s).{0,4}".prop_map(String::into_bytes)]
     }
 
-    /// Keeps the order of the values of one name.
+    /// Sorts headers by name, preserving the order of each name's values.
     fn by_name(headers: &Headers) -> Vec<(&str, &[u8])> {
         let mut headers: Vec<_> = headers.iter().collect();
         headers.sort_by_key(|(name, _)| *name);

@@ -1,4 +1,4 @@
-//! How a message of the inbox looks in SQS and SNS.
+//! The wire format of inbox messages in SQS and SNS.
 
 pub(crate) mod envelope;
 pub(crate) mod fifo;

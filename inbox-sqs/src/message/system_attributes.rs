@@ -1,4 +1,4 @@
-//! [`SystemAttributes`]: the attributes of SQS itself, as headers.
+//! Exposes SQS system attributes as message headers, if [`SystemAttributes`] enables that.
 
 use std::collections::HashMap;
 
@@ -15,8 +15,8 @@ static HEADERS: [(Name, &str); 5] = [
     (Name::AwsTraceHeader, TRACE_HEADER),
 ];
 
-/// Whether they become headers. The application must ask for that, because it may derive its stored ids from all
-/// headers.
+/// Whether SQS system attributes become message headers. This is opt-in, because an application that derives message
+/// ids from all headers would get different ids than it has stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SystemAttributes {
     Hidden,
@@ -25,7 +25,8 @@ pub(crate) enum SystemAttributes {
 
 pub(crate) fn show(attributes: &HashMap<Name, String>, headers: &mut Headers) {
     for (attribute, header) in &HEADERS {
-        // An id that was forwarded from another delivery could make a false duplicate.
+        // Remove any value that the producer forwarded from another delivery. A stale id could make a new message look
+        // like a duplicate.
         headers.remove(header);
         if let Some(value) = attributes.get(attribute) {
             headers.append(header, value.as_bytes());

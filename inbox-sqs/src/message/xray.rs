@@ -1,4 +1,4 @@
-//! Continues a trace of AWS X-Ray, whose ids have the sizes of those in a `traceparent`.
+//! Converts an AWS X-Ray trace header to a W3C `traceparent`. Both use trace and parent ids of the same lengths.
 
 use inbox_core::Headers;
 
@@ -20,7 +20,8 @@ fn traceparent(header: &str) -> Option<String> {
     let field = |name| header.split(';').find_map(|field| field.trim().strip_prefix(name));
     let trace = field("Root=1-")?.replacen('-', "", 1);
     let parent = field("Parent=")?;
-    // AWS also passes on headers where X-Ray is off. As parents, they would turn the consumer's own traces off.
+    // Ignore unsampled traces. AWS propagates the header even when X-Ray is disabled, and an unsampled parent would
+    // suppress the consumer's own traces.
     let is_sampled = field("Sampled=")? == "1";
     (is_sampled && is_id(&trace, 32) && is_id(parent, 16))
         .then(|| format!("00-{trace}-{parent}-01").to_ascii_lowercase())

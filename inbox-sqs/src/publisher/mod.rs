@@ -1,4 +1,5 @@
-//! What the publishers for queues and topics share: routes, batches, and who is to blame for a failure.
+//! Logic shared by the SQS and SNS publishers: routing, batching, and deciding whether a failure is a rejected message
+//! or an outage.
 
 mod sns;
 mod sqs;
@@ -18,31 +19,32 @@ use crate::error::{Cause, Failure, invalid};
 use crate::message::fifo::{deduplication_id, group_of, group_of_key};
 use crate::message::format::Encoded;
 
-/// The time limit of one call.
+/// Overall timeout for one `publish` call.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(14);
 
-/// No queue or topic accepts more bytes in a message.
+/// The largest message that any queue or topic can be configured to accept.
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 
-/// What a topic accepts in one request by default. A larger message is sent alone.
+/// Maximum bytes per batch request, which is the default limit of an SNS topic. A larger message is sent in its own
+/// request.
 const MAX_BATCH_BYTES: usize = 256 << 10;
 
 /// A queue or a topic.
 trait Destination: Sync {
     /// "queue" or "topic".
     const KIND: &str;
-    /// The name of the action in IAM.
+    /// The IAM action needed to publish to this kind of destination.
     const PERMISSION: &str;
 
     fn name(&self) -> &str;
 
     fn encode(message: &Message) -> Encoded;
 
-    /// Sends one request, and returns one result per entry unless it has failed as a whole.
+    /// Sends one batch request with the timeout `limit`. Returns one result per entry, unless the whole request fails.
     fn send(&self, entries: Vec<&Entry>, limit: Duration) -> impl Future<Output = BatchResult> + Send;
 }
 
-/// A message in a request.
+/// One encoded message in a batch request.
 struct Entry {
     content: Encoded,
     group: Option<String>,
@@ -50,12 +52,12 @@ struct Entry {
     deduplication_id: Option<String>,
 }
 
-/// The destination of each subject.
+/// Maps message subjects to queues or topics.
 #[derive(Debug, Clone)]
 struct Routes<D> {
     default: D,
     by_subject: HashMap<String, D>,
-    /// The header that names the group in a standard queue or topic.
+    /// The header whose value becomes the message group id on standard queues and topics. Set by `fair_by_header`.
     tenant_header: Option<String>,
 }
 
@@ -68,7 +70,8 @@ impl<D: Destination> Routes<D> {
         }
     }
 
-    /// Returns the subject if it has its own route. All others share their requests, however many they are.
+    /// Returns the subject if it has its own route, or `None` for the default destination. All subjects without a route
+    /// are batched together.
     fn route_of<'s>(&self, subject: &'s str) -> Option<&'s str> {
         self.by_subject.contains_key(subject).then_some(subject)
     }
@@ -92,7 +95,7 @@ impl<D: Destination> Routes<D> {
     }
 }
 
-/// Returns the result of each message with its position, in any order.
+/// Publishes messages to one destination. Returns each message's index with its result, in no particular order.
 async fn publish_to<D: Destination>(
     destination: &D,
     messages: Vec<(usize, &Message)>,
@@ -139,7 +142,8 @@ fn batches(mut entries: &[Entry]) -> impl Iterator<Item = &[Entry]> {
     })
 }
 
-/// Sends a batch. If AWS refuses all of it because of some message, finds out which.
+/// Sends a batch. If AWS rejects the whole request as invalid, resends the messages individually to find out which are
+/// at fault.
 async fn send<D: Destination>(destination: &D, batch: &[Entry], deadline: Instant) -> Vec<Result<()>> {
     match request(destination, batch, deadline).await {
         Ok(results) => results,
@@ -160,7 +164,8 @@ async fn request<D: Destination>(
     deadline: Instant,
 ) -> Result<Vec<Result<()>>, Failure> {
     let entries: Vec<_> = batch.iter().collect();
-    // A silent request gets no second one. On a slow line, that would double both the load and the messages.
+    // Unlike deletes, sends are not hedged with a second request. On a slow connection, that would double the load and
+    // publish duplicates.
     let results =
         retries::retry_failed_entries(&entries, |entries| destination.send(entries, deadline - Instant::now())).await?;
     let classify = |entry, failure: Failure| match failure.cause {
@@ -171,12 +176,12 @@ async fn request<D: Destination>(
     Ok((results.map(|(entry, result)| result.map_err(|failure| classify(entry, failure)))).collect())
 }
 
-/// Returns the results of a request that has failed as a whole.
+/// Returns the per-entry results for a request that failed as a whole.
 fn failed_request_results<D: Destination>(destination: &D, batch: &[Entry], failure: Failure) -> Vec<Result<()>> {
     let error = match (batch, failure.cause) {
         ([entry], Cause::Content) => rejection(destination, entry, failure),
-        // The encoding meets all rules but the size. So with a small message, suspect the topic's ARN, which can be
-        // repaired.
+        // Our encoding satisfies every AWS rule except the size limit, so blame the message only if it is large. For a
+        // small message, the topic ARN is the likelier cause, and an operator can fix that.
         ([entry], Cause::Parameter) if entry.content.size() > MAX_BATCH_BYTES => rejection(destination, entry, failure),
         _ => outage(destination, failure),
     };

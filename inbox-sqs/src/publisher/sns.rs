@@ -18,22 +18,23 @@ use crate::connection::retries::BatchResult;
 use crate::error::{Failure, entry_results, with_timeout};
 use crate::message::format::{Encoded, Value};
 
-/// Publishes the messages of an outbox to standard or FIFO topics of SNS. The client needs `sns:Publish`.
+/// Publishes outbox messages to standard or FIFO SNS topics. The client needs `sns:Publish`.
 ///
-/// Messages look like those of an [`SqsPublisher`](crate::SqsPublisher), so filter policies can select the attribute
-/// `Inbox-Subject`. A subscribed queue needs raw message delivery, or its consumer needs
+/// Messages use the same format as [`SqsPublisher`](crate::SqsPublisher), so filter policies can match on the
+/// `Inbox-Subject` attribute. A subscribed queue must use raw message delivery, or its consumer must call
 /// [`unwrap_sns`](crate::Sqs::unwrap_sns).
 ///
-/// An attribute with a quote, a backslash, a tab or a line break has the type `Binary`, so no filter policy can select
-/// it. As a `String`, it would make any such policy drop the message. An id, key or header with a character above
-/// U+FFFF, such as an emoji, is `Binary` too, because SNS would refuse it. A subject with one stays a `String`, so its
-/// message becomes a dead letter.
+/// An attribute that contains a quote, backslash, tab or line break is sent as `Binary`, which filter policies cannot
+/// match on. As a `String`, it would make any attribute filter policy drop the message. An id, key or header that
+/// contains a character above U+FFFF, such as an emoji, is also sent as `Binary`, because SNS would reject it. A
+/// subject with such a character stays a `String`, so the message becomes a dead letter.
 ///
-/// **SNS confirms a message even if no queue gets it**, for example without a subscription, or if the queue's policy
-/// refuses the topic. So subscribe before the first message, and give each subscription a dead-letter queue.
+/// **SNS confirms a message even if no queue receives it**, for example if there is no subscription or the queue's
+/// policy denies the topic. Subscribe before publishing the first message, and give each subscription a dead-letter
+/// queue.
 ///
-/// A message is rejected for good if it is larger than the topic allows, which is 256 KiB by default. If the topic or
-/// the permission is missing, it waits in the outbox.
+/// A message fails permanently if it exceeds the topic's size limit, which is 256 KiB by default. If the topic or the
+/// permission is missing, the message waits in the outbox.
 #[derive(Clone)]
 pub struct SnsPublisher(Routes<Topic>);
 
@@ -44,18 +45,18 @@ struct Topic {
 }
 
 impl SnsPublisher {
-    /// Creates a publisher that sends all messages to the topic with this ARN. It sends no request yet.
+    /// Creates a publisher that sends all messages to the topic `topic_arn`. This does not send a request.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the ARN is not that of a topic,
-    /// or names another region than the client's.
+    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if `topic_arn` is not a topic ARN, or
+    /// if its region differs from the client's.
     pub fn new(client: Client, topic_arn: impl Into<String>) -> Result<Self> {
         Ok(Self(Routes::new(Topic::new(client, topic_arn.into())?)))
     }
 
-    /// Sends the messages with exactly this subject to another topic instead. A later call for the subject replaces
-    /// this one.
+    /// Routes messages whose subject is exactly `subject` to a different topic. Calling this again for the same subject
+    /// replaces the route.
     ///
     /// # Errors
     ///
@@ -66,8 +67,8 @@ impl SnsPublisher {
         Ok(self)
     }
 
-    /// Like [`SqsPublisher::fair_by_header`](crate::SqsPublisher::fair_by_header). A standard topic passes the group on
-    /// to its queues.
+    /// Uses the value of the header `name` as the message group id on standard topics, which pass it on to their
+    /// queues. See [`SqsPublisher::fair_by_header`](crate::SqsPublisher::fair_by_header).
     #[must_use]
     pub fn fair_by_header(mut self, name: impl Into<String>) -> Self {
         self.0.tenant_header = Some(name.into());

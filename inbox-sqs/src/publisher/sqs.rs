@@ -17,14 +17,14 @@ use crate::connection::retries::BatchResult;
 use crate::error::{Failure, entry_results, with_timeout};
 use crate::message::format::{Encoded, Value};
 
-/// Publishes the messages of an outbox to standard or FIFO queues of SQS. The client needs `sqs:SendMessage`.
+/// Publishes outbox messages to standard or FIFO SQS queues. The client needs `sqs:SendMessage`.
 ///
-/// A message's id goes in the attribute [`Message-Id`](crate::ID_HEADER), and its subject in `Inbox-Subject`. On a FIFO
-/// queue, its [key](Message::key) chooses the message group. Any payload, headers and key reach an [`Sqs`](crate::Sqs)
-/// [unchanged](crate#messages), but headers with different names can change their order.
+/// A message's id goes in the [`Message-Id`](crate::ID_HEADER) attribute, and its subject in `Inbox-Subject`. On a FIFO
+/// queue, its [key](Message::key) determines the message group. An [`Sqs`](crate::Sqs) broker receives any payload,
+/// headers and key [unchanged](crate#messages), except that headers with different names may be reordered.
 ///
-/// A message is rejected for good if it is larger than the queue allows, which is at most 1 MiB. If the queue or the
-/// permission is missing, it waits in the outbox.
+/// A message fails permanently if it exceeds the queue's size limit, which is at most 1 MiB. If the queue or the
+/// permission is missing, the message waits in the outbox.
 #[derive(Clone)]
 pub struct SqsPublisher(Routes<Queue>);
 
@@ -35,19 +35,19 @@ struct Queue {
 }
 
 impl SqsPublisher {
-    /// Creates a publisher that sends all messages to the queue with this URL. It sends no request yet.
+    /// Creates a publisher that sends all messages to the queue at `queue_url`. This does not send a request.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the URL is not that of a queue,
-    /// or names another region than the client's.
+    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput) if `queue_url` is not a queue URL, or
+    /// if its region differs from the client's.
     pub fn new(client: Client, queue_url: impl Into<String>) -> Result<Self> {
         let url = QueueUrl::new(queue_url.into(), &client)?;
         Ok(Self(Routes::new(Queue { client, url })))
     }
 
-    /// Sends the messages with exactly this subject to another queue instead. A later call for the subject replaces
-    /// this one.
+    /// Routes messages whose subject is exactly `subject` to a different queue. Calling this again for the same subject
+    /// replaces the route.
     ///
     /// # Errors
     ///
@@ -59,11 +59,11 @@ impl SqsPublisher {
         Ok(self)
     }
 
-    /// In a standard queue, makes the value of this header the message group, or its hash if AWS would refuse it. SQS
-    /// then shares its deliveries fairly among the groups, such as tenants, but keeps no order.
+    /// Uses the value of the header `name` as the message group id on standard queues. SQS then distributes deliveries
+    /// fairly among the groups, such as tenants, without ordering them.
     ///
-    /// The name is case-sensitive, and a message without the header gets no group. In a FIFO queue, the group stays the
-    /// key.
+    /// A value that AWS would reject is hashed. The header name is case-sensitive, and a message without the header
+    /// gets no group. FIFO queues are unaffected, and keep using the message key as the group.
     #[must_use]
     pub fn fair_by_header(mut self, name: impl Into<String>) -> Self {
         self.0.tenant_header = Some(name.into());
