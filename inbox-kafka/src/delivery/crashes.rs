@@ -22,8 +22,8 @@ const MAX_WINDOWS: u32 = 200;
 
 const PREFIX: &str = "inbox-running:";
 
-/// Stays in the commit metadata while a partition's owner is running. If the next owner finds it, the previous owner
-/// did not stop cleanly.
+/// Stays in the commit metadata while a partition's owner is running. If the next owner finds the marker, the previous
+/// owner either did not stop cleanly, or stopped before finishing the suspects of an earlier crash.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CrashMarker {
     /// The next owner treats unfinished messages below this offset as possible causes of the crash.
