@@ -75,8 +75,9 @@ async fn find_since(
     }))
 }
 
-/// Detects a reset without a previous observation. The consumer must have been reset if a matching message lies between
-/// its configured start and its first delivery.
+/// Detects a reset when we have no previous observation of this consumer, because we just started or the consumer was
+/// recreated. The consumer must have been reset if a matching message lies between its configured start and its first
+/// delivery.
 async fn find_before_first_delivery(
     api: Api<'_>,
     now: &DurableInfo,

@@ -188,8 +188,10 @@ impl JetStreamPublisher {
         }
     }
 
-    /// Returns whether the context's JetStream API can see every stream that our messages might reach. Messages cross
-    /// leaf node connections but API requests stay within one domain, so a stream behind a leaf node can look missing.
+    /// Returns whether, as far as we can tell, the context's JetStream API sees every stream that our messages might
+    /// reach. Messages cross leaf node connections but API requests stay within one domain, so a stream behind a leaf
+    /// node can look missing. If our server has no domain, we only notice such a stream if we have published to it
+    /// before.
     async fn sees_all_streams(&self) -> bool {
         let mut remote = self.state().streams.possibly_remote();
         let mut names = self.context.stream_names();
