@@ -4,15 +4,15 @@ use crate::Law;
 use crate::context::Context;
 
 /// Returns the fixture's reason why it cannot run the law, or one that the law builds on.
-pub(crate) fn excuse(law: Law, cx: &Context) -> Option<String> {
+pub(crate) fn skip_reason(law: Law, cx: &Context) -> Option<String> {
     let mut bases = builds_on(law).iter();
     cx.fixture()
         .cannot(law)
-        .or_else(|| bases.find_map(|&base| excuse(base, cx)))
+        .or_else(|| bases.find_map(|&base| skip_reason(base, cx)))
 }
 
 pub(crate) fn can_test(law: Law, cx: &Context) -> bool {
-    excuse(law, cx).is_none()
+    skip_reason(law, cx).is_none()
 }
 
 /// Returns whether the store must have what the law tests. A fixture that promises all laws but some cannot mean those that

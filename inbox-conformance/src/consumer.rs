@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use inbox_core::{Claim, ConsumerGroup, Delivery, ErrorKind, Key, MessageId, Processed, Purge, Purged, Record, Result};
 
 use crate::Law;
-use crate::context::{Check, Context, Problem, Tasks, UNKNOWN, describe, effect_of, expect, group_named};
+use crate::context::{Check, Context, Problem, Tasks, UNKNOWN_CAUSE, describe, effect_of, expect, group_named};
 use crate::erased::{Store, Tx};
 
 /// A consumer process: a store with its own connections, and a consumer group.
@@ -24,7 +24,7 @@ impl Context {
     pub(crate) async fn consumer(&self, group: &str) -> Check<Consumer> {
         let consumer = self.consumer_of(self.fixture().connect().await?, group);
         consumer.store.setup().await?;
-        self.meet(&consumer.store).await;
+        self.init_for_store(&consumer.store).await;
         Ok(consumer)
     }
 
@@ -112,7 +112,7 @@ impl Consumer {
     /// Claims a message, and checks that the answer is New.
     pub(crate) async fn claim_new(&self, tx: &mut Tx, delivery: impl Into<Delivery>) -> Check {
         let claim = self.claim(tx, delivery).await?;
-        expect(claim.is_new(), "New", answer(&claim))
+        expect(claim.is_new(), "New", claim_name(&claim))
     }
 
     pub(crate) async fn claim_batch(&self, tx: &mut Tx, ids: &[MessageId]) -> Check<Vec<Claim>> {
@@ -160,7 +160,7 @@ impl Consumer {
         let (reader, id) = (self.of_group("now"), self.cx.new_id());
         let _new = reader.process(id).await?;
         let time = reader.find(id).await?.and_then(|record| record.processed_at);
-        time.ok_or_else(|| Problem::new("a record with a time", "none").because(UNKNOWN))
+        time.ok_or_else(|| Problem::new("a record with a time", "none").because(UNKNOWN_CAUSE))
     }
 
     /// Checks how many of these messages have a record.
@@ -195,11 +195,11 @@ impl Consumer {
     }
 
     /// Forgets a message, and expects this answer.
-    pub(crate) async fn forget(&self, id: MessageId, answer: bool) -> Check {
+    pub(crate) async fn forget(&self, id: MessageId, expected: bool) -> Check {
         self.cx.step(format!("called forget for message {id}"));
         let key = self.key(id);
         let forgotten = self.cx.retry(|| self.store.forget(&key)).await?;
-        expect(forgotten == answer, answer.to_string(), forgotten)
+        expect(forgotten == expected, expected.to_string(), forgotten)
     }
 
     /// Processes a message as an application does: claims it, writes its effect, and commits. Tries again after
@@ -210,9 +210,9 @@ impl Consumer {
         let delivery = delivery.into();
         loop {
             match self.attempt(delivery).await {
-                Ok(Claim::InFlight(_)) => self.cx.pause_after("InFlight".into()).await,
+                Ok(Claim::InFlight(_)) => self.cx.backoff_after("InFlight".into()).await,
                 Ok(claim) => return Ok(claim),
-                Err(error) if error.is_retryable() => self.cx.pause_after(describe(&error)).await,
+                Err(error) if error.is_retryable() => self.cx.backoff_after(describe(&error)).await,
                 Err(error) => {
                     let expected = "an answer, or a retryable error after a conflict with another transaction";
                     return Err(Problem::new(expected, describe(&error)));
@@ -267,7 +267,7 @@ impl Consumer {
     pub(crate) async fn expect_new(&self, id: MessageId) -> Check {
         self.cx.step(format!("processed message {id}"));
         let claim = self.process(id).await?;
-        expect(claim.is_new(), "New", answer(&claim))?;
+        expect(claim.is_new(), "New", claim_name(&claim))?;
         self.expect_duplicate(id).await?;
         self.cx.expect_effects(id, 1).await
     }
@@ -277,7 +277,7 @@ impl Consumer {
         self.cx.step(format!("processed message {id} again"));
         match self.process(id).await? {
             Claim::Duplicate(processed) => Ok(processed),
-            claim => Err(Problem::new("Duplicate", answer(&claim))),
+            claim => Err(Problem::new("Duplicate", claim_name(&claim))),
         }
     }
 
@@ -287,7 +287,7 @@ impl Consumer {
             .step(format!("processed {} messages of group {}", ids.len(), self.group));
         for &id in ids {
             let claim = self.process(id).await?;
-            expect(claim.is_new(), format!("New for message {id}"), answer(&claim))?;
+            expect(claim.is_new(), format!("New for message {id}"), claim_name(&claim))?;
         }
         Ok(())
     }
@@ -307,7 +307,7 @@ pub(crate) async fn race(consumers: Vec<Consumer>, id: MessageId) -> Check {
 }
 
 /// Returns the name of an answer.
-pub(crate) const fn answer(claim: &Claim) -> &'static str {
+pub(crate) const fn claim_name(claim: &Claim) -> &'static str {
     match claim {
         Claim::New => "New",
         Claim::Duplicate(_) => "Duplicate",
@@ -316,8 +316,8 @@ pub(crate) const fn answer(claim: &Claim) -> &'static str {
 }
 
 /// Checks the answers to a batch.
-pub(crate) fn expect_answers<'a>(claims: &[Claim], expected: impl IntoIterator<Item = &'a str>) -> Check {
+pub(crate) fn expect_claims<'a>(claims: &[Claim], expected: impl IntoIterator<Item = &'a str>) -> Check {
     let expected: Vec<&str> = expected.into_iter().collect();
-    let got: Vec<&str> = claims.iter().map(answer).collect();
+    let got: Vec<&str> = claims.iter().map(claim_name).collect();
     expect(got == expected, expected.join(", "), got.join(", "))
 }

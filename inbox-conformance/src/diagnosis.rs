@@ -8,15 +8,15 @@ use crate::context::{Check, Context};
 use crate::laws::key_value::rules;
 use crate::laws::required::time;
 
-const STALE: &str = "reads or scans miss the latest commits, as they do on a stale replica or in a cache";
+const STALE_READS: &str = "reads or scans miss the latest commits, as they do on a stale replica or in a cache";
 
 /// Returns a mistake for which there is evidence, after `law` has failed.
 pub(crate) async fn root_cause(law: Law, cx: &Context) -> Option<String> {
     if has_stale_reads(cx).await.unwrap_or(false) {
-        return Some(STALE.into());
+        return Some(STALE_READS.into());
     }
     if needs_milliseconds(law) && has_coarse_clock(cx).await.unwrap_or(false) {
-        return Some(time::COARSE.into());
+        return Some(time::COARSE_CLOCK.into());
     }
     if law == Law::KeyValue || !cx.fixture().is_key_value() {
         return None;

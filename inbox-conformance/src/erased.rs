@@ -55,8 +55,8 @@ impl Store {
         if claims.len() == deliveries.len() {
             return Ok(claims);
         }
-        let (answers, asked) = (claims.len(), deliveries.len());
-        let message = format!("try_claim_batch returned {answers} answers for {asked} deliveries");
+        let (returned, requested) = (claims.len(), deliveries.len());
+        let message = format!("try_claim_batch returned {returned} answers for {requested} deliveries");
         Err(Error::new(ErrorKind::Store, message))
     }
 }

@@ -15,12 +15,12 @@ use crate::any_database::{AnyDatabase, AnyTx};
 use crate::{Fixture, Law};
 
 /// The first byte of the keys that the suite writes itself.
-pub(crate) const OWN_KEYS: u8 = 2;
+pub(crate) const SUITE_KEY_PREFIX: u8 = 2;
 
-pub(crate) const WRONG_ROLE: &str = "`is_embedded` returns true, but other processes can open the database; they do not \
+pub(crate) const NOT_REALLY_EMBEDDED: &str = "`is_embedded` returns true, but other processes can open the database; they do not \
                                      see its renewals, and take messages that are still running";
 
-type Opening = Pin<Box<dyn Future<Output = Result<AnyDatabase>> + Send>>;
+type OpenFuture = Pin<Box<dyn Future<Output = Result<AnyDatabase>> + Send>>;
 
 /// A complete [`Fixture`] for a [`KeyValue`] database. It writes the effects into the same map, and moves the clock itself.
 ///
@@ -38,7 +38,7 @@ pub struct KeyValueFixture {
     observer: tokio::sync::OnceCell<KeyValueInbox<AnyDatabase>>,
     server: Option<SocketAddr>,
     /// It gets the address of the proxy, if it is to use one. Last, because it may own the database's folder.
-    open: Box<dyn Fn(Option<SocketAddr>) -> Opening + Send + Sync>,
+    open: Box<dyn Fn(Option<SocketAddr>) -> OpenFuture + Send + Sync>,
 }
 
 impl KeyValueFixture {
@@ -75,7 +75,7 @@ impl KeyValueFixture {
         F: Future<Output = Result<K>> + Send + 'static,
     {
         let controls = Arc::default();
-        let open = move |proxy| -> Opening {
+        let open = move |proxy| -> OpenFuture {
             let (opening, controls) = (open(proxy), Arc::clone(&controls));
             Box::pin(async { Ok(AnyDatabase::new(opening.await?, controls)) })
         };
@@ -95,7 +95,7 @@ impl fmt::Debug for KeyValueFixture {
 }
 
 fn effect_key(name: &str, rest: &[u8]) -> Vec<u8> {
-    [&[OWN_KEYS], name.as_bytes(), rest].concat()
+    [&[SUITE_KEY_PREFIX], name.as_bytes(), rest].concat()
 }
 
 #[async_trait]

@@ -14,11 +14,11 @@ use crate::Fixture;
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, effect_of, nth_id};
 use crate::erased::erase;
-use crate::key_value::WRONG_ROLE;
+use crate::key_value::NOT_REALLY_EMBEDDED;
 use crate::run::block_on;
 
 /// Tells a process its place, and the number of its first message.
-const WORKER: &str = "INBOX_KILL_TEST_WORKER";
+const WORKER_ENV: &str = "INBOX_KILL_TEST_WORKER";
 const ACKNOWLEDGED: &str = "acknowledged ";
 const LEASE: Duration = Duration::from_millis(300);
 
@@ -37,19 +37,23 @@ const LEASE: Duration = Duration::from_millis(300);
 /// Panics if an effect is lost or repeated, if a process ends by itself, or if the test does not run in a thread of its name.
 /// Also panics if a database [is embedded](KeyValue::is_embedded), but a second process can use it.
 pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
-    let consumer = async move |place: &str| {
-        Context::new(erase(open(place).await), false)
-            .without_bystander()
+    let consumer = async move |namespace: &str| {
+        Context::new(erase(open(namespace).await), false)
+            .without_control_group()
             .consumer("kills")
             .await
     };
-    if let Some((place, first)) = env::var(WORKER).ok().as_deref().and_then(|text| text.split_once(' ')) {
+    if let Some((namespace, first)) = env::var(WORKER_ENV)
+        .ok()
+        .as_deref()
+        .and_then(|text| text.split_once(' '))
+    {
         // Standard input closes when the test ends, even if that is killed.
         std::thread::spawn(|| std::process::exit(std::io::stdin().read(&mut [0]).map_or(1, |_| 0)));
-        let problem = block_on(async { work(&consumer(place).await?, first.parse().unwrap_or(1)).await });
+        let problem = block_on(async { work(&consumer(namespace).await?, first.parse().unwrap_or(1)).await });
         panic!("{problem:?}");
     }
-    let (place, acknowledged) = (format!("inbox_{}", Uuid::new_v4().simple()), AtomicU64::new(0));
+    let (namespace, acknowledged) = (format!("inbox_{}", Uuid::new_v4().simple()), AtomicU64::new(0));
     let seconds = env::var("INBOX_KILL_TEST_SECONDS").map_or(5, |text| text.parse().unwrap_or(5));
     let (end, test) = (Instant::now() + Duration::from_secs(seconds), std::thread::current());
     let test = test
@@ -60,31 +64,34 @@ pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
         for _ in 0..processes {
             scope.spawn(|| {
                 for round in (0..u64::MAX).take_while(|round| *round < 3 || Instant::now() < end) {
-                    run_and_kill(test, &place, &acknowledged, round);
+                    run_and_kill(test, &namespace, &acknowledged, round);
                 }
             });
         }
     });
     let last = acknowledged.into_inner();
-    let verdict = block_on(async {
-        let consumer = consumer(&place).await?;
+    let result = block_on(async {
+        let consumer = consumer(&namespace).await?;
         let store = consumer.cx.fixture().key_value().await.transpose()?;
         let is_embedded = store.is_some_and(|store| store.database().is_embedded());
-        assert!(!(is_embedded && admits_second_process(test, &place)), "{WRONG_ROLE}");
-        judge(&consumer, last).await
+        assert!(
+            !(is_embedded && admits_second_process(test, &namespace)),
+            "{NOT_REALLY_EMBEDDED}"
+        );
+        verify(&consumer, last).await
     });
-    if let Err(problem) = verdict {
+    if let Err(problem) = result {
         panic!("after kills, expected {}, but got {}", problem.expected, problem.got);
     }
 }
 
 /// Starts a worker. Also returns the numbers of the messages that it acknowledges.
-fn start(test: &str, place: &str, first: u64, errors: Stdio) -> (Child, impl Iterator<Item = u64> + use<>) {
+fn start(test: &str, namespace: &str, first: u64, errors: Stdio) -> (Child, impl Iterator<Item = u64> + use<>) {
     let spawn = || -> std::io::Result<Child> {
         let mut command = Command::new(env::current_exe()?);
         command
             .args([test, "--exact", "--nocapture", "--include-ignored"])
-            .env(WORKER, format!("{place} {first}"));
+            .env(WORKER_ENV, format!("{namespace} {first}"));
         command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -102,8 +109,8 @@ fn start(test: &str, place: &str, first: u64, errors: Stdio) -> (Child, impl Ite
 }
 
 /// Returns whether a worker gets an answer from the database that this process has open.
-fn admits_second_process(test: &str, place: &str) -> bool {
-    let (mut child, mut numbers) = start(test, place, 1, Stdio::null());
+fn admits_second_process(test: &str, namespace: &str) -> bool {
+    let (mut child, mut numbers) = start(test, namespace, 1, Stdio::null());
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(numbers.next()));
     // Some databases let it wait for their lock.
@@ -112,10 +119,10 @@ fn admits_second_process(test: &str, place: &str) -> bool {
     matches!(acknowledged, Ok(Some(_)))
 }
 
-fn run_and_kill(test: &str, place: &str, acknowledged: &AtomicU64, round: u64) {
+fn run_and_kill(test: &str, namespace: &str, acknowledged: &AtomicU64, round: u64) {
     // Like a broker, it delivers the last messages again.
     let first = acknowledged.load(Ordering::Relaxed).saturating_sub(3).max(1);
-    let (mut child, numbers) = start(test, place, first, Stdio::inherit());
+    let (mut child, numbers) = start(test, namespace, first, Stdio::inherit());
     let mut is_killed = false;
     for (count, number) in (0..).zip(numbers) {
         acknowledged.fetch_max(number, Ordering::Relaxed);
@@ -184,7 +191,7 @@ async fn run_enqueued(consumer: &Consumer) -> Result<bool> {
     Ok(!taken.is_empty())
 }
 
-async fn judge(consumer: &Consumer, last: u64) -> Check {
+async fn verify(consumer: &Consumer, last: u64) -> Check {
     tokio::time::sleep(2 * LEASE).await;
     while consumer.cx.retry(|| run_enqueued(consumer)).await? {}
     let effects = if consumer.store.pending().is_some() { 2 } else { 1 };

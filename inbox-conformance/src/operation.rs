@@ -52,17 +52,17 @@ pub(crate) enum Operation {
 
 /// What an operation has answered.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Answer {
-    pub(crate) has_worked: bool,
+pub(crate) struct OperationResult {
+    pub(crate) succeeded: bool,
     /// In the order of their ids.
     pub(crate) leases: Vec<Lease>,
 }
 
-impl Answer {
+impl OperationResult {
     /// Leaves out the tokens, which differ between stores.
     pub(crate) fn comparable(&self) -> (bool, Vec<(MessageId, u32)>) {
         (
-            self.has_worked,
+            self.succeeded,
             self.leases.iter().map(|lease| (lease.id, lease.attempt)).collect(),
         )
     }
@@ -78,14 +78,14 @@ pub(crate) struct Stored {
 }
 
 /// The operations that a store lacks, or does in another permitted way than the model.
-pub(crate) struct Lacking(Vec<Operation>);
+pub(crate) struct ExcludedOperations(Vec<Operation>);
 
-impl Lacking {
+impl ExcludedOperations {
     /// The arguments of the operation do not matter.
     pub(crate) fn contains(&self, operation: Operation) -> bool {
         self.0
             .iter()
-            .any(|lacking| discriminant(lacking) == discriminant(&operation))
+            .any(|excluded| discriminant(excluded) == discriminant(&operation))
     }
 }
 
@@ -115,20 +115,20 @@ pub(crate) async fn model(group: &str) -> Check<Consumer> {
         }
     }
     Context::new(erase(Model(MemoryInbox::new())), false)
-        .without_bystander()
+        .without_control_group()
         .consumer(group)
         .await
 }
 
 impl Consumer {
-    pub(crate) async fn lacking(&self) -> Check<Lacking> {
+    pub(crate) async fn excluded_operations(&self) -> Check<ExcludedOperations> {
         let (probe, id) = (self.of_group("probe"), self.cx.new_id());
         let (store, message) = (probe.pending()?, probe.message(id, PendingState::Waiting));
         probe.park(std::slice::from_ref(&message), Duration::ZERO).await?;
         let lease = probe.take_only(id, LONG).await?;
         probe.postpone_batch(&[lease], HOUR, &[true]).await?;
         let is_unsupported = |result: Result<bool>| result.is_err_and(|error| error.kind() == ErrorKind::Unsupported);
-        let lacking = [
+        let excluded = [
             (Operation::Postpone(HOUR), probe.stored(id).await?.attempts > 0),
             (Operation::Block, !store.can_block_keys()),
             (Operation::Cancel, !store.can_replace()),
@@ -145,8 +145,8 @@ impl Consumer {
             ),
             (Operation::Purge, self.cx.fixture().cannot(Law::Purge).is_some()),
         ];
-        Ok(Lacking(
-            lacking
+        Ok(ExcludedOperations(
+            excluded
                 .into_iter()
                 .filter(|(_, lacks)| *lacks)
                 .map(|(operation, _)| operation)
@@ -166,7 +166,7 @@ impl Consumer {
     }
 
     /// Like [`with_both_methods`](Self::with_both_methods), unless the fixture cannot test batches of pending messages.
-    pub(crate) fn with_both_forms(&self) -> [Self; 2] {
+    pub(crate) fn with_both_pending_methods(&self) -> [Self; 2] {
         let laws = [Law::Batches, Law::PendingBatches, Law::Changes];
         let mut forms = self.with_both_methods();
         forms[1].in_batches = laws.into_iter().all(|law| can_test(law, &self.cx));
@@ -205,26 +205,31 @@ impl Consumer {
     }
 
     /// Performs each operation with the latest lease, and returns that.
-    pub(crate) async fn go_through(&self, history: &[Operation], mut lease: Lease) -> Check<Lease> {
+    pub(crate) async fn apply_history(&self, history: &[Operation], mut lease: Lease) -> Check<Lease> {
         for &operation in history {
-            let answer = self.complete(operation, lease).await?;
-            lease = answer.leases.first().copied().unwrap_or(lease);
+            let result = self.perform_with_retries(operation, lease).await?;
+            lease = result.leases.first().copied().unwrap_or(lease);
         }
         Ok(lease)
     }
 
     /// Performs an operation, again after each retryable error.
-    pub(crate) async fn complete(&self, operation: Operation, lease: Lease) -> Check<Answer> {
+    pub(crate) async fn perform_with_retries(&self, operation: Operation, lease: Lease) -> Check<OperationResult> {
         self.cx
             .retry(|| Box::pin(self.perform(operation, lease, Duration::ZERO)))
             .await
     }
 
-    /// Makes one attempt for the message and the token of `lease`. A transaction stays open for `pause`.
-    pub(crate) async fn perform(&self, operation: Operation, lease: Lease, pause: Duration) -> Result<Answer> {
+    /// Makes one attempt for the message and the token of `lease`. A transaction stays open for `hold_open`.
+    pub(crate) async fn perform(
+        &self,
+        operation: Operation,
+        lease: Lease,
+        hold_open: Duration,
+    ) -> Result<OperationResult> {
         let store = self.try_pending()?;
         let (key, token, mut leases) = (self.key(lease.id), lease.token, Vec::new());
-        let has_worked = match operation {
+        let succeeded = match operation {
             Operation::Process
             | Operation::Park(..)
             | Operation::Delay(_)
@@ -233,14 +238,14 @@ impl Consumer {
             | Operation::Settle
             | Operation::Cancel => {
                 let mut tx = self.store.begin().await?;
-                let has_worked = self.write(store, &mut tx, operation, lease).await;
-                if !matches!(has_worked, Ok(true)) {
+                let succeeded = self.write(store, &mut tx, operation, lease).await;
+                if !matches!(succeeded, Ok(true)) {
                     // The database may have ended the transaction already.
                     let _ = self.store.rollback(tx).await;
-                    return has_worked.map(|_| Answer::default());
+                    return succeeded.map(|_| OperationResult::default());
                 }
-                if !pause.is_zero() {
-                    tokio::time::sleep(pause).await;
+                if !hold_open.is_zero() {
+                    tokio::time::sleep(hold_open).await;
                 }
                 self.store.commit(tx).await.map(|()| true)?
             }
@@ -296,7 +301,7 @@ impl Consumer {
                 true
             }
         };
-        Ok(Answer { has_worked, leases })
+        Ok(OperationResult { succeeded, leases })
     }
 
     async fn write(
@@ -310,7 +315,7 @@ impl Consumer {
         Ok(match operation {
             Operation::Cancel => store.replace(tx, &key, None).await?.is_some(),
             Operation::Set(delay) => {
-                let message = self.whole_message(id, PendingState::Waiting, false);
+                let message = self.populated_message(id, PendingState::Waiting, false);
                 store.replace(tx, &key, Some((&message, Due::After(delay)))).await?;
                 true
             }
@@ -326,7 +331,7 @@ impl Consumer {
                 }
             }
             Operation::Park(state, has_key) => {
-                let mut message = self.whole_message(id, state, has_key);
+                let mut message = self.populated_message(id, state, has_key);
                 message.error = "it was parked".into();
                 self.claim_and_park(tx, &message, Duration::ZERO).await?
             }
@@ -335,7 +340,7 @@ impl Consumer {
                     .await?
             }
             Operation::Enqueue(delay) => {
-                let message = self.whole_message(id, PendingState::Waiting, true);
+                let message = self.populated_message(id, PendingState::Waiting, true);
                 if self.in_batches {
                     matches!(
                         self.store.enqueue_batch(tx, &[(&message, delay)]).await?[..],
@@ -350,7 +355,7 @@ impl Consumer {
     }
 
     /// Each field has a value of its own, so that a law sees which one is lost.
-    fn whole_message(&self, id: MessageId, state: PendingState, has_key: bool) -> PendingMessage {
+    fn populated_message(&self, id: MessageId, state: PendingState, has_key: bool) -> PendingMessage {
         let mut pending = self.message(id, state);
         pending.ordering_key = has_key.then(|| KEY.into());
         let message = &mut pending.message;

@@ -15,7 +15,7 @@ pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
 pub(crate) const LONG: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// A lease that ends immediately.
-pub(crate) const ENDED: Duration = Duration::ZERO;
+pub(crate) const EXPIRED: Duration = Duration::ZERO;
 
 /// The reason for which the laws postpone messages.
 pub(crate) const POSTPONED: &str = "the 'destination' is full";
@@ -86,7 +86,7 @@ impl Consumer {
 
     /// Like [`park`](Self::park), with `park_batch`.
     pub(crate) async fn park_all(&self, messages: &[(&PendingMessage, Duration)]) -> Check {
-        for batch in messages.chunks(self.cx.fit(300)) {
+        for batch in messages.chunks(self.cx.clamp_batch(300)) {
             let mut tx = self.begin().await?;
             self.park_batch(&mut tx, batch, &vec![true; batch.len()]).await?;
             self.commit(tx).await?;
@@ -95,12 +95,18 @@ impl Consumer {
     }
 
     /// Parks a message, and checks the answer.
-    pub(crate) async fn park_in(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration, answer: bool) -> Check {
+    pub(crate) async fn park_in(
+        &self,
+        tx: &mut Tx,
+        message: &PendingMessage,
+        delay: Duration,
+        expected: bool,
+    ) -> Check {
         let (id, state) = (message.message.id, message.state);
         self.cx
             .step(format!("parked message {id} as {state:?}, due after {delay:?}"));
         let parked = self.pending()?.park(tx, message, delay).await?;
-        expect(parked == answer, answer.to_string(), parked)
+        expect(parked == expected, expected.to_string(), parked)
     }
 
     pub(crate) async fn take(&self, limit: u32, lease: Duration) -> Check<Vec<PendingMessage>> {
@@ -118,48 +124,48 @@ impl Consumer {
         &self,
         tx: &mut Tx,
         messages: &[(&PendingMessage, Duration)],
-        answers: &[bool],
+        expected: &[bool],
     ) -> Check {
         let mut ids: Vec<MessageId> = messages.iter().map(|(parked, _)| parked.message.id).collect();
         ids.sort_unstable();
         self.claim_batch(tx, &ids).await?;
         self.cx.step("parked them with park_batch");
-        expect_same(&self.pending()?.park_batch(tx, messages).await?, answers)
+        expect_same(&self.pending()?.park_batch(tx, messages).await?, expected)
     }
 
     /// Settles messages with one call, and checks the answers.
-    pub(crate) async fn settle_batch(&self, tx: &mut Tx, leases: &[Lease], answers: &[Option<PendingState>]) -> Check {
+    pub(crate) async fn settle_batch(&self, tx: &mut Tx, leases: &[Lease], expected: &[Option<PendingState>]) -> Check {
         self.cx.step(format!("settled a batch of {} messages", leases.len()));
-        expect_same(&self.pending()?.settle_batch(tx, &self.group, leases).await?, answers)
+        expect_same(&self.pending()?.settle_batch(tx, &self.group, leases).await?, expected)
     }
 
     /// Renews leases with one call, and checks the answers.
-    pub(crate) async fn renew_batch(&self, leases: &[Lease], answers: &[bool]) -> Check {
+    pub(crate) async fn renew_batch(&self, leases: &[Lease], expected: &[bool]) -> Check {
         let store = self.pending()?;
         self.cx.step(format!("renewed a batch of {} leases", leases.len()));
         expect_same(
             &self.cx.retry(|| store.renew_batch(&self.group, leases, LONG)).await?,
-            answers,
+            expected,
         )
     }
 
     /// Releases leases with one call, and checks the answers.
-    pub(crate) async fn release_batch(&self, leases: &[Lease], answers: &[bool]) -> Check {
+    pub(crate) async fn release_batch(&self, leases: &[Lease], expected: &[bool]) -> Check {
         let store = self.pending()?;
         self.cx.step(format!("released a batch of {} leases", leases.len()));
         expect_same(
             &self.cx.retry(|| store.release_batch(&self.group, leases)).await?,
-            answers,
+            expected,
         )
     }
 
     /// Postpones messages with one call, and checks the answers.
-    pub(crate) async fn postpone_batch(&self, leases: &[Lease], delay: Duration, answers: &[bool]) -> Check {
+    pub(crate) async fn postpone_batch(&self, leases: &[Lease], delay: Duration, expected: &[bool]) -> Check {
         let store = self.pending()?;
         let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
         self.cx.step(format!("postponed {} by {delay:?}", list(&ids)));
         let call = || store.postpone_batch(&self.group, leases, POSTPONED, delay);
-        expect_same(&self.cx.retry(call).await?, answers)
+        expect_same(&self.cx.retry(call).await?, expected)
     }
 
     /// Settles running messages in a transaction of their own.
@@ -203,15 +209,15 @@ impl Consumer {
     }
 
     /// Settles a message, and checks the answer.
-    pub(crate) async fn settle(&self, tx: &mut Tx, lease: Lease, answer: Option<PendingState>) -> Check {
+    pub(crate) async fn settle(&self, tx: &mut Tx, lease: Lease, expected: Option<PendingState>) -> Check {
         self.cx
             .step(format!("settled message {} under lease {}", lease.id, lease.token));
         let settled = self.pending()?.settle(tx, &self.key(lease.id), lease.token).await?;
-        expect(settled == answer, format!("{answer:?}"), format!("{settled:?}"))
+        expect(settled == expected, format!("{expected:?}"), format!("{settled:?}"))
     }
 
     /// Changes a message, and checks the answer.
-    pub(crate) async fn change(&self, change: Change, answer: bool) -> Check {
+    pub(crate) async fn change(&self, change: Change, expected: bool) -> Check {
         let (store, key) = (self.pending()?, |id| self.key(id));
         self.cx.step(change.to_string());
         let call = || async {
@@ -225,7 +231,7 @@ impl Consumer {
             }
         };
         let changed = self.cx.retry(call).await?;
-        expect(changed == answer, answer.to_string(), changed)
+        expect(changed == expected, expected.to_string(), changed)
     }
 
     /// Checks that a lease is no longer valid.

@@ -20,7 +20,7 @@ const BUFFER: usize = 1 << 16;
 pub(crate) enum Loss {
     Request,
     EndOfRequest,
-    Answer,
+    Response,
 }
 
 /// A request is all that a client sends until the server answers.
@@ -36,12 +36,12 @@ struct Plan {
     /// The cut that has not happened yet.
     cut: Option<Cut>,
     /// The clients that have spoken last on their connection, and what they lose.
-    asking: HashMap<SocketAddr, Option<Loss>>,
+    awaiting_response: HashMap<SocketAddr, Option<Loss>>,
 }
 
 impl Plan {
     fn on_request(&mut self, client: SocketAddr) -> Option<Loss> {
-        *self.asking.entry(client).or_insert_with(|| {
+        *self.awaiting_response.entry(client).or_insert_with(|| {
             let cut = self.cut.as_mut()?;
             if cut.after_requests > 0 {
                 cut.after_requests -= 1;
@@ -51,8 +51,8 @@ impl Plan {
         })
     }
 
-    fn on_answer(&mut self, client: SocketAddr) -> Option<Loss> {
-        self.asking.remove(&client).flatten()
+    fn on_response(&mut self, client: SocketAddr) -> Option<Loss> {
+        self.awaiting_response.remove(&client).flatten()
     }
 }
 
@@ -68,7 +68,7 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    pub(crate) async fn before(server: SocketAddr) -> io::Result<Self> {
+    pub(crate) async fn start(server: SocketAddr) -> io::Result<Self> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let plan = Arc::default();
         Ok(Self {
@@ -82,12 +82,12 @@ impl Proxy {
         // Some protocols end a call with data that gets no answer. What follows it is still a new request.
         *lock(&self.plan) = Plan {
             cut: Some(cut),
-            asking: HashMap::new(),
+            awaiting_response: HashMap::new(),
         };
     }
 
     /// Returns the planned cut if there were too few requests for it.
-    pub(crate) fn call_off(&self) -> Option<Cut> {
+    pub(crate) fn cancel_cut(&self) -> Option<Cut> {
         std::mem::take(&mut *lock(&self.plan)).cut
     }
 }
@@ -118,17 +118,17 @@ async fn forward(mut client: TcpStream, server: SocketAddr, plan: Arc<Mutex<Plan
         while let length @ 1.. = from_client.read(&mut data).await? {
             let loss = lock(&plan).on_request(address);
             match loss {
-                None | Some(Loss::Answer) => to_server.write_all(&data[..length]).await?,
+                None | Some(Loss::Response) => to_server.write_all(&data[..length]).await?,
                 Some(Loss::EndOfRequest) => return to_server.write_all(&data[..length / 2]).await,
                 Some(Loss::Request) => break,
             }
         }
         Ok(())
     };
-    let answers = async {
+    let responses = async {
         let mut data = vec![0; BUFFER];
         while let length @ 1.. = from_server.read(&mut data).await? {
-            if lock(&plan).on_answer(address).is_some() {
+            if lock(&plan).on_response(address).is_some() {
                 tokio::time::sleep(GRACE).await;
                 break;
             }
@@ -138,6 +138,6 @@ async fn forward(mut client: TcpStream, server: SocketAddr, plan: Arc<Mutex<Plan
     };
     tokio::select! {
         ended = requests => ended,
-        ended = answers => ended,
+        ended = responses => ended,
     }
 }

@@ -98,9 +98,9 @@ impl Report {
     }
 
     /// Returns the names of the capability's laws that have such an outcome.
-    fn laws_of(&self, capability: Capability, is_meant: fn(&Outcome) -> bool) -> String {
+    fn laws_of(&self, capability: Capability, predicate: fn(&Outcome) -> bool) -> String {
         let laws = capability.laws().iter();
-        let laws = laws.filter(|&&law| self.outcome(law).is_some_and(is_meant));
+        let laws = laws.filter(|&&law| self.outcome(law).is_some_and(predicate));
         laws.map(|law| law.name()).collect::<Vec<_>>().join(", ")
     }
 

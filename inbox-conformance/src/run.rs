@@ -13,7 +13,7 @@ use crate::report::{LawReport, scaled_to};
 use crate::{Failure, Fixture, Law, Options, Outcome, Report, Timing, applicability, diagnosis, laws, timing};
 
 /// How long the search for the cause of a failure may take.
-const DIAGNOSIS: Duration = Duration::from_secs(30);
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs all laws with [`Options::from_environment`], each on a new fixture. If none fails, measures the time per
 /// message on another one.
@@ -77,8 +77,8 @@ async fn measure(
     options: &Options,
     fixture: Box<dyn AnyFixture>,
 ) -> Result<Vec<Timing>, String> {
-    let cx = Context::new(fixture, options.heavy).without_bystander();
-    let measured = within(options.time_limit, &cx, |cx| async move {
+    let cx = Context::new(fixture, options.heavy).without_control_group();
+    let measured = run_with_timeout(options.time_limit, &cx, |cx| async move {
         timing::measure(&cx, small, large).await
     });
     measured.await.map_err(|problem| {
@@ -90,7 +90,11 @@ async fn measure(
 }
 
 /// Runs `work` in its own task, so that the time limit also works if the store blocks the thread.
-async fn within<T: Send + 'static, W>(time_limit: Duration, cx: &Context, work: impl FnOnce(Context) -> W) -> Check<T>
+async fn run_with_timeout<T: Send + 'static, W>(
+    time_limit: Duration,
+    cx: &Context,
+    work: impl FnOnce(Context) -> W,
+) -> Check<T>
 where
     W: Future<Output = Check<T>> + Send + 'static,
 {
@@ -103,8 +107,8 @@ where
             task.abort();
             let _ = tokio::time::timeout(Duration::from_secs(1), task).await;
             let mut got = format!("it did not finish within {time_limit:?}");
-            if let Some(answer) = cx.log().last_retry.take() {
-                got = format!("{got}; the last answer was {answer}");
+            if let Some(reason) = cx.log().last_retry.take() {
+                got = format!("{got}; the last answer was {reason}");
             }
             Err(Problem::new("the last step finishes", got).in_any_store_because(
                 "not known; a law hangs on an answer that never changes, a lock that is never released, or a call that \
@@ -121,8 +125,8 @@ async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
         _ => 1,
     };
     let time_limit = options.time_limit.saturating_mul(factor);
-    let checked = within(time_limit, cx, |cx| async move {
-        match applicability::excuse(law, &cx) {
+    let checked = run_with_timeout(time_limit, cx, |cx| async move {
+        match applicability::skip_reason(law, &cx) {
             Some(reason) => Ok(Outcome::DoesNotApply(reason)),
             None => laws::check(law, &cx).await.map(|()| Outcome::Passed),
         }
@@ -135,7 +139,7 @@ async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
         Err(problem) => problem,
     };
     let log = std::mem::take(&mut *cx.log());
-    let diagnosis = within(options.time_limit.min(DIAGNOSIS), cx, |cx| async move {
+    let diagnosis = run_with_timeout(options.time_limit.min(DIAGNOSIS_TIMEOUT), cx, |cx| async move {
         Ok(diagnosis::root_cause(law, &cx).await)
     });
     // The other laws name mistakes in the large traits, which the author of such a store has not written.

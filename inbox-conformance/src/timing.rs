@@ -129,7 +129,9 @@ impl Backlog {
     async fn grow_to(&mut self, size: usize) -> Check {
         let consumer = &self.consumer;
         while self.size < size {
-            let ids = consumer.cx.new_ids(consumer.cx.fit(BATCH).min(size - self.size));
+            let ids = consumer
+                .cx
+                .new_ids(consumer.cx.clamp_batch(BATCH).min(size - self.size));
             let message = |(number, id): (usize, _)| {
                 let mut message = consumer.message(id, PendingState::Waiting);
                 message.ordering_key = (number % 2 == 0).then(|| format!("key {}", number % 20));

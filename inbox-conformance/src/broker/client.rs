@@ -8,7 +8,7 @@ use inbox_consumer::{Broker, Committed, FetchLimit, Fetched};
 use inbox_core::{Error, Result};
 use tokio::time::{Instant, sleep};
 
-use super::context::{Checked, Context, PATIENCE, PAUSE, ensure};
+use super::context::{Checked, Context, POLL_INTERVAL, WAIT_TIMEOUT, ensure};
 use super::fixture::Fixture;
 
 pub(super) type Delivery<F> = Fetched<<<F as Fixture>::Broker as Broker>::Receipt>;
@@ -64,7 +64,7 @@ impl<'c, F: Fixture> Client<'c, F> {
                 Err(error) if error.is_retryable() => self.last_error = Some(error),
                 Err(error) => return Err(error.into()),
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
             if start.elapsed() >= time {
                 return Ok(());
             }
@@ -101,8 +101,8 @@ impl<'c, F: Fixture> Client<'c, F> {
                 return Ok(self.fetched.remove(index));
             }
             ensure!(
-                start.elapsed() < PATIENCE,
-                "{what} did not arrive within {PATIENCE:?}; the last error was: {}",
+                start.elapsed() < WAIT_TIMEOUT,
+                "{what} did not arrive within {WAIT_TIMEOUT:?}; the last error was: {}",
                 self.last_error.as_ref().map_or("none".into(), Error::to_string)
             );
             self.fetch_for(Duration::ZERO).await?;

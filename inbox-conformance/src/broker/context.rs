@@ -8,10 +8,10 @@ use inbox_core::{Error, Headers};
 use super::fixture::Fixture;
 
 /// How long a law waits for something that has to happen.
-pub(super) const PATIENCE: Duration = Duration::from_secs(90);
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The pause before a call is repeated.
-pub(super) const PAUSE: Duration = Duration::from_millis(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Why a law ends early.
 pub(super) enum Stop {

@@ -9,7 +9,7 @@ use super::law::Law;
 use super::laws;
 use super::outcome::{Failure, Outcome};
 
-const TIME_LIMIT: Duration = Duration::from_secs(300);
+const LAW_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Runs one law on a new fixture. If the broker panics, or the law takes more than five minutes, it fails.
 ///
@@ -26,14 +26,14 @@ pub async fn run_law(law: Law, fixture: impl Fixture) -> Outcome {
         let cx = Arc::clone(&cx);
         async move { laws::check(law, &cx).await }
     });
-    let got = match tokio::time::timeout(TIME_LIMIT, &mut task).await {
+    let got = match tokio::time::timeout(LAW_TIMEOUT, &mut task).await {
         Ok(Ok(Ok(()))) => return Outcome::Passed,
         Ok(Ok(Err(Stop::DoesNotApply(reason)))) => return Outcome::DoesNotApply(reason),
         Ok(Ok(Err(Stop::Broken(got)))) => got,
         Ok(Err(panic)) => panic.to_string(),
         Err(_elapsed) => {
             task.abort();
-            format!("the last step did not finish within {TIME_LIMIT:?}")
+            format!("the last step did not finish within {LAW_TIMEOUT:?}")
         }
     };
     let log = std::mem::take(&mut *cx.log());

@@ -1,6 +1,6 @@
 //! [`Context`], which every law uses.
 
-pub(crate) mod bystander;
+pub(crate) mod control_group;
 mod ids;
 mod problem;
 mod tasks;
@@ -15,9 +15,9 @@ use std::time::Duration;
 use inbox_core::{ErrorKind, MessageId};
 use tokio::sync::OnceCell;
 
-use self::bystander::Bystander;
+use self::control_group::ControlGroup;
 pub(crate) use self::ids::{effect_of, group_named, id_of, nth_id};
-pub(crate) use self::problem::{Because, Check, Problem, UNKNOWN, describe, expect, recommend};
+pub(crate) use self::problem::{Because, Check, Problem, UNKNOWN_CAUSE, describe, expect, recommend};
 pub(crate) use self::tasks::Tasks;
 use crate::Law;
 use crate::erased::{AnyFixture, Store};
@@ -47,7 +47,7 @@ struct Shared {
     /// What the law's first store has stated.
     largest_batch: OnceLock<Option<NonZeroUsize>>,
     /// The first consumer of a law creates it, because some laws begin without setup.
-    bystander: OnceCell<Option<Bystander>>,
+    control_group: OnceCell<Option<ControlGroup>>,
 }
 
 impl Context {
@@ -58,7 +58,7 @@ impl Context {
             log: Mutex::default(),
             last_id: AtomicU64::new(0),
             largest_batch: OnceLock::new(),
-            bystander: OnceCell::new(),
+            control_group: OnceCell::new(),
         }))
     }
 
@@ -67,20 +67,20 @@ impl Context {
     }
 
     /// For work that is no law.
-    pub(crate) fn without_bystander(self) -> Self {
-        let _ = self.0.bystander.set(None);
+    pub(crate) fn without_control_group(self) -> Self {
+        let _ = self.0.control_group.set(None);
         self
     }
 
     /// Prepares the law for a store that is set up.
-    pub(crate) async fn meet(&self, store: &Store) {
+    pub(crate) async fn init_for_store(&self, store: &Store) {
         self.0.largest_batch.get_or_init(|| store.largest_batch());
-        let create = || Bystander::create(store, self.fit(usize::MAX));
-        self.0.bystander.get_or_init(create).await;
+        let create = || ControlGroup::create(store, self.clamp_batch(usize::MAX));
+        self.0.control_group.get_or_init(create).await;
     }
 
-    pub(crate) fn bystander(&self) -> Option<&Bystander> {
-        self.0.bystander.get()?.as_ref()
+    pub(crate) fn control_group(&self) -> Option<&ControlGroup> {
+        self.0.control_group.get()?.as_ref()
     }
 
     pub(crate) fn log(&self) -> MutexGuard<'_, Log> {
@@ -135,14 +135,14 @@ impl Context {
     }
 
     /// Returns how many of so many messages fit in one transaction.
-    pub(crate) fn fit(&self, messages: usize) -> usize {
+    pub(crate) fn clamp_batch(&self, messages: usize) -> usize {
         self.largest_batch()
             .map_or(messages, |largest| messages.min(largest.get()))
     }
 
     /// Splits messages into as few transactions as the store allows.
     pub(crate) fn batches<'m, T>(&self, messages: &'m [T]) -> std::slice::Chunks<'m, T> {
-        messages.chunks(self.fit(usize::MAX))
+        messages.chunks(self.clamp_batch(usize::MAX))
     }
 
     /// Returns how long to let another consumer run while a transaction is open. If this time is too short, a law may
@@ -153,7 +153,7 @@ impl Context {
 
     /// Returns how long to wait for something that `law` recommends. If the fixture promises it, only the law's time limit
     /// ends the wait, so that a slow machine fails no test.
-    pub(crate) fn patience(&self, law: Law) -> Duration {
+    pub(crate) fn recommendation_timeout(&self, law: Law) -> Duration {
         if self.fixture().promises(law) {
             ENDLESS_WAIT
         } else {
@@ -180,15 +180,15 @@ impl Context {
     {
         loop {
             match call().await {
-                Err(error) if error.is_retryable() => self.pause_after(describe(&error)).await,
+                Err(error) if error.is_retryable() => self.backoff_after(describe(&error)).await,
                 result => return Ok(result?),
             }
         }
     }
 
     /// Logs the answer that makes another attempt necessary, and waits a moment.
-    pub(crate) async fn pause_after(&self, answer: String) {
-        self.log().last_retry = Some(answer);
+    pub(crate) async fn backoff_after(&self, reason: String) {
+        self.log().last_retry = Some(reason);
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
 

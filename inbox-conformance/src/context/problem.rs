@@ -8,7 +8,7 @@ use inbox_core::{Error, ErrorKind};
 pub(crate) type Check<T = ()> = Result<T, Problem>;
 
 /// The likely cause if the suite has no evidence for one.
-pub(crate) const UNKNOWN: &str = "not known; compare the last step with the documentation of its method";
+pub(crate) const UNKNOWN_CAUSE: &str = "not known; compare the last step with the documentation of its method";
 
 /// What a store did wrong. The law's log contains the steps that led to this.
 #[derive(Debug)]

@@ -213,7 +213,7 @@ async fn redating(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         "the old time is not compared in the write, so a consumer can hide that the records were restored",
     );
     let id = cx.new_id();
-    let neighbour = one.of_group("seal2");
+    let similar_group = one.of_group("seal2");
     one.process_all(&[id]).await?;
     let first = other.time_of(id).await?;
     let seconds = to_ticks(first, Duration::from_secs(1)).unsigned_abs();
@@ -222,7 +222,7 @@ async fn redating(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.step("expected another time, another group, and another id");
     let wrong = [
         one.redate(id, second, third).await?,
-        neighbour.redate(id, first, second).await?,
+        similar_group.redate(id, first, second).await?,
         one.redate(cx.new_id(), first, second).await?,
     ];
     expect(wrong == [None; 3], "None each time", format!("{wrong:?}"))?;
@@ -295,15 +295,15 @@ async fn processed_messages(cx: &Context, consumer: &Consumer) -> Check {
 async fn expect_processed(consumer: &Consumer, expected: bool) -> Check {
     let table = consumer.checkpoints()?;
     consumer.cx.step("asked whether the group has processed messages");
-    let ask = || async {
+    let call = || async {
         match table.has_processed_messages(&consumer.group).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => Ok(None),
-            answer => answer.map(Some),
+            result => result.map(Some),
         }
     };
-    let answer = consumer.cx.retry(ask).await?;
-    answer.map_or(Ok(()), |answer| {
-        expect(answer == expected, expected.to_string(), answer)
+    let result = consumer.cx.retry(call).await?;
+    result.map_or(Ok(()), |result| {
+        expect(result == expected, expected.to_string(), result)
     })
 }
 
@@ -351,27 +351,27 @@ impl Consumer {
 
     /// Reads the time of a record as consumers do.
     async fn time_of(&self, id: MessageId) -> Check<SystemTime> {
-        let look = || async {
+        let lookup = || async {
             let mut tx = self.store.begin().await?;
             let claim = self.store.try_claim(&mut tx, &self.group, id.into()).await?;
             self.store.rollback(tx).await.map(|()| claim)
         };
-        match self.cx.retry(look).await? {
+        match self.cx.retry(lookup).await? {
             Claim::Duplicate(Processed { at: Some(at), .. }) => Ok(at),
             claim => Err(Problem::new("a duplicate with its time", format!("{claim:?}"))),
         }
     }
 
     /// Swaps a row in the current timeline, and checks the answer.
-    async fn swap(&self, name: &str, expected: Option<&str>, new: Option<&str>, answer: bool) -> Check {
+    async fn swap(&self, name: &str, expected: Option<&str>, new: Option<&str>, should_swap: bool) -> Check {
         let read = self.read(name).await?;
         let mut swap = read.swap(name, new);
         swap.expected = expected;
-        let [from, to] = [expected, new].map(|text| text.map_or_else(|| "no row".into(), shown));
+        let [from, to] = [expected, new].map(|text| text.map_or_else(|| "no row".into(), abbreviate));
         self.cx
             .step(format!("swapped {name} of group {} from {from} to {to}", self.group));
         let swapped = self.try_swap(swap).await?;
-        expect(swapped == answer, answer.to_string(), swapped)
+        expect(swapped == should_swap, should_swap.to_string(), swapped)
     }
 
     async fn expect_rows(&self, prefix: &str, expected: &[(&str, &str)]) -> Check {
@@ -389,12 +389,12 @@ impl Consumer {
 fn listed(rows: &BTreeMap<&str, &str>) -> String {
     let rows: Vec<String> = rows
         .iter()
-        .map(|(name, text)| format!("{name}: {}", shown(text)))
+        .map(|(name, text)| format!("{name}: {}", abbreviate(text)))
         .collect();
     format!("[{}]", rows.join(", "))
 }
 
-fn shown(text: &str) -> String {
+fn abbreviate(text: &str) -> String {
     if text.len() <= 60 {
         return format!("`{text}`");
     }

@@ -14,12 +14,14 @@ mod upkeep_extras;
 
 pub(crate) async fn check(law: Law, cx: &Context) -> Check {
     run(law, cx).await?;
-    check_bystander(cx).await
+    check_control_group(cx).await
 }
 
-async fn check_bystander(cx: &Context) -> Check {
-    let Some(bystander) = cx.bystander() else { return Ok(()) };
-    let Some(change) = cx.retry(|| bystander.find_change()).await? else {
+async fn check_control_group(cx: &Context) -> Check {
+    let Some(control_group) = cx.control_group() else {
+        return Ok(());
+    };
+    let Some(change) = cx.retry(|| control_group.find_change()).await? else {
         return Ok(());
     };
     cx.step("looked at a second group with the same ids, which the law has not used");

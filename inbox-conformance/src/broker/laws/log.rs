@@ -11,13 +11,13 @@ use tokio::time::{Instant, sleep};
 
 use super::messages::BINARY;
 use crate::broker::client::{Client, Delivery};
-use crate::broker::context::{Checked, Context, PATIENCE, PAUSE, Stop, ensure};
+use crate::broker::context::{Checked, Context, POLL_INTERVAL, Stop, WAIT_TIMEOUT, ensure};
 use crate::broker::fixture::Fixture;
 
 const ALL: FetchLimit = FetchLimit::new(100, 1 << 20);
 
 /// More positions than the messages of any law need.
-const FAR: u64 = 1_000;
+const LARGE_SPAN: u64 = 1_000;
 
 /// A client with a log, and the partition of its deliveries.
 struct Reader<'c, F: Fixture> {
@@ -34,7 +34,7 @@ impl<'c, F: Fixture> Reader<'c, F> {
             return Err(Stop::DoesNotApply("the broker has no log".into()));
         };
         cx.step("ask for the progress before the first fetch");
-        patiently(|| log.progress()).await?;
+        with_retries(|| log.progress()).await?;
         Ok(Self {
             cx,
             client,
@@ -62,7 +62,7 @@ impl<'c, F: Fixture> Reader<'c, F> {
     }
 
     async fn progress(&self) -> Checked<LogProgress> {
-        let all = patiently(|| self.log.progress()).await?;
+        let all = with_retries(|| self.log.progress()).await?;
         let own = all.iter().find(|progress| progress.partition == self.partition);
         own.cloned()
             .ok_or_else(|| Stop::Broken(format!("no progress of {}, but {all:?}", self.partition)))
@@ -77,7 +77,7 @@ impl<'c, F: Fixture> Reader<'c, F> {
             if progress.floor > position {
                 return Ok(progress);
             }
-            ensure!(start.elapsed() < PATIENCE, "the floor stays behind: {progress:?}");
+            ensure!(start.elapsed() < WAIT_TIMEOUT, "the floor stays behind: {progress:?}");
             self.client.fetch_for(Duration::ZERO).await?;
         }
     }
@@ -85,7 +85,7 @@ impl<'c, F: Fixture> Reader<'c, F> {
     /// Reads one excerpt, and checks its bounds.
     async fn read(&self, positions: Range<u64>, limit: FetchLimit) -> Checked<Excerpt> {
         self.cx.step(format!("read {positions:?} with {limit:?}"));
-        let excerpt = patiently(|| self.log.read(&self.partition, positions.clone(), limit)).await?;
+        let excerpt = with_retries(|| self.log.read(&self.partition, positions.clone(), limit)).await?;
         let (found, end) = (positions_of(&excerpt.messages), excerpt.end);
         ensure!(positions.start < end && end <= positions.end, "it ends at {end}");
         ensure!(
@@ -107,12 +107,12 @@ impl<'c, F: Fixture> Reader<'c, F> {
     }
 }
 
-async fn patiently<T, Answer: Future<Output = Result<T>>>(ask: impl Fn() -> Answer) -> Checked<T> {
+async fn with_retries<T, Fut: Future<Output = Result<T>>>(call: impl Fn() -> Fut) -> Checked<T> {
     let start = Instant::now();
     loop {
-        match ask().await {
-            Err(error) if error.is_retryable() && start.elapsed() < PATIENCE => sleep(PAUSE).await,
-            answer => return Ok(answer?),
+        match call().await {
+            Err(error) if error.is_retryable() && start.elapsed() < WAIT_TIMEOUT => sleep(POLL_INTERVAL).await,
+            result => return Ok(result?),
         }
     }
 }
@@ -148,15 +148,15 @@ pub(super) async fn read<F: Fixture>(cx: &Context<F>) -> Checked {
         let what = id.unwrap_or("a message without an id");
         cx.step(format!("publish {what}"));
         cx.fixture.publish(id, &headers, payload).await?;
-        let is_it = |delivery: &Delivery<F>| delivery.message.payload == payload;
-        let delivery = reader.client.receive_where(what, is_it).await?;
+        let has_payload = |delivery: &Delivery<F>| delivery.message.payload == payload;
+        let delivery = reader.client.receive_where(what, has_payload).await?;
         deliveries.push(reader.locate(delivery)?);
     }
     reader.client.ack(&deliveries[0].1).await?;
     cx.publish(&["b"]).await?;
 
     let first = deliveries[0].0;
-    let all = reader.read_all(first..first + FAR, ALL).await?;
+    let all = reader.read_all(first..first + LARGE_SPAN, ALL).await?;
     ensure!(
         all.len() == 4,
         "the messages at {:?} instead of four",
@@ -173,7 +173,7 @@ pub(super) async fn read<F: Fixture>(cx: &Context<F>) -> Checked {
                 delivery.message
             );
         }
-        let single = patiently(|| reader.log.message_at(&reader.partition, *position)).await?;
+        let single = with_retries(|| reader.log.message_at(&reader.partition, *position)).await?;
         ensure!(
             single.as_ref() == Some(&delivery.message),
             "`message_at({position})` returns {single:?}"
@@ -208,9 +208,12 @@ pub(super) async fn ranges<F: Fixture>(cx: &Context<F>) -> Checked {
 
     cx.likely_cause("`read` waits for new messages, or begins elsewhere if its first position does not exist");
     let last = at[4];
-    let found = positions_of(&reader.read_all(last..last + FAR, ALL).await?);
+    let found = positions_of(&reader.read_all(last..last + LARGE_SPAN, ALL).await?);
     ensure!(found == [last], "the messages at {found:?} instead of {last}");
-    for beyond in [last + FAR..last + FAR + 1, last + FAR..last + 2 * FAR] {
+    for beyond in [
+        last + LARGE_SPAN..last + LARGE_SPAN + 1,
+        last + LARGE_SPAN..last + 2 * LARGE_SPAN,
+    ] {
         let found = positions_of(&reader.read_all(beyond, ALL).await?);
         ensure!(found.is_empty(), "the messages at {found:?}");
     }
@@ -248,7 +251,7 @@ pub(super) async fn floor<F: Fixture>(cx: &Context<F>) -> Checked {
 
     cx.likely_cause("`end` is the last message instead of the position after it, or ignores the filter");
     cx.step("ask for the end");
-    let end = patiently(|| reader.log.end(&reader.partition)).await?;
+    let end = with_retries(|| reader.log.end(&reader.partition)).await?;
     ensure!(c < end, "c is at {c}, but the end is {end}");
     reader.until_floor_passes(end - 1).await?;
     Ok(())

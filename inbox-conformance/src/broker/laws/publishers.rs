@@ -5,14 +5,14 @@ use tokio::time::{Instant, sleep};
 
 use super::messages::BINARY;
 use crate::broker::client::Client;
-use crate::broker::context::{Checked, Context, PATIENCE, PAUSE, Stop, ensure};
+use crate::broker::context::{Checked, Context, POLL_INTERVAL, Stop, WAIT_TIMEOUT, ensure};
 use crate::broker::fixture::{Fixture, Publishing};
 
 pub(super) async fn publish<F: Fixture>(cx: &Context<F>) -> Checked {
     cx.likely_cause("`original_id` does not go where the consumer looks for an id, or a field is left out");
     let publishing = publishing(cx).await?;
     let sent = [message("a", &publishing.subject)?, message("b", &publishing.subject)?];
-    relay(cx, &publishing, &sent)
+    publish_with_retries(cx, &publishing, &sent)
         .await?
         .into_iter()
         .collect::<Result<()>>()?;
@@ -30,7 +30,7 @@ pub(super) async fn publish<F: Fixture>(cx: &Context<F>) -> Checked {
     }
 
     cx.likely_cause("the id does not replace the one in headers that were copied from another message");
-    relay(cx, &publishing, &[forwarded]).await?.remove(0)?;
+    publish_with_retries(cx, &publishing, &[forwarded]).await?.remove(0)?;
     client.receive("c").await.map(drop)
 }
 
@@ -42,7 +42,7 @@ pub(super) async fn rejection<F: Fixture>(cx: &Context<F>) -> Checked {
         message("rejected", &publishing.rejected_subject)?,
         message("b", &publishing.subject)?,
     ];
-    let results = relay(cx, &publishing, &sent).await?;
+    let results = publish_with_retries(cx, &publishing, &sent).await?;
     ensure!(
         matches!(results[..], [Ok(()), Err(_), Ok(())]),
         "the results {results:?}"
@@ -64,7 +64,11 @@ fn message(id: &str, subject: &str) -> Result<Message> {
 }
 
 /// Publishes a batch again and again, until each message is confirmed or rejected.
-async fn relay<F: Fixture>(cx: &Context<F>, publishing: &Publishing, batch: &[Message]) -> Checked<Vec<Result<()>>> {
+async fn publish_with_retries<F: Fixture>(
+    cx: &Context<F>,
+    publishing: &Publishing,
+    batch: &[Message],
+) -> Checked<Vec<Result<()>>> {
     let ids: Vec<&str> = batch.iter().map(|message| &*message.original_id).collect();
     cx.step(format!("pass {} to the publisher", ids.join(", ")));
     let batch: Vec<&Message> = batch.iter().collect();
@@ -77,9 +81,9 @@ async fn relay<F: Fixture>(cx: &Context<F>, publishing: &Publishing, batch: &[Me
             return Ok(results);
         }
         ensure!(
-            start.elapsed() < PATIENCE,
-            "still an outage after {PATIENCE:?}: {results:?}"
+            start.elapsed() < WAIT_TIMEOUT,
+            "still an outage after {WAIT_TIMEOUT:?}: {results:?}"
         );
-        sleep(10 * PAUSE).await;
+        sleep(10 * POLL_INTERVAL).await;
     }
 }

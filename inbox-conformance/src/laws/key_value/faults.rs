@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::{ErrorKind, Transactions, Upkeep};
 
 use super::rules::{read, store_all};
-use super::support::{ENGINE, SHORT, Store, calls_of};
+use super::support::{ENGINE_BUG, SHORT, Store, calls_of};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Problem, expect};
 use crate::pending::{Change, LONG};
@@ -25,7 +25,7 @@ fn expect_failure<T>(result: inbox_core::Result<T>, kind: Option<ErrorKind>) -> 
 async fn errors(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     cx.case(
         "a database that fails once; only a conflict is worth another try",
-        ENGINE,
+        ENGINE_BUG,
     );
     let fail_with = |kind| {
         cx.step(format!("let the next call fail with {kind:?}"));
@@ -43,7 +43,7 @@ async fn errors(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
 async fn ends(cx: &Context, store: &Store) -> Check {
     cx.case(
         "a handler's error, its rollback, and a commit after a cancelled enqueue",
-        ENGINE,
+        ENGINE_BUG,
     );
     let fails = async {
         store.classify(&std::fmt::Error);
@@ -61,7 +61,7 @@ async fn ends(cx: &Context, store: &Store) -> Check {
 }
 
 async fn newer_version(cx: &Context, store: &Store) -> Check {
-    cx.case("data that a newer version has written", ENGINE);
+    cx.case("data that a newer version has written", ENGINE_BUG);
     let database = store.database();
     let key = vec![0];
     let version = read(database, &key).await?;
@@ -77,7 +77,7 @@ async fn newer_version(cx: &Context, store: &Store) -> Check {
 
 /// Each step has a new process, which remembers no later time.
 async fn clock_goes_back(cx: &Context, store: &Store) -> Check {
-    cx.case("two messages of a key, between which the clock goes back", ENGINE);
+    cx.case("two messages of a key, between which the clock goes back", ENGINE_BUG);
     let process = || cx.consumer("clock");
     let ids = cx.new_ids(2);
     let one = process().await?;

@@ -7,41 +7,44 @@ use inbox_core::{Acquired, Purge};
 use inbox_key_value::KeyValue;
 
 use super::rules;
-use super::support::{ENGINE, SHORT, Store, open, running};
+use super::support::{ENGINE_BUG, SHORT, Store, open, running};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Tasks, expect};
 use crate::laws::pending::retention::purge;
 use crate::pending::{Change, HOUR, LONG};
 
 /// After this time without a transaction of its own, the engine assumes that a handler has the only writer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     acquire(cx, consumer).await?;
     renewal_of_settled(cx, consumer).await?;
     renewal_outlasts_rollback(cx, consumer).await?;
     if store.database().is_embedded() {
-        cx.case("a renewal in an embedded database, while another handler runs", ENGINE);
+        cx.case(
+            "a renewal in an embedded database, while another handler runs",
+            ENGINE_BUG,
+        );
         let lease = running(consumer, LONG).await?;
         let tx = consumer.begin().await?;
         consumer.change(Change::Renew(lease), true).await?;
         consumer.rollback(tx).await?;
     }
-    if shows_locks(cx, store).await? {
+    if detects_locks(cx, store).await? {
         locked_message(cx, &consumer.of_group("locked")).await?;
     }
     Ok(())
 }
 
 async fn acquire(cx: &Context, consumer: &Consumer) -> Check {
-    cx.case("a message that is acquired while its holder's handler runs", ENGINE);
+    cx.case("a message that is acquired while its holder's handler runs", ENGINE_BUG);
     let lease = consumer.lease(cx.new_id(), LONG).await?;
     let mut tx = consumer.begin().await?;
     consumer.settle(&mut tx, lease, Some(Leased)).await?;
     let acquired = consumer.acquire(lease.id, LONG).await?;
-    let tells_rest = matches!(acquired, Acquired::InFlight(held) if held.retry_after > Some(HOUR));
+    let has_retry_after = matches!(acquired, Acquired::InFlight(held) if held.retry_after > Some(HOUR));
     expect(
-        tells_rest,
+        has_retry_after,
         "InFlight, with the rest of the lease",
         format!("{acquired:?}"),
     )?;
@@ -51,7 +54,7 @@ async fn acquire(cx: &Context, consumer: &Consumer) -> Check {
 async fn renewal_of_settled(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "a renewal while a transaction settles two messages, and during the next transaction",
-        ENGINE,
+        ENGINE_BUG,
     );
     let leases = [running(consumer, LONG).await?, running(consumer, LONG).await?];
     let mut tx = consumer.begin().await?;
@@ -64,7 +67,7 @@ async fn renewal_of_settled(cx: &Context, consumer: &Consumer) -> Check {
     let tx = consumer.begin().await?;
     let other = consumer.clone();
     let mut renewal = Tasks::start([async move { other.change(Change::Renew(leases[0]), false).await }]);
-    renewal.within(PATIENCE + 5 * cx.head_start()).await?;
+    renewal.within(BEGIN_TIMEOUT + 5 * cx.head_start()).await?;
     consumer.rollback(tx).await?;
     renewal.join().await.map(drop)
 }
@@ -72,16 +75,16 @@ async fn renewal_of_settled(cx: &Context, consumer: &Consumer) -> Check {
 async fn renewal_outlasts_rollback(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "a lease that is renewed while its transaction is open, which then rolls back",
-        ENGINE,
+        ENGINE_BUG,
     );
     let lease = running(consumer, SHORT).await?;
     let mut tx = consumer.begin().await?;
     consumer.settle(&mut tx, lease, Some(Running)).await?;
     let start = Instant::now();
     consumer.change(Change::Renew(lease), true).await?;
-    let has_found_a_writer = start.elapsed() < PATIENCE;
+    let got_transaction = start.elapsed() < BEGIN_TIMEOUT;
     consumer.rollback(tx).await?;
-    if has_found_a_writer {
+    if got_transaction {
         consumer.try_advance_clock(2 * SHORT).await?;
         consumer.take_these(&[], LONG).await?;
     }
@@ -89,7 +92,7 @@ async fn renewal_outlasts_rollback(cx: &Context, consumer: &Consumer) -> Check {
 }
 
 /// Returns whether `try_lock` notices the lock of another transaction.
-async fn shows_locks(cx: &Context, store: &Store) -> Check<bool> {
+async fn detects_locks(cx: &Context, store: &Store) -> Check<bool> {
     let other = open(cx).await?;
     let key = rules::key(&[6]);
     let one = store.database();
@@ -97,8 +100,8 @@ async fn shows_locks(cx: &Context, store: &Store) -> Check<bool> {
     rules::store_all(one, &[(key.clone(), vec![0])]).await?;
     let mut tx = one.begin().await?;
     one.lock(&mut tx, &key).await?;
-    let tries = async { other.try_lock(&mut other.begin().await?, &key).await };
-    let is_free = tokio::time::timeout(5 * cx.head_start(), tries).await;
+    let attempt = async { other.try_lock(&mut other.begin().await?, &key).await };
+    let is_free = tokio::time::timeout(5 * cx.head_start(), attempt).await;
     one.rollback(tx).await?;
     Ok(matches!(is_free, Ok(Ok(false))))
 }
@@ -106,7 +109,7 @@ async fn shows_locks(cx: &Context, store: &Store) -> Check<bool> {
 async fn locked_message(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "a take and a purge, while the handler of a message with an ended lease runs",
-        ENGINE,
+        ENGINE_BUG,
     );
     let lease = running(consumer, SHORT).await?;
     consumer.try_advance_clock(2 * SHORT).await?;

@@ -6,12 +6,12 @@ use inbox_key_value::{Entry, KeyValue, Scan};
 use super::support::{Store, open};
 use crate::any_database::{AnyDatabase, AnyTx as Tx};
 use crate::context::{Because, Check, Context, Problem, Tasks, describe, expect};
-use crate::key_value::{OWN_KEYS, WRONG_ROLE};
+use crate::key_value::{NOT_REALLY_EMBEDDED, SUITE_KEY_PREFIX};
 
 pub(crate) async fn check(cx: &Context) -> Check {
     let one = open(cx).await?;
     let other = open(cx).await?;
-    role(cx, one.database())?;
+    embedded_flag(cx, one.database())?;
     order(cx, one.database()).await?;
     own_writes(cx, one.database()).await?;
     for (number, exists) in [(1, true), (2, false)] {
@@ -21,8 +21,8 @@ pub(crate) async fn check(cx: &Context) -> Check {
     long_transaction(cx, [&one, &other]).await
 }
 
-fn role(cx: &Context, database: &AnyDatabase) -> Check {
-    cx.case("a database whose fixture names a server", WRONG_ROLE);
+fn embedded_flag(cx: &Context, database: &AnyDatabase) -> Check {
+    cx.case("a database whose fixture names a server", NOT_REALLY_EMBEDDED);
     let is_wrong = database.is_embedded() && cx.fixture().server_address().is_some();
     expect(!is_wrong, "`is_embedded` returns false", true)
 }
@@ -75,7 +75,7 @@ async fn long_transaction(cx: &Context, [one, other]: [&Store; 2]) -> Check {
 }
 
 pub(super) fn key(rest: &[u8]) -> Vec<u8> {
-    [&[OWN_KEYS + 1], rest].concat()
+    [&[SUITE_KEY_PREFIX + 1], rest].concat()
 }
 
 pub(super) async fn store_all(database: &AnyDatabase, entries: &[Entry]) -> Result<()> {
@@ -200,11 +200,11 @@ async fn overlap(cx: &Context, [one, other]: [&Store; 2], [a, b]: &[Vec<u8>; 2],
     cx.step("the second one locked its key, wrote and committed");
     let other = other.clone();
     let keys = (b.clone(), a.clone());
-    let mut rival = Tasks::start([async move {
+    let mut competitor = Tasks::start([async move {
         let database = other.database();
         has_committed(async { database.commit(copy(database, &keys.0, &keys.1).await?).await }.await)
     }]);
-    let mut results = rival.within(5 * cx.head_start()).await?;
+    let mut results = competitor.within(5 * cx.head_start()).await?;
     cx.step("the first one wrote and committed");
     let first = async {
         one.database()
@@ -212,7 +212,7 @@ async fn overlap(cx: &Context, [one, other]: [&Store; 2], [a, b]: &[Vec<u8>; 2],
             .await
     };
     results.push(has_committed(first.await)?);
-    results.extend(rival.join().await?);
+    results.extend(competitor.join().await?);
     Ok(results.into_iter().map(u8::from).sum())
 }
 

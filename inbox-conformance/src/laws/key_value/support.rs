@@ -8,7 +8,7 @@ use inbox_key_value::{KeyValue, KeyValueInbox};
 use crate::any_database::{AnyDatabase, Calls};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Problem};
-use crate::laws::pending::settle::taken;
+use crate::laws::pending::settle::park_and_take;
 
 pub(super) type Store = KeyValueInbox<AnyDatabase>;
 
@@ -16,7 +16,7 @@ pub(super) type Store = KeyValueInbox<AnyDatabase>;
 pub(super) const SHORT: Duration = Duration::from_secs(10 * 60);
 
 /// The likely cause of each failure after the rules have passed.
-pub(super) const ENGINE: &str = "a mistake in `inbox-key-value`, unless the database breaks a rule of `KeyValue`";
+pub(super) const ENGINE_BUG: &str = "a mistake in `inbox-key-value`, unless the database breaks a rule of `KeyValue`";
 
 pub(super) async fn open(cx: &Context) -> Check<Store> {
     let store = cx.fixture().key_value().await;
@@ -28,7 +28,7 @@ pub(super) async fn open(cx: &Context) -> Check<Store> {
 
 /// Parks a new message and takes it. No other one may be due.
 pub(super) async fn running(consumer: &Consumer, lease: Duration) -> Check<Lease> {
-    taken(consumer, consumer.cx.new_id(), lease).await
+    park_and_take(consumer, consumer.cx.new_id(), lease).await
 }
 
 /// Returns the calls that reach the database during `work`.

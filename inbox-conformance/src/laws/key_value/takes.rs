@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use inbox_core::Take;
 
-use super::support::{ENGINE, SHORT, Store, calls_of, running};
+use super::support::{ENGINE_BUG, SHORT, Store, calls_of, running};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, expect};
-use crate::pending::{Change, ENDED, LONG, expect_same, ids_of};
+use crate::pending::{Change, EXPIRED, LONG, expect_same, ids_of};
 
 /// More messages than a take may lock for one.
 const MANY: usize = 12;
@@ -27,7 +27,7 @@ async fn expect_few_locks<T>(store: &Store, take: impl Future<Output = Check<T>>
 async fn queue(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     cx.case(
         "many messages of one key, each parked by a transaction of its own",
-        ENGINE,
+        ENGINE_BUG,
     );
     let messages = consumer.messages(&[Some("key"); MANY + 1]);
     for message in messages[..MANY].chunks(1) {
@@ -47,7 +47,7 @@ async fn queue(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
 }
 
 async fn backlog(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
-    cx.case("a take of one among many due messages", ENGINE);
+    cx.case("a take of one among many due messages", ENGINE_BUG);
     consumer.park(&consumer.messages(&[None; MANY]), Duration::ZERO).await?;
     expect_few_locks(store, consumer.take(1, LONG)).await
 }
@@ -55,7 +55,7 @@ async fn backlog(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
 async fn interrupted_first(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "a take of one message, after two leases have ended; a retry waits in front of the first",
-        ENGINE,
+        ENGINE_BUG,
     );
     let interrupted = running(consumer, 2 * SHORT).await?;
     let messages = consumer.messages(&[Some("key"); 2]);
@@ -72,9 +72,9 @@ async fn interrupted_first(cx: &Context, consumer: &Consumer) -> Check {
 async fn released_meanwhile(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     cx.case(
         "a message that is released between two scans of a take, which both find it",
-        ENGINE,
+        ENGINE_BUG,
     );
-    let lease = running(consumer, ENDED).await?;
+    let lease = running(consumer, EXPIRED).await?;
     consumer.try_advance_clock(SHORT).await?;
     let holder = consumer.clone();
     let same_store = store.clone();

@@ -6,12 +6,12 @@ use inbox_core::PendingState::{Discarded, Running, Waiting};
 use inbox_core::{Lease, Purge};
 use inbox_key_value::{KeyValue, Scan};
 
-use super::support::{ENGINE, SHORT, Store, running};
+use super::support::{ENGINE_BUG, SHORT, Store, running};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, expect};
-use crate::key_value::OWN_KEYS;
+use crate::key_value::SUITE_KEY_PREFIX;
 use crate::laws::pending::retention::purge;
-use crate::pending::{Change, ENDED, LONG, expect_same, ids_of};
+use crate::pending::{Change, EXPIRED, LONG, expect_same, ids_of};
 
 pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     nothing_is_left(cx, store, &consumer.of_group("left")).await?;
@@ -33,12 +33,19 @@ async fn renew(consumer: &Consumer, lease: Lease, duration: Duration) -> Check {
 }
 
 async fn nothing_is_left(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
-    cx.case("a message with a key, which is renewed, finished and purged", ENGINE);
-    let entries = || store.database().scan(Scan::new(vec![0]..vec![OWN_KEYS], 10_000));
+    cx.case(
+        "a message with a key, which is renewed, finished and purged",
+        ENGINE_BUG,
+    );
+    let entries = || {
+        store
+            .database()
+            .scan(Scan::new(vec![0]..vec![SUITE_KEY_PREFIX], 10_000))
+    };
     let before = entries().await?.len();
     let messages = consumer.messages(&[Some("key")]);
     consumer.park(&messages, Duration::ZERO).await?;
-    let lease = consumer.take_only(messages[0].message.id, ENDED).await?;
+    let lease = consumer.take_only(messages[0].message.id, EXPIRED).await?;
     renew(consumer, lease, SHORT).await?;
     consumer.settle_all(&[lease]).await?;
     consumer.try_advance_clock(2 * SHORT).await?;
@@ -51,10 +58,10 @@ async fn nothing_is_left(cx: &Context, store: &Store, consumer: &Consumer) -> Ch
 async fn later_renewal(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "a purge after the end of a lease's first renewal, but not of its second",
-        ENGINE,
+        ENGINE_BUG,
     );
-    let lease = running(consumer, ENDED).await?;
-    renew(consumer, lease, ENDED).await?;
+    let lease = running(consumer, EXPIRED).await?;
+    renew(consumer, lease, EXPIRED).await?;
     renew(consumer, lease, LONG).await?;
     consumer.try_advance_clock(SHORT).await?;
     purge(consumer, Purge::everything()).await?;
@@ -64,7 +71,7 @@ async fn later_renewal(cx: &Context, consumer: &Consumer) -> Check {
 async fn two_groups(cx: &Context, consumers: [&Consumer; 2]) -> Check {
     cx.case(
         "a transaction that settles messages of two groups, whose records must be new again",
-        ENGINE,
+        ENGINE_BUG,
     );
     let leases = [running(consumers[0], LONG).await?, running(consumers[1], LONG).await?];
     consumers[0].try_advance_clock(2 * SHORT).await?;
@@ -83,7 +90,7 @@ async fn two_groups(cx: &Context, consumers: [&Consumer; 2]) -> Check {
 async fn changed_while_listed(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     cx.case(
         "a waiting message that is discarded while the waiting ones are listed",
-        ENGINE,
+        ENGINE_BUG,
     );
     let id = cx.new_id();
     let operator = consumer.clone();
@@ -101,7 +108,7 @@ async fn changed_while_listed(cx: &Context, store: &Store, consumer: &Consumer) 
 
 async fn estimate(cx: &Context, consumer: &Consumer, thousands: usize) -> Check {
     for _ in 0..thousands {
-        cx.case("more records than are counted, at a steady rate", ENGINE);
+        cx.case("more records than are counted, at a steady rate", ENGINE_BUG);
         for batch in cx.batches(&cx.new_ids(1_000)) {
             let mut tx = consumer.begin().await?;
             consumer.claim_batch(&mut tx, batch).await?;

@@ -12,14 +12,14 @@ use super::retention::purge;
 use crate::Law;
 use crate::applicability::can_test;
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, UNKNOWN, expect};
+use crate::context::{Because, Check, Context, UNKNOWN_CAUSE, expect};
 use crate::operation::no_lease;
 use crate::pending::{HOUR, LONG, POSTPONED, ids_of, leases_of};
 
 const NOW: Duration = Duration::ZERO;
 
 /// Where a store may end a page or split a batch.
-const ROUND: [usize; 11] = [32, 50, 64, 100, 128, 200, 256, 500, 512, 1_000, 1_024];
+const ROUND_NUMBERS: [usize; 11] = [32, 50, 64, 100, 128, 200, 256, 500, 512, 1_000, 1_024];
 
 /// More than each of them.
 const MANY: usize = 1_030;
@@ -42,7 +42,7 @@ fn expect_all<T: PartialEq>(consumer: &Consumer, method: &str, got: &[T], expect
         .take_while(|(got, expected)| got == expected)
         .count();
     let found = format!("{}, of which the first {right} are right", got.len());
-    expect(got == expected, format!("{} results", expected.len()), found).because(&stops(method))
+    expect(got == expected, format!("{} results", expected.len()), found).because(&truncation_cause(method))
 }
 
 fn expect_count(method: &str, got: Result<u64>, expected: usize) -> Check {
@@ -55,12 +55,12 @@ fn expect_count(method: &str, got: Result<u64>, expected: usize) -> Check {
                 format!("{expected} messages after `{method}`"),
                 got,
             )
-            .because(&stops(method))
+            .because(&truncation_cause(method))
         }
     }
 }
 
-fn stops(method: &str) -> String {
+fn truncation_cause(method: &str) -> String {
     format!("`{method}` stops at a limit, or mixes up the parts of its work")
 }
 
@@ -74,13 +74,13 @@ async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
     let store = consumer.pending()?;
     let group = &consumer.group;
     let length = cx.scale(MANY, 10_030);
-    let announce = || {
+    let start_case = || {
         cx.case(
             format!("{length} messages of a key whose first is not due, and one of another key"),
-            UNKNOWN,
+            UNKNOWN_CAUSE,
         );
     };
-    announce();
+    start_case();
     let mut messages = consumer.messages(&vec![Some("busy"); length]);
     messages.extend(consumer.messages(&[Some("free")]));
     consumer.park(&messages[..1], HOUR).await?;
@@ -88,7 +88,7 @@ async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
     tokio::time::sleep(Duration::from_millis(2)).await;
     consumer.park_all(&due(&messages[1..])).await?;
     // Those steps would fill the report.
-    announce();
+    start_case();
 
     let ids = ids_of(&messages);
     let waiting = cx.retry(|| store.count_pending(group)).await?.waiting;
@@ -106,7 +106,7 @@ async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
             &[queue],
         )?;
     }
-    let mut keys: Vec<String> = (1..cx.fit(MANY)).map(|number| number.to_string()).collect();
+    let mut keys: Vec<String> = (1..cx.clamp_batch(MANY)).map(|number| number.to_string()).collect();
     keys.push("free".into());
     let mut tx = consumer.begin().await?;
     expect_all(
@@ -157,7 +157,7 @@ async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
     expect_all(
         consumer,
         "scan_pending",
-        &sorted(scanned.iter().map(|one| one.pending.message.id)),
+        &sorted(scanned.iter().map(|entry| entry.pending.message.id)),
         ids,
     )?;
     let mut visited = Vec::new();
@@ -173,14 +173,14 @@ async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
 async fn records(consumer: &Consumer, pending: &[MessageId]) -> Check {
     let Consumer { cx, store, group, .. } = consumer;
     let done = cx.new_ids(MANY);
-    for batch in done.chunks(cx.fit(300)) {
+    for batch in done.chunks(cx.clamp_batch(300)) {
         let mut tx = consumer.begin().await?;
         consumer.claim_batch(&mut tx, batch).await?;
         consumer.commit(tx).await?;
     }
     cx.case(
         format!("{MANY} records behind those of {} pending messages", pending.len()),
-        stops("purge"),
+        truncation_cause("purge"),
     );
     tokio::time::sleep(Duration::from_millis(2)).await;
     if can_test(Law::CountOld, cx) {
@@ -193,21 +193,23 @@ async fn records(consumer: &Consumer, pending: &[MessageId]) -> Check {
         }
     }
     purge(consumer, Purge::everything()).await?;
-    let sample = |ids: &[MessageId]| places().map(|place| ids[place]).collect::<Vec<_>>();
+    let sample = |ids: &[MessageId]| boundary_indexes().map(|index| ids[index]).collect::<Vec<_>>();
     consumer.expect_records(&sample(&done), 0).await?;
-    consumer.expect_records(&sample(pending), places().count()).await
+    consumer
+        .expect_records(&sample(pending), boundary_indexes().count())
+        .await
 }
 
 /// The places on both sides of each round number.
-fn places() -> impl Iterator<Item = usize> {
-    ROUND.into_iter().flat_map(|number| [number - 1, number])
+fn boundary_indexes() -> impl Iterator<Item = usize> {
+    ROUND_NUMBERS.into_iter().flat_map(|number| [number - 1, number])
 }
 
-/// Puts `real` items at the [`places`] of a long batch. The others stand for messages that do not exist, which is cheap.
+/// Puts `real` items at the [`boundary_indexes`] of a long batch. The others stand for messages that do not exist, which is cheap.
 fn spread<T: Copy>(real: &[T], absent: impl FnMut() -> T) -> Vec<T> {
     let mut batch: Vec<T> = std::iter::repeat_with(absent).take(MANY).collect();
-    for (place, &item) in places().zip(real) {
-        batch[place] = item;
+    for (index, &item) in boundary_indexes().zip(real) {
+        batch[index] = item;
     }
     batch
 }
@@ -215,13 +217,13 @@ fn spread<T: Copy>(real: &[T], absent: impl FnMut() -> T) -> Vec<T> {
 async fn batches(cx: &Context, consumer: &Consumer) -> Check {
     let store = consumer.pending()?;
     let group = &consumer.group;
-    let count = places().count();
+    let count = boundary_indexes().count();
     cx.case(
         format!("batches of {MANY}, of which the {count} at round numbers exist"),
-        UNKNOWN,
+        UNKNOWN_CAUSE,
     );
     let messages = consumer.messages(&vec![None; count]);
-    let answers = spread(&vec![true; count], || false);
+    let expected = spread(&vec![true; count], || false);
     consumer.park_all(&due(&messages)).await?;
 
     let leases = take_all(consumer, "park_batch").await?;
@@ -229,28 +231,28 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
         consumer,
         "renew_batch",
         &cx.retry(|| store.renew_batch(group, &leases, LONG)).await?,
-        &answers,
+        &expected,
     )?;
     expect_all(
         consumer,
         "release_batch",
         &cx.retry(|| store.release_batch(group, &leases)).await?,
-        &answers,
+        &expected,
     )?;
     let leases = take_all(consumer, "release_batch").await?;
     let postponed = cx
         .retry(|| store.postpone_batch(group, &leases, POSTPONED, HOUR))
         .await?;
-    expect_all(consumer, "postpone_batch", &postponed, &answers)?;
+    expect_all(consumer, "postpone_batch", &postponed, &expected)?;
     let shown: Vec<Revision> = messages.iter().map(Revision::from).collect();
     let shown = spread(&shown, || Revision::from(&consumer.message(cx.new_id(), Waiting)));
     let retried = cx
         .retry(|| store.change_batch(group, PendingChange::Retry, &shown))
         .await?;
-    expect_all(consumer, "change_batch", &retried, &answers)?;
+    expect_all(consumer, "change_batch", &retried, &expected)?;
 
     let leases = take_all(consumer, "change_batch").await?;
-    let fitting = cx.fit(MANY);
+    let fitting = cx.clamp_batch(MANY);
     let mut tx = consumer.begin().await?;
     let settled = store.settle_batch(&mut tx, group, &leases[..fitting]).await;
     consumer.rollback(tx).await?;
@@ -259,7 +261,7 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
         Err(error) if error.kind() == ErrorKind::InvalidInput => return Ok(()),
         settled => settled?.iter().map(Option::is_some).collect(),
     };
-    expect_all(consumer, "settle_batch", &settled, &answers[..fitting])?;
+    expect_all(consumer, "settle_batch", &settled, &expected[..fitting])?;
     cx.retry(|| consumer.store.finish_batch(group, &leases)).await?;
     expect_count(
         "finish_batch",
@@ -271,13 +273,13 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
 /// Takes the messages that `method` has made due, and [spreads](spread) their leases.
 async fn take_all(consumer: &Consumer, method: &str) -> Check<Vec<Lease>> {
     let mut leases = Vec::new();
-    for _ in places() {
+    for _ in boundary_indexes() {
         let taken = consumer.take_batch(Take::new(1_025, LONG)).await?;
         if taken.is_empty() {
             break;
         }
         leases.extend(leases_of(&taken));
     }
-    expect_count(method, Ok(leases.len() as u64), places().count())?;
+    expect_count(method, Ok(leases.len() as u64), boundary_indexes().count())?;
     Ok(spread(&leases, || no_lease(consumer.cx.new_id())))
 }

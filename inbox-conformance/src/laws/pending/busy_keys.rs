@@ -7,7 +7,7 @@ use inbox_core::{Enqueued, Lease, MessageId, PendingMessage, PendingState};
 use super::enqueue::{enqueue, enqueue_in};
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
-use crate::pending::{Change, ENDED, LONG};
+use crate::pending::{Change, EXPIRED, LONG};
 
 const IGNORES_LATER: &str = "take only looks for earlier messages of the key, and not for later ones that are running";
 
@@ -50,7 +50,7 @@ async fn expired(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         "the expired lease blocks the key for ever, or its holder can still run beside the retried message",
     );
     let [first, second] = dead_and_waiting(one).await?;
-    let expired = one.take_only(second, ENDED).await?;
+    let expired = one.take_only(second, EXPIRED).await?;
     one.change(Change::Retry(first), true).await?;
     let running = other.take_only(first, LONG).await?;
     one.expect_lost(expired).await?;
@@ -63,17 +63,17 @@ async fn being_settled(cx: &Context, one: &Consumer, other: &Consumer) -> Check 
         "a key counts as free although an open transaction has settled one of its messages",
     );
     let [first, second] = dead_and_waiting(one).await?;
-    let expired = one.take_only(second, ENDED).await?;
+    let expired = one.take_only(second, EXPIRED).await?;
     one.change(Change::Retry(first), true).await?;
     let mut tx = one.begin().await?;
     one.settle(&mut tx, expired, Some(PendingState::Running)).await?;
     cx.step("another consumer took due messages");
     let other = other.clone();
-    let mut rival = Tasks::start([async move { take_one(&other).await }]);
-    let mut taken = rival.within(5 * cx.head_start()).await?;
+    let mut competitor = Tasks::start([async move { take_one(&other).await }]);
+    let mut taken = competitor.within(5 * cx.head_start()).await?;
     let overlap = one.try_commit(tx).await? && taken.iter().any(Option::is_some);
     expect(!overlap, "no message, or a commit that fails", "both have run")?;
-    taken.extend(rival.join().await?);
+    taken.extend(competitor.join().await?);
     finish(one, taken.into_iter().flatten().collect(), [first, second]).await
 }
 

@@ -65,12 +65,12 @@ async fn unblocked(cx: &Context, one: &Consumer) -> Check {
     one.take_only(queue[2].message.id, LONG).await.map(drop)
 }
 
-pub(crate) async fn change(operator: &Consumer, change: PendingChange, shown: &[Revision], answers: &[bool]) -> Check {
+pub(crate) async fn change(operator: &Consumer, change: PendingChange, shown: &[Revision], expected: &[bool]) -> Check {
     let cx = &operator.cx;
     let store = operator.pending()?;
     cx.step(format!("{} a batch of {} messages", change.past_tense(), shown.len()));
     expect_same(
         &cx.retry(|| store.change_batch(&operator.group, change, shown)).await?,
-        answers,
+        expected,
     )
 }

@@ -7,10 +7,10 @@ use inbox_core::{Lease, Purge};
 
 use super::retention::purge;
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, UNKNOWN, expect};
+use crate::context::{Because, Check, Context, UNKNOWN_CAUSE, expect};
 use crate::operation::Operation::{self, Acquire, Delay, Enqueue, Fail, Park, Postpone, Renew, Set, Take, TakeFor};
 use crate::operation::no_lease;
-use crate::pending::{ENDED, HOUR, LONG};
+use crate::pending::{EXPIRED, HOUR, LONG};
 
 const PARK: Operation = Park(Waiting, false);
 
@@ -22,10 +22,10 @@ const DURATIONS: [Duration; 3] = [
 ];
 
 /// For the nodes of a cluster, whose clocks differ a little.
-const EARLY: Duration = Duration::from_millis(250);
+const EARLY_TOLERANCE: Duration = Duration::from_millis(250);
 
 /// A store may also round up to a second.
-const LATE: Duration = Duration::from_millis(1_250);
+const LATE_TOLERANCE: Duration = Duration::from_millis(1_250);
 
 /// More than a law takes, and far less than the duration whose end it looks at.
 const MARGIN: Duration = Duration::from_secs(2 * 60 * 60);
@@ -38,13 +38,13 @@ fn histories(duration: Duration) -> [(Vec<Operation>, Operation); 14] {
         (vec![], Acquire(duration)),
         (vec![Set(HOUR)], Set(duration)),
         (vec![PARK], TakeFor(duration)),
-        (vec![PARK, TakeFor(ENDED)], TakeFor(duration)),
+        (vec![PARK, TakeFor(EXPIRED)], TakeFor(duration)),
         (vec![PARK, TakeFor(duration / 2)], Renew(duration)),
-        (vec![PARK, TakeFor(ENDED), Renew(duration / 2)], Renew(duration)),
+        (vec![PARK, TakeFor(EXPIRED), Renew(duration / 2)], Renew(duration)),
         (vec![PARK, Take], Fail(Some(duration))),
         (vec![PARK, Take], Postpone(duration)),
-        (vec![Acquire(ENDED)], Acquire(duration)),
-        (vec![Acquire(ENDED)], Delay(duration)),
+        (vec![Acquire(EXPIRED)], Acquire(duration)),
+        (vec![Acquire(EXPIRED)], Delay(duration)),
         (vec![Acquire(duration / 2)], Renew(duration)),
         (vec![Acquire(LONG)], Fail(Some(duration))),
     ]
@@ -52,17 +52,17 @@ fn histories(duration: Duration) -> [(Vec<Operation>, Operation); 14] {
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("durations").await?;
-    let lacking = consumer.lacking().await?;
-    let [single, batch] = consumer.with_both_forms();
+    let excluded = consumer.excluded_operations().await?;
+    let [single, batch] = consumer.with_both_pending_methods();
     let mut cases = Vec::new();
     for duration in DURATIONS {
         for (history, operation) in histories(duration) {
             let mut forms = vec![&single, &batch];
             forms.dedup_by_key(|form| form.method_for(operation));
-            for form in forms.into_iter().filter(|_| !lacking.contains(operation)) {
+            for form in forms.into_iter().filter(|_| !excluded.contains(operation)) {
                 let consumer = form.of_group(&format!("durations {}", cases.len()));
-                cx.case(format!("a message that goes through {history:?}"), UNKNOWN);
-                let lease = consumer.go_through(&history, no_lease(cx.new_id())).await?;
+                cx.case(format!("a message that goes through {history:?}"), UNKNOWN_CAUSE);
+                let lease = consumer.apply_history(&history, no_lease(cx.new_id())).await?;
                 cases.push(Case {
                     consumer,
                     history: history.clone(),
@@ -88,7 +88,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
             case.expect_over(is_over).await?;
         }
     }
-    if lacking.contains(Operation::Purge) {
+    if excluded.contains(Operation::Purge) {
         return Ok(());
     }
     purge_at(&consumer, longest).await
@@ -103,7 +103,7 @@ struct Case {
 }
 
 impl Case {
-    fn announce(&self) {
+    fn start_case(&self) {
         let method = self.consumer.method_for(self.operation);
         self.consumer.cx.case(
             format!(
@@ -116,16 +116,19 @@ impl Case {
 
     /// Gets the store's time before the operation, and returns that after it.
     async fn begin(&self, before: SystemTime) -> Check<SystemTime> {
-        self.announce();
+        self.start_case();
         let consumer = &self.consumer;
-        let has_worked = consumer.complete(self.operation, self.lease).await?.has_worked;
-        expect(has_worked, "that the call changes the message", "a refusal").because(UNKNOWN)?;
+        let succeeded = consumer
+            .perform_with_retries(self.operation, self.lease)
+            .await?
+            .succeeded;
+        expect(succeeded, "that the call changes the message", "a refusal").because(UNKNOWN_CAUSE)?;
         let after = consumer.now().await?;
         let end = consumer
             .find_pending(self.lease.id)
             .await?
             .and_then(|found| found.available_at);
-        let allowed = before + self.duration - EARLY..after + self.duration + LATE;
+        let allowed = before + self.duration - EARLY_TOLERANCE..after + self.duration + LATE_TOLERANCE;
         let got = end.map(|end| end.duration_since(before).unwrap_or_default());
         expect(
             end.is_some_and(|end| allowed.contains(&end)),
@@ -136,7 +139,7 @@ impl Case {
     }
 
     async fn expect_over(&self, is_over: bool) -> Check {
-        self.announce();
+        self.start_case();
         let consumer = &self.consumer;
         let side = if is_over { "after" } else { "before" };
         consumer.cx.step(format!(
@@ -145,7 +148,7 @@ impl Case {
         let found = consumer.find_pending(self.lease.id).await?;
         let is_leased = found.is_some_and(|found| found.state == Leased);
         let request = if is_leased { Acquire(LONG) } else { Take };
-        let is_available = consumer.complete(request, self.lease).await?.has_worked;
+        let is_available = consumer.perform_with_retries(request, self.lease).await?.succeeded;
         expect(is_available == is_over, format!("available: {is_over}"), is_available)
     }
 }

@@ -59,12 +59,12 @@ async fn twice(cx: &Context, consumer: &Consumer) -> Check {
     enqueue_in(consumer, &mut tx, &message, Duration::ZERO, Enqueued::New).await?;
     enqueue_in(consumer, &mut tx, &message, HOUR, Enqueued::Duplicate).await?;
     consumer.commit(tx).await?;
-    expect_answer(enqueue(consumer, &message).await?, Enqueued::Duplicate)?;
+    expect_enqueued(enqueue(consumer, &message).await?, Enqueued::Duplicate)?;
     let lease = consumer.take_only(id, LONG).await?;
     let mut tx = consumer.begin().await?;
     consumer.settle(&mut tx, lease, Some(PendingState::Running)).await?;
     consumer.commit(tx).await?;
-    expect_answer(enqueue(consumer, &message).await?, Enqueued::Duplicate)?;
+    expect_enqueued(enqueue(consumer, &message).await?, Enqueued::Duplicate)?;
     consumer.expect_not_pending(id).await
 }
 
@@ -81,14 +81,14 @@ async fn in_flight(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         enqueue_in(one, &mut tx, &message, Duration::ZERO, Enqueued::New).await?;
         cx.step("another consumer enqueued it too");
         let mut second = Tasks::start([async move { enqueue(&other, &message).await }]);
-        let mut answers = second.within(5 * cx.head_start()).await?;
+        let mut results = second.within(5 * cx.head_start()).await?;
         let is_stored = if commits {
             one.try_commit(tx).await?
         } else {
             one.rollback(tx).await.map(|()| false)?
         };
-        answers.extend(second.join().await?);
-        expect_answer(answers[0], if is_stored { Enqueued::Duplicate } else { Enqueued::New })?;
+        results.extend(second.join().await?);
+        expect_enqueued(results[0], if is_stored { Enqueued::Duplicate } else { Enqueued::New })?;
         one.take_only(id, LONG).await?;
     }
     Ok(())
@@ -103,12 +103,12 @@ async fn leased(cx: &Context, consumer: &Consumer) -> Check {
     let message = waiting(consumer, id);
     let lease = consumer.lease(id, LONG).await?;
     let mut tx = consumer.begin().await?;
-    let answer = consumer.store.enqueue(&mut tx, &message, Duration::ZERO).await;
-    let is_retryable = answer.as_ref().is_err_and(inbox_core::Error::is_retryable);
-    expect(is_retryable, "a retryable error", format!("{answer:?}"))?;
+    let result = consumer.store.enqueue(&mut tx, &message, Duration::ZERO).await;
+    let is_retryable = result.as_ref().is_err_and(inbox_core::Error::is_retryable);
+    expect(is_retryable, "a retryable error", format!("{result:?}"))?;
     consumer.rollback(tx).await?;
     consumer.change(Change::Release(lease), true).await?;
-    expect_answer(enqueue(consumer, &message).await?, Enqueued::New)?;
+    expect_enqueued(enqueue(consumer, &message).await?, Enqueued::New)?;
     consumer.take_only(id, LONG).await.map(drop)
 }
 
@@ -121,12 +121,12 @@ pub(crate) async fn enqueue_in(
     tx: &mut Tx,
     message: &PendingMessage,
     delay: Duration,
-    answer: Enqueued,
+    expected: Enqueued,
 ) -> Check {
     consumer
         .cx
         .step(format!("enqueued message {}, due after {delay:?}", message.message.id));
-    expect_answer(consumer.store.enqueue(tx, message, delay).await?, answer)
+    expect_enqueued(consumer.store.enqueue(tx, message, delay).await?, expected)
 }
 
 /// Enqueues a message in a transaction of its own, which runs again after a retryable error.
@@ -134,12 +134,12 @@ pub(crate) async fn enqueue(consumer: &Consumer, message: &PendingMessage) -> Ch
     let store = &consumer.store;
     let attempt = || async {
         let mut tx = store.begin().await?;
-        let answer = store.enqueue(&mut tx, message, Duration::ZERO).await?;
-        store.commit(tx).await.map(|()| answer)
+        let result = store.enqueue(&mut tx, message, Duration::ZERO).await?;
+        store.commit(tx).await.map(|()| result)
     };
     consumer.cx.retry(attempt).await
 }
 
-fn expect_answer(got: Enqueued, expected: Enqueued) -> Check {
+fn expect_enqueued(got: Enqueued, expected: Enqueued) -> Check {
     expect(got == expected, format!("{expected:?}"), format!("{got:?}"))
 }

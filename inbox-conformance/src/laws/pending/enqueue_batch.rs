@@ -16,7 +16,7 @@ use crate::pending::{Change, HOUR, LONG, expect_same, ids_of};
 
 const NOW: Duration = Duration::ZERO;
 
-type Answer = std::result::Result<Enqueued, ErrorKind>;
+type EnqueueResult = std::result::Result<Enqueued, ErrorKind>;
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("enqueue_batch").await?;
@@ -75,7 +75,7 @@ async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
         "two batches with one ordering key and unsorted ids, of which some are processed, waiting or just enqueued",
         "the answers or the positions are in the order of the ids, and not in that of the batch",
     );
-    let count = cx.fit(9).max(4);
+    let count = cx.clamp_batch(9).max(4);
     let messages = consumer.messages(&vec![Some("a"); count]);
     let mut ids = ids_of(&messages);
     let processed = 1;
@@ -84,13 +84,13 @@ async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
     consumer.process_all(&[ids[processed]]).await?;
     enqueue(consumer, &messages[waiting]).await?;
     let batch = due(&messages);
-    let mut answers = vec![Ok(New); count];
-    answers[processed] = Ok(Duplicate);
-    answers[waiting] = Ok(Duplicate);
+    let mut expected = vec![Ok(New); count];
+    expected[processed] = Ok(Duplicate);
+    expected[waiting] = Ok(Duplicate);
     let mut tx = consumer.begin().await?;
-    enqueue_batch(consumer, &mut tx, &batch[..=repeated], &answers[..=repeated]).await?;
-    answers[repeated] = Ok(Duplicate);
-    enqueue_batch(consumer, &mut tx, &batch[repeated..], &answers[repeated..]).await?;
+    enqueue_batch(consumer, &mut tx, &batch[..=repeated], &expected[..=repeated]).await?;
+    expected[repeated] = Ok(Duplicate);
+    enqueue_batch(consumer, &mut tx, &batch[repeated..], &expected[repeated..]).await?;
     consumer.commit(tx).await?;
     ids.remove(processed);
     ids[..waiting].rotate_right(1);
@@ -151,11 +151,11 @@ async fn leased(cx: &Context, consumer: &Consumer) -> Check {
     let lease = consumer.lease(messages[1].message.id, LONG).await?;
     let mut tx = consumer.begin().await?;
     cx.step("enqueued the batch");
-    let answers = consumer.store.enqueue_batch(&mut tx, &due(&messages)).await;
+    let results = consumer.store.enqueue_batch(&mut tx, &due(&messages)).await;
     expect(
-        answers.as_ref().is_err_and(Error::is_retryable),
+        results.as_ref().is_err_and(Error::is_retryable),
         "a retryable error",
-        format!("{answers:?}"),
+        format!("{results:?}"),
     )?;
     consumer.rollback(tx).await?;
     consumer.change(Change::Release(lease), true).await?;
@@ -171,7 +171,7 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         "an uncommitted message counts as a duplicate, or both transactions store it",
     );
     let rounds = cx.scale(3, 100);
-    let shared = cx.fit(10) / 2;
+    let shared = cx.clamp_batch(10) / 2;
     for _ in 0..rounds {
         // Ascending, because the default implementation locks in the order of the batch.
         let ids = cx.new_ids(3 * shared);
@@ -179,37 +179,37 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         let tasks = [(one, &messages[..2 * shared]), (other, &messages[shared..])].map(|(consumer, batch)| {
             let consumer = consumer.clone();
             let batch = batch.to_vec();
-            async move { consumer.cx.retry(|| try_alone(&consumer, &batch)).await }
+            async move { consumer.cx.retry(|| try_enqueue_batch(&consumer, &batch)).await }
         });
-        let answers = Tasks::start(tasks).join().await?.concat();
-        let new = answers.iter().filter(|answer| **answer == Ok(New)).count();
-        expect(new == ids.len(), "New once for each id", format!("{answers:?}"))?;
+        let results = Tasks::start(tasks).join().await?.concat();
+        let new = results.iter().filter(|result| **result == Ok(New)).count();
+        expect(new == ids.len(), "New once for each id", format!("{results:?}"))?;
     }
     expect_waiting(one, 3 * shared * rounds).await
 }
 
 async fn large(cx: &Context, consumer: &Consumer) -> Check {
-    let count = cx.fit(cx.scale(1_100, 20_000));
+    let count = cx.clamp_batch(cx.scale(1_100, 20_000));
     let gap = count.div_ceil(2).min(100);
     cx.case(
         format!("a batch of {count} messages, of which one in {gap} is due and has one ordering key"),
         "the statement has a limit, or the parts of a batch are stored in another order",
     );
     let keys: Vec<_> = (0..count)
-        .map(|place| (place % gap == gap - 1).then_some("a"))
+        .map(|index| (index % gap == gap - 1).then_some("a"))
         .collect();
     let messages = consumer.messages(&keys);
     let delay = |message: &PendingMessage| if message.ordering_key.is_some() { NOW } else { HOUR };
     let batch: Vec<_> = messages.iter().map(|message| (message, delay(message))).collect();
     let mut tx = consumer.begin().await?;
     cx.step("enqueued the batch");
-    let answers = match consumer.store.enqueue_batch(&mut tx, &batch).await {
+    let results = match consumer.store.enqueue_batch(&mut tx, &batch).await {
         // The database limits the size of a transaction.
         Err(error) if error.kind() == ErrorKind::InvalidInput => return consumer.rollback(tx).await,
-        answers => answers.map_err(|error| Problem::new("no error", describe(&error)))?,
+        results => results.map_err(|error| Problem::new("no error", describe(&error)))?,
     };
-    let new = answers.iter().filter(|answer| matches!(answer, Ok(New))).count();
-    expect_same(&[answers.len(), new], &[count; 2])?;
+    let new = results.iter().filter(|result| matches!(result, Ok(New))).count();
+    expect_same(&[results.len(), new], &[count; 2])?;
     consumer.commit(tx).await?;
     expect_waiting(consumer, count).await?;
     let keyed: Vec<MessageId> = ids_of(&messages).into_iter().skip(gap - 1).step_by(gap).collect();
@@ -230,10 +230,10 @@ pub(super) fn due(messages: &[PendingMessage]) -> Vec<(&PendingMessage, Duration
     messages.iter().map(|message| (message, NOW)).collect()
 }
 
-fn kinds(answers: Vec<Result<Enqueued>>) -> Vec<Answer> {
-    answers
+fn kinds(results: Vec<Result<Enqueued>>) -> Vec<EnqueueResult> {
+    results
         .into_iter()
-        .map(|answer| answer.map_err(|error| error.kind()))
+        .map(|result| result.map_err(|error| error.kind()))
         .collect()
 }
 
@@ -241,19 +241,19 @@ async fn enqueue_batch(
     consumer: &Consumer,
     tx: &mut Tx,
     batch: &[(&PendingMessage, Duration)],
-    answers: &[Answer],
+    expected: &[EnqueueResult],
 ) -> Check {
     consumer
         .cx
         .step(format!("enqueued a batch of {} messages", batch.len()));
-    expect_same(&kinds(consumer.store.enqueue_batch(tx, batch).await?), answers)
+    expect_same(&kinds(consumer.store.enqueue_batch(tx, batch).await?), expected)
 }
 
 /// Makes one attempt to enqueue due messages in a transaction of their own.
-pub(crate) async fn try_alone(consumer: &Consumer, messages: &[PendingMessage]) -> Result<Vec<Answer>> {
+pub(crate) async fn try_enqueue_batch(consumer: &Consumer, messages: &[PendingMessage]) -> Result<Vec<EnqueueResult>> {
     let store = &consumer.store;
     let mut tx = store.begin().await?;
-    let answers = store.enqueue_batch(&mut tx, &due(messages)).await?;
+    let results = store.enqueue_batch(&mut tx, &due(messages)).await?;
     tokio::task::yield_now().await;
-    store.commit(tx).await.map(|()| kinds(answers))
+    store.commit(tx).await.map(|()| kinds(results))
 }

@@ -6,7 +6,7 @@ use inbox_core::{Acquired, Lease, MessageId, PendingState};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
-use crate::pending::{Change, ENDED, HOUR, LONG};
+use crate::pending::{Change, EXPIRED, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("leases").await?;
@@ -48,7 +48,7 @@ async fn ended(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         format!("message {id}, whose lease ends in different ways"),
         "other consumers cannot take over a lease that has ended, a lost lease stays valid, or runs are not counted",
     );
-    let first = one.lease(id, ENDED).await?;
+    let first = one.lease(id, EXPIRED).await?;
     one.change(Change::Renew(first), true)
         .await
         .because("a lease that has ended cannot be renewed, although no other consumer has taken it over")?;
@@ -59,7 +59,7 @@ async fn ended(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         .because("a failed message is leased before its next run is due")?;
 
     let id = cx.new_id();
-    let lost = one.lease(id, ENDED).await?;
+    let lost = one.lease(id, EXPIRED).await?;
     let second = other.lease(id, LONG).await?;
     expect_next(lost, second, 2)?;
     one.expect_lost(lost).await?;

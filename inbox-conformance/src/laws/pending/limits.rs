@@ -64,7 +64,7 @@ async fn long_keys(consumer: &Consumer) -> Check {
             format!("the first {count} keys"),
             format!("{} keys", blocked.len()),
         )?;
-        if count % consumer.cx.fit(usize::MAX) == 0 {
+        if count % consumer.cx.clamp_batch(usize::MAX) == 0 {
             consumer.commit(tx).await?;
             tx = consumer.begin().await?;
         }

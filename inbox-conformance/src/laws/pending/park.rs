@@ -7,7 +7,7 @@ use inbox_core::{Headers, PendingMessage, PendingState};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, expect};
-use crate::pending::{Change, ENDED, HOUR, LONG};
+use crate::pending::{Change, EXPIRED, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("park").await?;
@@ -138,6 +138,6 @@ async fn leased(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         format!("message {id}, whose lease has ended"),
         "park does not replace a lease that has ended",
     );
-    one.lease(id, ENDED).await?;
+    one.lease(id, EXPIRED).await?;
     other.park(&[other.message(id, PendingState::Waiting)], HOUR).await
 }

@@ -7,7 +7,7 @@ use inbox_core::{Headers, Lease};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, expect};
-use crate::pending::{Change, ENDED, HOUR, LONG};
+use crate::pending::{Change, EXPIRED, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("pending_batches").await?;
@@ -63,7 +63,8 @@ async fn park(cx: &Context, consumer: &Consumer) -> Check {
         let found = consumer
             .expect_pending(parked.message.id, parked.state, parked.message.attempt)
             .await?;
-        let [expected, got] = [parked, &found].map(|one| (&one.message.payload, &one.message.headers, &one.error));
+        let [expected, got] =
+            [parked, &found].map(|pending| (&pending.message.payload, &pending.message.headers, &pending.error));
         expect(got == expected, format!("{expected:?}"), format!("{got:?}"))?;
     }
     consumer.take_only(due.message.id, LONG).await.map(drop)
@@ -74,7 +75,7 @@ async fn three_leases(consumer: &Consumer, duration: Duration) -> Check<Vec<Leas
     let ids = [(); 3].map(|()| consumer.cx.new_id());
     let messages = ids.map(|id| consumer.message(id, Waiting));
     consumer.park(&messages[..1], Duration::ZERO).await?;
-    let mut leases = consumer.take_these(&ids[..1], ENDED).await?;
+    let mut leases = consumer.take_these(&ids[..1], EXPIRED).await?;
     consumer.take_only(ids[0], LONG).await?;
     consumer.park(&messages[1..], Duration::ZERO).await?;
     leases.extend(consumer.take_these(&ids[1..], duration).await?);
@@ -88,9 +89,9 @@ async fn settle(cx: &Context, consumer: &Consumer) -> Check {
     );
     let mut leases = three_leases(consumer, LONG).await?;
     leases.push(consumer.lease(cx.new_id(), LONG).await?);
-    let answers = [None, Some(Running), Some(Running), Some(Leased)];
+    let expected = [None, Some(Running), Some(Running), Some(Leased)];
     let mut tx = consumer.begin().await?;
-    consumer.settle_batch(&mut tx, &leases, &answers).await?;
+    consumer.settle_batch(&mut tx, &leases, &expected).await?;
     consumer.rollback(tx).await?;
 
     let parked_at = consumer
@@ -100,7 +101,7 @@ async fn settle(cx: &Context, consumer: &Consumer) -> Check {
     // Some stores measure time in milliseconds.
     tokio::time::sleep(Duration::from_millis(2)).await;
     let mut tx = consumer.begin().await?;
-    consumer.settle_batch(&mut tx, &leases, &answers).await?;
+    consumer.settle_batch(&mut tx, &leases, &expected).await?;
     let renewed = consumer.renew_batch(&leases[1..3], &[true; 2]).await;
     renewed.because("renew_batch does not find messages that an open transaction has settled")?;
     consumer.commit(tx).await?;
@@ -138,7 +139,7 @@ async fn renew_and_release(cx: &Context, consumer: &Consumer) -> Check {
         "a batch of a lost lease and two expired ones",
         "the answers are in another order, a token is not compared, or not every lease is changed",
     );
-    let leases = three_leases(consumer, ENDED).await?;
+    let leases = three_leases(consumer, EXPIRED).await?;
     consumer.of_group("other").renew_batch(&leases, &[false; 3]).await?;
     consumer.renew_batch(&leases, &[false, true, true]).await?;
     consumer.take_these(&[], LONG).await?;

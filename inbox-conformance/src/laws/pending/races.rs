@@ -14,14 +14,14 @@ use crate::operation::Operation::{
     Settle, Take, TakeFor,
 };
 use crate::operation::{Stored, model, no_lease};
-use crate::pending::{ENDED, HOUR, LONG};
+use crate::pending::{EXPIRED, HOUR, LONG};
 
 /// How a message gets into each state, and the operations that change it there.
 const STATES: [(&[Operation], &[Operation]); 6] = [
     (&[], &[Park(Waiting, true), Acquire(LONG)]),
     (&[Park(Waiting, true)], &[Cancel, Take, Retry, Discard, Repair]),
     (
-        &[Park(Waiting, true), TakeFor(ENDED)],
+        &[Park(Waiting, true), TakeFor(EXPIRED)],
         &[
             Settle,
             Cancel,
@@ -40,7 +40,7 @@ const STATES: [(&[Operation], &[Operation]); 6] = [
         &[Cancel, Retry, Restore, Repair, Forget, Purge],
     ),
     (
-        &[Acquire(ENDED)],
+        &[Acquire(EXPIRED)],
         &[
             Settle,
             Park(Waiting, true),
@@ -58,17 +58,17 @@ type Outcome = ([bool; 2], Stored);
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumers = [cx.consumer("races").await?, cx.consumer("races").await?];
-    let lacking = consumers[0].lacking().await?;
+    let excluded = consumers[0].excluded_operations().await?;
     let outages = Arc::new(AtomicU32::new(0));
     let mut groups = (1..).map(|number| format!("races {number}"));
     for (history, operations) in STATES {
         let operations: Vec<Operation> = operations
             .iter()
             .copied()
-            .filter(|one| !lacking.contains(*one))
+            .filter(|operation| !excluded.contains(*operation))
             .collect();
-        for (place, &first) in operations.iter().enumerate() {
-            for &second in &operations[place..] {
+        for (index, &first) in operations.iter().enumerate() {
+            for &second in &operations[index..] {
                 for _ in 0..cx.scale(1, 20) {
                     let group = groups.next().unwrap_or_default();
                     let consumers = consumers.each_ref().map(|consumer| consumer.of_group(&group));
@@ -102,17 +102,17 @@ async fn race(
         ),
         "one of the two reads the message and writes it in two steps, without a lock and without a condition",
     );
-    let lease = one.go_through(history, no_lease(id)).await?;
+    let lease = one.apply_history(history, no_lease(id)).await?;
     // The first one's transaction, if it has one, is open while the second runs.
     let has_transaction = matches!(pair[0], Settle | Cancel | Park(..));
-    let tasks = consumers.into_iter().enumerate().map(|(place, consumer)| {
+    let tasks = consumers.into_iter().enumerate().map(|(index, consumer)| {
         let outages = Arc::clone(outages);
-        let pause = if place == 0 {
+        let hold_open = if index == 0 {
             cx.head_start() / 2
         } else {
             Duration::ZERO
         };
-        let delay = if place == 1 && has_transaction {
+        let delay = if index == 1 && has_transaction {
             cx.head_start() / 5
         } else {
             Duration::ZERO
@@ -122,24 +122,24 @@ async fn race(
                 tokio::time::sleep(delay).await;
             }
             loop {
-                match consumer.perform(pair[place], lease, pause).await {
+                match consumer.perform(pair[index], lease, hold_open).await {
                     Err(error) if error.is_retryable() => {
                         let is_outage = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown);
                         outages.fetch_add(is_outage.into(), Ordering::Relaxed);
-                        consumer.cx.pause_after(describe(&error)).await;
+                        consumer.cx.backoff_after(describe(&error)).await;
                     }
-                    answer => return Ok((place, answer?.has_worked)),
+                    result => return Ok((index, result?.succeeded)),
                 }
             }
         }
     });
-    let mut answers = Tasks::start(tasks).join().await?;
-    answers.sort_unstable();
-    let outcome = comparable(pair, [answers[0].1, answers[1].1], one.stored(id).await?);
+    let mut results = Tasks::start(tasks).join().await?;
+    results.sort_unstable();
+    let outcome = comparable(pair, [results[0].1, results[1].1], one.stored(id).await?);
     let mut allowed = Vec::new();
     // One of them may also step aside, because the other has a lock.
-    for places in [&[0, 1][..], &[1, 0], &[0], &[1]] {
-        allowed.push(in_order(history, pair, places, id).await?);
+    for indexes in [&[0, 1][..], &[1, 0], &[0], &[1]] {
+        allowed.push(in_order(history, pair, indexes, id).await?);
     }
     // A park may replace a failed lease before it is due, as if it had failed without a delay.
     if let [park @ Park(..), Fail(Some(_))] = pair {
@@ -152,20 +152,20 @@ async fn race(
     )
 }
 
-async fn in_order(history: &[Operation], pair: [Operation; 2], places: &[usize], id: MessageId) -> Check<Outcome> {
+async fn in_order(history: &[Operation], pair: [Operation; 2], indexes: &[usize], id: MessageId) -> Check<Outcome> {
     let model = model("races").await?;
-    let mut answers = [false; 2];
-    let lease = model.go_through(history, no_lease(id)).await?;
-    for &place in places {
-        answers[place] = model.perform(pair[place], lease, Duration::ZERO).await?.has_worked;
+    let mut results = [false; 2];
+    let lease = model.apply_history(history, no_lease(id)).await?;
+    for &index in indexes {
+        results[index] = model.perform(pair[index], lease, Duration::ZERO).await?.succeeded;
     }
-    Ok(comparable(pair, answers, model.stored(id).await?))
+    Ok(comparable(pair, results, model.stored(id).await?))
 }
 
 /// A renewal does not wait to see who has a lock, and a purge has no answer for one message.
-fn comparable(pair: [Operation; 2], answers: [bool; 2], stored: Stored) -> Outcome {
+fn comparable(pair: [Operation; 2], results: [bool; 2], stored: Stored) -> Outcome {
     (
-        [0, 1].map(|place| answers[place] && !matches!(pair[place], Renew(_) | Purge)),
+        [0, 1].map(|index| results[index] && !matches!(pair[index], Renew(_) | Purge)),
         stored,
     )
 }

@@ -7,7 +7,7 @@ use inbox_core::{ErrorKind, PendingState, Purge};
 use crate::Law;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, expect};
-use crate::pending::{Change, ENDED, HOUR, LONG};
+use crate::pending::{Change, EXPIRED, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("retention").await?;
@@ -38,7 +38,7 @@ async fn pending(cx: &Context, consumer: &Consumer) -> Check {
         .await?;
     consumer.change(Change::Discard(discarded), true).await?;
     consumer.process_all(&[done]).await?;
-    consumer.lease(leased, ENDED).await?;
+    consumer.lease(leased, EXPIRED).await?;
     // Some stores measure time in milliseconds.
     tokio::time::sleep(Duration::from_millis(2)).await;
 

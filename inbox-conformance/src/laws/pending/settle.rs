@@ -6,7 +6,7 @@ use inbox_core::{Lease, MessageId, PendingState};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
-use crate::pending::{Change, ENDED, HOUR, LONG};
+use crate::pending::{Change, EXPIRED, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("settle").await?;
@@ -21,7 +21,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
 }
 
 /// Parks a message that is due, and takes it.
-pub(crate) async fn taken(consumer: &Consumer, id: MessageId, lease: Duration) -> Check<Lease> {
+pub(crate) async fn park_and_take(consumer: &Consumer, id: MessageId, lease: Duration) -> Check<Lease> {
     consumer
         .park(&[consumer.message(id, PendingState::Waiting)], Duration::ZERO)
         .await?;
@@ -39,7 +39,7 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
         format!("message {id}, settled in a transaction that is rolled back, and then in one that commits"),
         "the message is deleted outside the transaction, so it is lost if the transaction rolls back",
     );
-    let lease = taken(consumer, id, LONG).await?;
+    let lease = park_and_take(consumer, id, LONG).await?;
     let parked_at = processed_at(consumer, id).await?;
     // Some stores measure time in milliseconds.
     tokio::time::sleep(Duration::from_millis(2)).await;
@@ -69,7 +69,7 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
     cx.expect_effects(id, 1).await?;
 
     consumer.forget(id, true).await?;
-    let again = taken(consumer, id, LONG).await?;
+    let again = park_and_take(consumer, id, LONG).await?;
     expect(
         again.token > lease.token,
         format!("a token greater than {}", lease.token),
@@ -84,7 +84,7 @@ async fn while_others_take(cx: &Context, one: &Consumer, other: &Consumer) -> Ch
         format!("message {id}, settled in an open transaction after its lease ended, while another consumer takes it"),
         "settle does not lock the message, and the commit does not notice that it was taken, so it is processed twice",
     );
-    let lease = taken(one, id, ENDED).await?;
+    let lease = park_and_take(one, id, EXPIRED).await?;
     let mut tx = one.begin().await?;
     one.settle(&mut tx, lease, Some(PendingState::Running)).await?;
     one.write_effect(&mut tx, id).await?;
@@ -110,7 +110,7 @@ async fn by_the_holder(cx: &Context, one: &Consumer, other: &Consumer) -> Check 
         format!("message {id}, whose lease ended and which another consumer has taken over"),
         "the token is not compared, or stays valid after the lease was released",
     );
-    let lost = taken(one, id, ENDED).await?;
+    let lost = park_and_take(one, id, EXPIRED).await?;
     let lease = other.take_only(id, LONG).await?;
     one.expect_lost(lost).await?;
     other.change(Change::Release(lease), true).await?;
@@ -126,9 +126,9 @@ async fn renewed_beside_a_handler(cx: &Context, consumer: &Consumer, commits: bo
         "a valid and a lost lease, which are renewed while the transaction of another message is open",
         "a renewal that is left to the open transaction is never written, or its token is not compared",
     );
-    let lost = taken(consumer, cx.new_id(), ENDED).await?;
+    let lost = park_and_take(consumer, cx.new_id(), EXPIRED).await?;
     consumer.take_only(lost.id, LONG).await?;
-    let valid = taken(consumer, cx.new_id(), HOUR).await?;
+    let valid = park_and_take(consumer, cx.new_id(), HOUR).await?;
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, cx.new_id()).await?;
     let holder = consumer.clone();
@@ -153,8 +153,8 @@ async fn renewed_in_time(cx: &Context, consumer: &Consumer) -> Check {
         "a lease that still lasts is not extended, or a renewal undoes another one",
     );
     let leases = [
-        taken(consumer, cx.new_id(), HOUR).await?,
-        taken(consumer, cx.new_id(), HOUR).await?,
+        park_and_take(consumer, cx.new_id(), HOUR).await?,
+        park_and_take(consumer, cx.new_id(), HOUR).await?,
     ];
     for lease in leases {
         consumer.change(Change::Renew(lease), true).await?;

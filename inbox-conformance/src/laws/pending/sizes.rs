@@ -7,7 +7,7 @@ use inbox_core::store::Due;
 use inbox_core::{ErrorKind, MessageId, PendingMessage};
 
 use super::enqueue::enqueue;
-use super::enqueue_batch::try_alone;
+use super::enqueue_batch::try_enqueue_batch;
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Problem, expect};
 use crate::operation::Operation::{self, Block, Delay, Enqueue, Fail, Park, Postpone, Repair, Set, Take};
@@ -18,11 +18,11 @@ const NOW: Duration = Duration::ZERO;
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("sizes").await?;
-    let lacking = consumer.lacking().await?;
-    let [single, batch] = consumer.with_both_forms();
+    let excluded = consumer.excluded_operations().await?;
+    let [single, batch] = consumer.with_both_pending_methods();
     for bytes in [256, 16_385] {
         for operation in [Fail(Some(LONG)), Fail(None), Block, Postpone(LONG)] {
-            if !lacking.contains(operation) {
+            if !excluded.contains(operation) {
                 error(&single, operation, bytes).await?;
             }
         }
@@ -36,7 +36,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     ];
     for bytes in [256, 65_535, 65_536, 262_145] {
         for (consumer, operation) in writers {
-            if !lacking.contains(operation) {
+            if !excluded.contains(operation) {
                 content(consumer, operation, bytes).await?;
             }
         }
@@ -88,7 +88,7 @@ async fn is_stored_whole(consumer: &Consumer, bytes: usize) -> Check<bool> {
     Ok(is_accepted)
 }
 
-fn announce(consumer: &Consumer, operation: Operation, part: &str, bytes: usize) -> MessageId {
+fn start_case(consumer: &Consumer, operation: Operation, part: &str, bytes: usize) -> MessageId {
     let id = consumer.cx.new_id();
     let method = consumer.method_for(operation);
     consumer.cx.case(
@@ -99,11 +99,13 @@ fn announce(consumer: &Consumer, operation: Operation, part: &str, bytes: usize)
 }
 
 async fn error(consumer: &Consumer, operation: Operation, bytes: usize) -> Check {
-    let id = announce(consumer, operation, "error", bytes);
+    let id = start_case(consumer, operation, "error", bytes);
     let store = consumer.pending()?;
     let key = consumer.key(id);
     let text = format!("'é{} ", "e".repeat(bytes - 4));
-    let lease = consumer.go_through(&[Park(Waiting, false), Take], no_lease(id)).await?;
+    let lease = consumer
+        .apply_history(&[Park(Waiting, false), Take], no_lease(id))
+        .await?;
     let call = || async {
         match operation {
             Fail(retry_after) => store.fail(&key, lease.token, &text, retry_after).await.map(drop),
@@ -124,7 +126,7 @@ async fn error(consumer: &Consumer, operation: Operation, bytes: usize) -> Check
 }
 
 async fn content(consumer: &Consumer, operation: Operation, bytes: usize) -> Check {
-    let id = announce(consumer, operation, "payload", bytes);
+    let id = start_case(consumer, operation, "payload", bytes);
     let cx = &consumer.cx;
     let store = consumer.pending()?;
     let mut sent = [consumer.message(id, Waiting)];
@@ -135,7 +137,7 @@ async fn content(consumer: &Consumer, operation: Operation, bytes: usize) -> Che
     sent[0].message.payload = (0..=255).cycle().take(bytes).collect();
     sent[0].message.headers.push("name", "v".repeat(bytes / 4));
     match operation {
-        Enqueue(_) if consumer.in_batches => drop(cx.retry(|| try_alone(consumer, &sent)).await?),
+        Enqueue(_) if consumer.in_batches => drop(cx.retry(|| try_enqueue_batch(consumer, &sent)).await?),
         Enqueue(_) => drop(enqueue(consumer, &sent[0]).await?),
         Repair => drop(cx.retry(|| store.repair(&sent[0])).await?),
         Set(delay) => {

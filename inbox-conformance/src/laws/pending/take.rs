@@ -7,7 +7,7 @@ use inbox_core::{ErrorKind, MessageId, PendingMessage, PendingState};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
-use crate::pending::{ENDED, HOUR, LONG};
+use crate::pending::{EXPIRED, HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("take").await?;
@@ -73,7 +73,7 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
     consumer
         .park(&[consumer.message(interrupted, PendingState::Running)], Duration::ZERO)
         .await?;
-    let first = consumer.take_only(interrupted, ENDED).await?;
+    let first = consumer.take_only(interrupted, EXPIRED).await?;
     let second = consumer.take_only(interrupted, LONG).await?;
     expect(
         (first.attempt, second.attempt) == (1, 2),
@@ -88,7 +88,7 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
     )
     .because("the token does not grow, so it does not distinguish two holders")?;
 
-    consumer.take_these(&[waiting, waiting_too], ENDED).await?;
+    consumer.take_these(&[waiting, waiting_too], EXPIRED).await?;
     cx.step("took the two messages after their leases ended, with a limit of 10");
     for _ in 0..2 {
         let taken = consumer.take(10, LONG).await?;

@@ -8,7 +8,7 @@ use inbox_core::{Lease, MessageId, PendingMessage, PendingState, Take};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
-use crate::pending::{Change, ENDED, HOUR, LONG, list};
+use crate::pending::{Change, EXPIRED, HOUR, LONG, list};
 
 const NOW: Duration = Duration::ZERO;
 
@@ -35,8 +35,8 @@ async fn in_order(cx: &Context, consumer: &Consumer) -> Check {
         Take::new(2, LONG).per_key(10),
         Take::new(10, LONG),
     ] {
-        let most = take.limit.min(take.per_key) as usize;
-        let leases = take_start_of(consumer, &rest[..most], take).await?;
+        let max_taken = take.limit.min(take.per_key) as usize;
+        let leases = take_start_of(consumer, &rest[..max_taken], take).await?;
         take_start_of(consumer, &[], all(LONG))
             .await
             .because("running messages do not block later ones")?;
@@ -89,7 +89,7 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
         "an interrupted message is returned with others, before an earlier one, or never",
     );
     let ids = park(consumer, "a", &[NOW; 4]).await?;
-    let expired = take_start_of(consumer, &ids[..3], Take::new(3, ENDED).per_key(3)).await?;
+    let expired = take_start_of(consumer, &ids[..3], Take::new(3, EXPIRED).per_key(3)).await?;
     for lost in &expired {
         let leases = take_start_of(consumer, &[lost.id], all(LONG)).await?;
         take_start_of(consumer, &[], all(LONG)).await?;

@@ -35,7 +35,7 @@ enum Action {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Answer {
+enum ActionResult {
     /// What became of the previous setting.
     Previous(Cancellation),
     Taken(Lease),
@@ -45,7 +45,7 @@ enum Answer {
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumers = [
-        super::replace::consumer(cx, "timers").await?,
+        super::replace::consumer_with_replace(cx, "timers").await?,
         cx.consumer("timers").await?,
     ];
     let mut groups = (1..).map(|number| format!("timers {number}"));
@@ -60,9 +60,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
     Ok(())
 }
 
-async fn race(one: &Consumer, other: Consumer, stage: Stage, places: [usize; 2]) -> Check {
+async fn race(one: &Consumer, other: Consumer, stage: Stage, indexes: [usize; 2]) -> Check {
     let cx = &one.cx;
-    let names = places.map(|place| ["a set", "a cancel", "a consumer's step"][place]);
+    let names = indexes.map(|index| ["a set", "a cancel", "a consumer's step"][index]);
     cx.case(
         format!(
             "a timer in the stage {stage:?}, and {} that overlaps {}",
@@ -72,75 +72,75 @@ async fn race(one: &Consumer, other: Consumer, stage: Stage, places: [usize; 2])
     );
     let old = cx.new_id();
     let step = prepare(one, stage, old).await?;
-    let actions = places.map(|place| [Action::Set(cx.new_id()), Action::Cancel, step.clone()][place].clone());
+    let actions = indexes.map(|index| [Action::Set(cx.new_id()), Action::Cancel, step.clone()][index].clone());
 
     cx.step(format!("began {}", names[0]));
     let open = cx.retry(|| begin(one, &actions[0])).await?;
     cx.step(format!("another consumer did {}", names[1]));
     let second = actions[1].clone();
-    let mut rival = Tasks::start([async move { act(&other, &second).await }]);
-    let mut answers = rival.within(cx.head_start()).await?;
+    let mut competitor = Tasks::start([async move { act(&other, &second).await }]);
+    let mut results = competitor.within(cx.head_start()).await?;
     cx.step(format!("ended {}, or repeated it after a conflict", names[0]));
     let first = match end(one, open).await {
         Err(error) if error.is_retryable() => act(one, &actions[0]).await?,
         first => first?,
     };
-    answers.extend(rival.join().await?);
-    answers.insert(0, first);
+    results.extend(competitor.join().await?);
+    results.insert(0, first);
 
-    cx.step(format!("got the answers {answers:?}, and processed all that was left"));
-    finish(one, &answers, &step).await?;
-    judge(cx, (stage != Stage::NotSet).then_some(old), &actions, &answers).await
+    cx.step(format!("got the answers {results:?}, and processed all that was left"));
+    finish(one, &results, &step).await?;
+    verify(cx, (stage != Stage::NotSet).then_some(old), &actions, &results).await
 }
 
 /// Returns the consumer's next step.
-async fn prepare(one: &Consumer, stage: Stage, id: MessageId) -> Check<Action> {
+async fn prepare(consumer: &Consumer, stage: Stage, id: MessageId) -> Check<Action> {
     if stage == Stage::NotSet {
         return Ok(Action::Take);
     }
-    act(one, &Action::Set(id)).await?;
-    let slots = slots(one)?.take(1, LONG).await?;
+    act(consumer, &Action::Set(id)).await?;
+    let slots = slots(consumer)?.take(1, LONG).await?;
     expect(slots.len() == 1, "one due timer", slots.len())?;
     let fire = Action::Fire(Box::new(slots[0].clone()));
     if stage == Stage::Due {
         return Ok(fire);
     }
-    expect_same(&[act(one, &fire).await?], &[Answer::Worked])?;
+    expect_same(&[act(consumer, &fire).await?], &[ActionResult::Worked])?;
     Ok(match stage {
-        Stage::Running => Action::Run(one.take_only(id, LONG).await?),
+        Stage::Running => Action::Run(consumer.take_only(id, LONG).await?),
         _ => Action::Take,
     })
 }
 
 /// Does what consumers would do from now on, and checks that nothing is left.
-async fn finish(one: &Consumer, answers: &[Answer], step: &Action) -> Check {
-    let slots = slots(one)?;
+async fn finish(consumer: &Consumer, results: &[ActionResult], step: &Action) -> Check {
+    let slots = slots(consumer)?;
     if !matches!(step, Action::Take) {
-        expect_same(&[act(one, step).await?], &[Answer::TooLate])?;
+        expect_same(&[act(consumer, step).await?], &[ActionResult::TooLate])?;
     }
-    for answer in answers {
-        if let Answer::Taken(lease) = answer {
-            act(one, &Action::Run(*lease)).await?;
+    for result in results {
+        if let ActionResult::Taken(lease) = result {
+            act(consumer, &Action::Run(*lease)).await?;
         }
     }
     for slot in slots.take(10, LONG).await? {
-        act(one, &Action::Fire(Box::new(slot))).await?;
+        act(consumer, &Action::Fire(Box::new(slot))).await?;
     }
-    for message in one.take(10, LONG).await? {
-        act(one, &Action::Run(message.message.lease())).await?;
+    for message in consumer.take(10, LONG).await? {
+        act(consumer, &Action::Run(message.message.lease())).await?;
     }
-    let last = act(one, &Action::Cancel).await?;
-    expect_same(&[last], &[Answer::Previous(Cancellation::NotFound)])?;
-    for group in [&one.group, &slots.group] {
-        let store = one.pending()?;
-        let left = one.cx.retry(|| store.list_pending(group, None, None, 10)).await?;
+    let last = act(consumer, &Action::Cancel).await?;
+    expect_same(&[last], &[ActionResult::Previous(Cancellation::NotFound)])?;
+    for group in [&consumer.group, &slots.group] {
+        let store = consumer.pending()?;
+        let left = consumer.cx.retry(|| store.list_pending(group, None, None, 10)).await?;
         expect(left.is_empty(), "that nothing is left", format!("{left:?}"))?;
     }
     Ok(())
 }
 
 /// Each setting has an effect, or else exactly one answer says that it was cancelled.
-async fn judge(cx: &Context, old: Option<MessageId>, actions: &[Action], answers: &[Answer]) -> Check {
+async fn verify(cx: &Context, old: Option<MessageId>, actions: &[Action], results: &[ActionResult]) -> Check {
     let new = actions.iter().filter_map(|action| match action {
         Action::Set(id) => Some(*id),
         _ => None,
@@ -152,16 +152,16 @@ async fn judge(cx: &Context, old: Option<MessageId>, actions: &[Action], answers
         expect(effects <= 1, format!("at most one effect of message {id}"), effects)?;
         without_effect += usize::from(effects == 0);
     }
-    let count = |answer| {
-        answers
+    let count = |result| {
+        results
             .iter()
-            .filter(|other| **other == Answer::Previous(answer))
+            .filter(|other| **other == ActionResult::Previous(result))
             .count()
     };
     let cancelled = count(Cancellation::Cancelled) + count(Cancellation::Interrupted);
     let expected = format!("that {cancelled} of {} settings have no effect", settings.len());
     expect(without_effect == cancelled, expected, without_effect)?;
-    let is_taken = answers.iter().any(|answer| matches!(answer, Answer::Taken(_)));
+    let is_taken = results.iter().any(|result| matches!(result, ActionResult::Taken(_)));
     if is_taken || actions.iter().any(|action| matches!(action, Action::Run(_))) {
         expect(
             count(Cancellation::Cancelled) == 0,
@@ -171,7 +171,8 @@ async fn judge(cx: &Context, old: Option<MessageId>, actions: &[Action], answers
     }
     match old {
         Some(old)
-            if !(answers.contains(&Answer::Worked) && matches!(actions, [Action::Run(_), _] | [_, Action::Run(_)])) =>
+            if !(results.contains(&ActionResult::Worked)
+                && matches!(actions, [Action::Run(_), _] | [_, Action::Run(_)])) =>
         {
             cx.expect_effects(old, 0).await
         }
@@ -179,71 +180,83 @@ async fn judge(cx: &Context, old: Option<MessageId>, actions: &[Action], answers
     }
 }
 
-fn slots(one: &Consumer) -> Result<Consumer> {
-    Ok(one.of_group(Slot::group(&one.group)?.as_str()))
+fn slots(consumer: &Consumer) -> Result<Consumer> {
+    Ok(consumer.of_group(Slot::group(&consumer.group)?.as_str()))
 }
 
-async fn act(one: &Consumer, action: &Action) -> Check<Answer> {
+async fn act(consumer: &Consumer, action: &Action) -> Check<ActionResult> {
     loop {
-        match async { end(one, begin(one, action).await?).await }.await {
-            Err(error) if error.is_retryable() => one.cx.pause_after(describe(&error)).await,
-            answer => return Ok(answer?),
+        match async { end(consumer, begin(consumer, action).await?).await }.await {
+            Err(error) if error.is_retryable() => consumer.cx.backoff_after(describe(&error)).await,
+            result => return Ok(result?),
         }
     }
 }
 
 /// Does all but the commit.
-async fn begin(one: &Consumer, action: &Action) -> Result<(Option<Tx>, Answer)> {
-    let store = one.try_pending()?;
+async fn begin(consumer: &Consumer, action: &Action) -> Result<(Option<Tx>, ActionResult)> {
+    let store = consumer.try_pending()?;
     if matches!(action, Action::Take) {
-        let taken = store.take(&one.group, 1, LONG).await?.pop();
+        let taken = store.take(&consumer.group, 1, LONG).await?.pop();
         return Ok((
             None,
-            taken.map_or(Answer::TooLate, |taken| Answer::Taken(taken.message.lease())),
+            taken.map_or(ActionResult::TooLate, |taken| {
+                ActionResult::Taken(taken.message.lease())
+            }),
         ));
     }
-    let mut tx = one.store.begin().await?;
-    match write(one, store, &mut tx, action).await {
-        Ok(answer) if answer != Answer::TooLate => Ok((Some(tx), answer)),
-        answer => {
+    let mut tx = consumer.store.begin().await?;
+    match write(consumer, store, &mut tx, action).await {
+        Ok(result) if result != ActionResult::TooLate => Ok((Some(tx), result)),
+        result => {
             // The database may have ended the transaction already.
-            let _ = one.store.rollback(tx).await;
-            Ok((None, answer?))
+            let _ = consumer.store.rollback(tx).await;
+            Ok((None, result?))
         }
     }
 }
 
-async fn end(one: &Consumer, (tx, answer): (Option<Tx>, Answer)) -> Result<Answer> {
+async fn end(consumer: &Consumer, (tx, result): (Option<Tx>, ActionResult)) -> Result<ActionResult> {
     if let Some(tx) = tx {
-        one.store.commit(tx).await?;
+        consumer.store.commit(tx).await?;
     }
-    Ok(answer)
+    Ok(result)
 }
 
-async fn write(one: &Consumer, store: &dyn Pending<Tx = Tx>, tx: &mut Tx, action: &Action) -> Result<Answer> {
+async fn write(
+    consumer: &Consumer,
+    store: &dyn Pending<Tx = Tx>,
+    tx: &mut Tx,
+    action: &Action,
+) -> Result<ActionResult> {
     let change = match action {
-        Action::Set(id) => TimerChange::set(&one.group, Timer::new(NAME, [])?.id(id.to_string()))?,
-        Action::Cancel | Action::Take => TimerChange::cancel(&one.group, NAME)?,
-        Action::Fire(seen) => return fire(one, store, tx, seen).await,
+        Action::Set(id) => TimerChange::set(&consumer.group, Timer::new(NAME, [])?.id(id.to_string()))?,
+        Action::Cancel | Action::Take => TimerChange::cancel(&consumer.group, NAME)?,
+        Action::Fire(seen) => return fire(consumer, store, tx, seen).await,
         Action::Run(lease) => {
-            if store.settle(tx, &one.key(lease.id), lease.token).await?.is_none() {
-                return Ok(Answer::TooLate);
+            if store.settle(tx, &consumer.key(lease.id), lease.token).await?.is_none() {
+                return Ok(ActionResult::TooLate);
             }
-            one.store.fixture.write_effect(tx, &effect_of(lease.id)).await?;
-            return Ok(Answer::Worked);
+            consumer.store.fixture.write_effect(tx, &effect_of(lease.id)).await?;
+            return Ok(ActionResult::Worked);
         }
     };
     let previous = store.replace(tx, &change.slot, change.replacement()).await?;
-    Ok(Answer::Previous(match change.next(previous.as_ref())? {
-        Rest::Nothing(answer) => answer,
+    Ok(ActionResult::Previous(match change.next(previous.as_ref())? {
+        Rest::Nothing(result) => result,
         Rest::Delete(key) => Cancellation::of(store.replace(tx, &key, None).await?.as_ref()),
     }))
 }
 
 /// As a consumer does it.
-async fn fire(one: &Consumer, store: &dyn Pending<Tx = Tx>, tx: &mut Tx, seen: &PendingMessage) -> Result<Answer> {
+async fn fire(
+    consumer: &Consumer,
+    store: &dyn Pending<Tx = Tx>,
+    tx: &mut Tx,
+    seen: &PendingMessage,
+) -> Result<ActionResult> {
     let Content::Timer { message, .. } = Slot::read(seen)?.content else {
-        return Ok(Answer::TooLate);
+        return Ok(ActionResult::TooLate);
     };
     let id = message.message.id;
     let due = seen.created_at;
@@ -252,9 +265,9 @@ async fn fire(one: &Consumer, store: &dyn Pending<Tx = Tx>, tx: &mut Tx, seen: &
         .replace(tx, &seen.key(), Some((&pointer, Due::After(HOUR))))
         .await?;
     if previous.is_none_or(|previous| previous.message.token != seen.message.token) {
-        return Ok(Answer::TooLate);
+        return Ok(ActionResult::TooLate);
     }
-    let (pending, _) = message.into_pending(one.group.clone());
-    one.store.enqueue(tx, &pending, Duration::ZERO).await?;
-    Ok(Answer::Worked)
+    let (pending, _) = message.into_pending(consumer.group.clone());
+    consumer.store.enqueue(tx, &pending, Duration::ZERO).await?;
+    Ok(ActionResult::Worked)
 }

@@ -9,21 +9,21 @@ use super::changes::change;
 use crate::Law;
 use crate::applicability::can_test;
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, Problem, UNKNOWN, expect};
+use crate::context::{Because, Check, Context, Problem, UNKNOWN_CAUSE, expect};
 use crate::operation::Operation::{
     self, Acquire, Block, Cancel, Discard, Fail, Finish, Forget, Park, Postpone, Release, Renew, Repair, Restore,
     Retry, Set, Settle, Take, TakeFor,
 };
-use crate::operation::{Lacking, no_lease};
-use crate::pending::{ENDED, HOUR, LONG};
+use crate::operation::{ExcludedOperations, no_lease};
+use crate::pending::{EXPIRED, HOUR, LONG};
 
 const PARK: Operation = Park(Waiting, true);
 const NOW: Duration = Duration::ZERO;
 
 /// How a message gets a lease, and how it loses it.
-const LOSSES: &[(&[Operation], &[Operation])] = &[
-    (&[PARK, TakeFor(ENDED)], &[Take]),
-    (&[PARK, TakeFor(ENDED)], &[TakeFor(ENDED)]),
+const LEASE_LOSSES: &[(&[Operation], &[Operation])] = &[
+    (&[PARK, TakeFor(EXPIRED)], &[Take]),
+    (&[PARK, TakeFor(EXPIRED)], &[TakeFor(EXPIRED)]),
     (&[PARK, Take], &[Fail(Some(HOUR))]),
     (&[PARK, Take], &[Fail(None)]),
     (&[PARK, Take], &[Fail(None), Discard]),
@@ -34,66 +34,67 @@ const LOSSES: &[(&[Operation], &[Operation])] = &[
     (&[PARK, Take], &[Cancel]),
     (&[PARK, Take], &[Settle, Forget, PARK, Take]),
     (&[Set(NOW), Take], &[Set(NOW), Take]),
-    (&[Acquire(ENDED)], &[Acquire(LONG)]),
-    (&[Acquire(ENDED)], &[PARK, Take]),
+    (&[Acquire(EXPIRED)], &[Acquire(LONG)]),
+    (&[Acquire(EXPIRED)], &[PARK, Take]),
     (&[Acquire(LONG)], &[Fail(Some(HOUR))]),
     (&[Acquire(LONG)], &[Release]),
 ];
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("tokens").await?;
-    let lacking = consumer.lacking().await?;
-    for (number, &(gain, loss)) in LOSSES.iter().enumerate() {
-        if loss.iter().any(|&operation| lacking.contains(operation)) {
+    let excluded = consumer.excluded_operations().await?;
+    for (number, &(gain, loss)) in LEASE_LOSSES.iter().enumerate() {
+        if loss.iter().any(|&operation| excluded.contains(operation)) {
             continue;
         }
         let consumer = consumer.of_group(&format!("tokens {number}"));
         let id = cx.new_id();
         cx.case(
             format!("message {id} with its lease from {gain:?}, after {loss:?}"),
-            UNKNOWN,
+            UNKNOWN_CAUSE,
         );
-        let lost = consumer.go_through(gain, no_lease(id)).await?;
-        consumer.go_through(loss, lost).await?;
-        expect_refused(&consumer, lost, &lacking, "accepts a token that is out of date").await?;
+        let lost = consumer.apply_history(gain, no_lease(id)).await?;
+        consumer.apply_history(loss, lost).await?;
+        expect_rejected(&consumer, lost, &excluded, "accepts a token that is out of date").await?;
     }
 
-    cx.case("a running message, and tokens that it has never had", UNKNOWN);
-    let lease = consumer.go_through(&[PARK, Take], no_lease(cx.new_id())).await?;
+    cx.case("a running message, and tokens that it has never had", UNKNOWN_CAUSE);
+    let lease = consumer.apply_history(&[PARK, Take], no_lease(cx.new_id())).await?;
     for token in [lease.token + 1, lease.token ^ (1 << 32)] {
-        expect_refused(
+        expect_rejected(
             &consumer,
             Lease { token, ..lease },
-            &lacking,
+            &excluded,
             "does not compare tokens exactly",
         )
         .await?;
     }
-    expect_refused(&consumer.of_group("Tokens"), lease, &lacking, "ignores the group").await?;
+    expect_rejected(&consumer.of_group("Tokens"), lease, &excluded, "ignores the group").await?;
     let id = cx.new_id();
-    expect_refused(&consumer, Lease { id, ..lease }, &lacking, "ignores the id").await?;
+    expect_rejected(&consumer, Lease { id, ..lease }, &excluded, "ignores the id").await?;
     let kept = consumer.settle_all(&[lease]).await;
     kept.because("one of these calls has ended the lease of another message")?;
 
     if can_test(Law::Changes, cx) {
-        revisions(&consumer.of_group("dead"), &[Take, Fail(None)], &lacking).await?;
-        revisions(&consumer.of_group("discarded"), &[Take, Fail(None), Discard], &lacking).await?;
+        revisions(&consumer.of_group("dead"), &[Take, Fail(None)], &excluded).await?;
+        revisions(&consumer.of_group("discarded"), &[Take, Fail(None), Discard], &excluded).await?;
     }
     Ok(())
 }
 
 /// Tries each method that needs a lease.
-async fn expect_refused(consumer: &Consumer, lease: Lease, lacking: &Lacking, mistake: &str) -> Check {
+async fn expect_rejected(consumer: &Consumer, lease: Lease, excluded: &ExcludedOperations, mistake: &str) -> Check {
     let cx = &consumer.cx;
     let store = consumer.pending()?;
     let key = consumer.key(lease.id);
     let read = || async { Ok((consumer.store.find(&key).await?, store.find_pending(&key).await?)) };
     let before = cx.retry(read).await?;
-    let [single, batch] = consumer.with_both_forms();
-    let singles = [Settle, Renew(2 * LONG), Release, Fail(Some(HOUR)), Fail(None), Block].map(|one| (&single, one));
-    let batches = [Settle, Renew(2 * LONG), Release, Postpone(HOUR), Finish].map(|one| (&batch, one));
+    let [single, batch] = consumer.with_both_pending_methods();
+    let singles =
+        [Settle, Renew(2 * LONG), Release, Fail(Some(HOUR)), Fail(None), Block].map(|operation| (&single, operation));
+    let batches = [Settle, Renew(2 * LONG), Release, Postpone(HOUR), Finish].map(|operation| (&batch, operation));
     for (consumer, operation) in singles.into_iter().chain(batches) {
-        if lacking.contains(operation) {
+        if excluded.contains(operation) {
             continue;
         }
         let method = consumer.method_for(operation);
@@ -102,8 +103,8 @@ async fn expect_refused(consumer: &Consumer, lease: Lease, lacking: &Lacking, mi
             "{operation:?} with `{method}` for {key}, with the token {}",
             lease.token
         ));
-        let has_worked = consumer.complete(operation, lease).await?.has_worked;
-        expect(!has_worked, "that the lease is not valid", "that it is").because(&cause)?;
+        let succeeded = consumer.perform_with_retries(operation, lease).await?.succeeded;
+        expect(!succeeded, "that the lease is not valid", "that it is").because(&cause)?;
         let after = cx.retry(read).await?;
         expect(after == before, format!("{before:?}, as before"), format!("{after:?}")).because(&cause)?;
     }
@@ -111,24 +112,24 @@ async fn expect_refused(consumer: &Consumer, lease: Lease, lacking: &Lacking, mi
 }
 
 /// An operator sees a message, which then runs and gets into the same state again.
-async fn revisions(consumer: &Consumer, round: &[Operation], lacking: &Lacking) -> Check {
+async fn revisions(consumer: &Consumer, round: &[Operation], excluded: &ExcludedOperations) -> Check {
     let cx = &consumer.cx;
     let lease = no_lease(consumer.cx.new_id());
     cx.case(
         format!("a message that was shown after {round:?}, and has done the same again"),
-        UNKNOWN,
+        UNKNOWN_CAUSE,
     );
-    consumer.go_through(&[&[PARK], round].concat(), lease).await?;
+    consumer.apply_history(&[&[PARK], round].concat(), lease).await?;
     let shown = consumer.find_pending(lease.id).await?;
     let shown = shown.ok_or_else(|| Problem::new("a pending message", "none"))?;
-    consumer.go_through(&[&[Retry], round].concat(), lease).await?;
+    consumer.apply_history(&[&[Retry], round].concat(), lease).await?;
     let mut changes = vec![PendingChange::Retry, PendingChange::Discard];
-    changes.extend((!lacking.contains(Restore)).then_some(PendingChange::Restore));
+    changes.extend((!excluded.contains(Restore)).then_some(PendingChange::Restore));
     for wanted in changes.into_iter().filter(|wanted| wanted.applies_to(&shown)) {
-        let refused = change(consumer, wanted, &[Revision::from(&shown)], &[false]).await;
-        refused.because("`change_batch` accepts a token that is out of date")?;
+        let rejected = change(consumer, wanted, &[Revision::from(&shown)], &[false]).await;
+        rejected.because("`change_batch` accepts a token that is out of date")?;
     }
-    if !lacking.contains(Repair) {
+    if !excluded.contains(Repair) {
         let store = consumer.pending()?;
         cx.step("repaired it");
         let is_repaired = cx.retry(|| store.repair(&shown)).await?;

@@ -54,8 +54,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
         );
         let ids = block(&consumer, is_parked, error).await?;
         if number < 4 {
-            read(&consumer, &ids, error).await?;
-            keep(&consumer, ids[0]).await?;
+            expect_listed(&consumer, &ids, error).await?;
+            expect_kept(&consumer, ids[0]).await?;
         }
         consumer.take_these(&[], LONG).await?;
         decide(&consumer, &ids, decision).await?;
@@ -86,7 +86,7 @@ async fn block(consumer: &Consumer, is_parked: bool, error: &str) -> Check<Vec<M
     Ok(ids_of(&messages))
 }
 
-async fn read(consumer: &Consumer, ids: &[MessageId], error: &str) -> Check {
+async fn expect_listed(consumer: &Consumer, ids: &[MessageId], error: &str) -> Check {
     let cx = &consumer.cx;
     let store = consumer.pending()?;
     let group = &consumer.group;
@@ -143,7 +143,7 @@ async fn read(consumer: &Consumer, ids: &[MessageId], error: &str) -> Check {
 }
 
 /// Checks that nothing but a decision about the dead letter removes it.
-async fn keep(consumer: &Consumer, id: MessageId) -> Check {
+async fn expect_kept(consumer: &Consumer, id: MessageId) -> Check {
     let cx = &consumer.cx;
     let store = consumer.pending()?;
     let mut as_waiting = [Revision::from(&find(consumer, id, Dead, true).await?)];

@@ -22,11 +22,11 @@ pub(crate) async fn law(cx: &Context) -> Check {
         let mut tx = consumer.begin().await?;
         cx.step(format!("called {method}, and ignored its error"));
         let batch: Vec<_> = messages.iter().map(|message| (message, Duration::ZERO)).collect();
-        let answer = match batch[..] {
+        let result = match batch[..] {
             [(message, delay)] => store.enqueue(&mut tx, message, delay).await.map(drop),
             _ => store.enqueue_batch(&mut tx, &batch).await.map(drop),
         };
-        expect(answer.is_err(), "an error", "none")?;
+        expect(result.is_err(), "an error", "none")?;
         cx.step("enqueued another message, and tried to commit");
         messages.push(consumer.message(cx.new_id(), PendingState::Waiting));
         let _ = store.enqueue(&mut tx, &messages[count], Duration::ZERO).await;

@@ -7,7 +7,7 @@ use inbox_core::{Enqueued, PendingState};
 use crate::Law;
 use crate::context::{Check, Context, Tasks, describe, recommend};
 use crate::laws::pending::enqueue::enqueue_in;
-use crate::laws::pending::enqueue_batch::try_alone;
+use crate::laws::pending::enqueue_batch::try_enqueue_batch;
 use crate::laws::required::batches::is_deadlock;
 use crate::pending::LONG;
 
@@ -28,12 +28,12 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let batch = [high.clone(), low];
     let consumer = other.clone();
     let messages = batch.clone();
-    let mut rival = Tasks::start([async move { Ok(try_alone(&consumer, &messages).await.map(drop)) }]);
-    let mut results = rival.within(5 * cx.head_start()).await?;
+    let mut competitor = Tasks::start([async move { Ok(try_enqueue_batch(&consumer, &messages).await.map(drop)) }]);
+    let mut results = competitor.within(5 * cx.head_start()).await?;
 
     cx.step(format!("enqueued message {}, and committed", ids[1]));
     let second = one.store.enqueue(&mut tx, &high, Duration::ZERO);
-    let Ok(second) = tokio::time::timeout(cx.patience(Law::EnqueueLocks), second).await else {
+    let Ok(second) = tokio::time::timeout(cx.recommendation_timeout(Law::EnqueueLocks), second).await else {
         return recommend(false, EXPECTED, "two transactions that wait for each other");
     };
     results.push(match second {
@@ -44,8 +44,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
             Err(error)
         }
     });
-    results.extend(rival.join().await?);
-    cx.retry(|| try_alone(&other, &batch)).await?;
+    results.extend(competitor.join().await?);
+    cx.retry(|| try_enqueue_batch(&other, &batch)).await?;
     one.take_these(&ids, LONG).await?;
     for error in results.into_iter().filter_map(Result::err) {
         if !error.is_retryable() {

@@ -5,7 +5,7 @@ use inbox_core::{Enqueued, PendingState};
 use crate::Law;
 use crate::context::{Check, Context, Tasks, recommend};
 use crate::laws::pending::enqueue::enqueue;
-use crate::laws::pending::enqueue_batch::try_alone;
+use crate::laws::pending::enqueue_batch::try_enqueue_batch;
 use crate::pending::{LONG, expect_same};
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -25,20 +25,22 @@ pub(crate) async fn law(cx: &Context) -> Check {
         let method = if in_batch { "enqueue_batch" } else { "enqueue" };
         cx.step(format!("another consumer enqueued it with {method}"));
         let other = other.clone();
-        let mut rival = Tasks::start([async move {
+        let mut competitor = Tasks::start([async move {
             if in_batch {
-                other.cx.retry(|| try_alone(&other, &messages)).await
+                other.cx.retry(|| try_enqueue_batch(&other, &messages)).await
             } else {
                 Ok(vec![Ok(enqueue(&other, &messages[0]).await?)])
             }
         }]);
-        let mut answers = rival.within(cx.patience(Law::EnqueueRunning)).await?;
-        let has_waited = answers.is_empty();
+        let mut results = competitor
+            .within(cx.recommendation_timeout(Law::EnqueueRunning))
+            .await?;
+        let has_waited = results.is_empty();
         if !one.try_commit(tx).await? {
             one.settle_all(&[lease]).await?;
         }
-        answers.extend(rival.join().await?);
-        expect_same(&answers.concat(), &[Ok(Enqueued::Duplicate)])?;
+        results.extend(competitor.join().await?);
+        expect_same(&results.concat(), &[Ok(Enqueued::Duplicate)])?;
         one.expect_not_pending(id).await?;
         recommend(!has_waited, "Duplicate at once", "it only after the handler's commit")?;
     }

@@ -29,7 +29,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
             ended?;
             recommend(false, EXPECTED, "a store that cannot listen")
         }
-        woken = timeout(cx.patience(Law::Listen), enqueue_until_woken(&one, &other, &calls)) => {
+        woken = timeout(cx.recommendation_timeout(Law::Listen), enqueue_until_woken(&one, &other, &calls)) => {
             woken.unwrap_or_else(|_| recommend(false, EXPECTED, "none in time"))
         }
     }

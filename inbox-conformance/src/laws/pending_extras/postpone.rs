@@ -44,9 +44,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
         format!("{attempts} attempt(s)"),
     )?;
     // The default implementation needs the clock of the checkpoints, and cannot keep attempts.
-    let fewest = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
+    let min_expected = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
     recommend(
-        brought >= fewest,
+        brought >= min_expected,
         "that postponed messages are brought forward",
         brought,
     )

@@ -10,49 +10,51 @@ use crate::context::{Check, Context, expect};
 use crate::pending::{Change, LONG, expect_same};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let one = cx.consumer("repair").await?;
+    let consumer = cx.consumer("repair").await?;
     let id = cx.new_id();
-    cx.needs_method(one.pending()?.repair(&one.message(id, Dead)).await)?;
+    cx.needs_method(consumer.pending()?.repair(&consumer.message(id, Dead)).await)?;
     cx.case(
         format!("message {id}, which dies, is repaired, and is processed"),
         "the token is not compared, or the message is parked again",
     );
     let queue = [id, cx.new_id()].map(|id| {
-        let mut pending = one.message(id, Waiting);
+        let mut pending = consumer.message(id, Waiting);
         pending.ordering_key = Some("key".into());
         pending
     });
-    one.park(&queue, Duration::ZERO).await?;
-    one.change(Change::Fail(one.take_only(id, LONG).await?, None), true)
+    consumer.park(&queue, Duration::ZERO).await?;
+    consumer
+        .change(Change::Fail(consumer.take_only(id, LONG).await?, None), true)
         .await?;
-    let mut repaired = one.expect_pending(id, Dead, 1).await?;
+    let mut repaired = consumer.expect_pending(id, Dead, 1).await?;
     repaired.message.payload = vec![0, 255, b'\''];
     repaired.message.headers.push("original", "\0 é");
-    repair(&one, &repaired, true).await?;
-    let stored = one.expect_pending(id, Waiting, 0).await?;
+    repair(&consumer, &repaired, true).await?;
+    let stored = consumer.expect_pending(id, Waiting, 0).await?;
     expect_same(
         &[(&stored.message.headers, &stored.message.payload)],
         &[(&repaired.message.headers, &repaired.message.payload)],
     )?;
     repaired.state = Waiting;
-    repair(&one, &repaired, false).await?;
-    one.expect_duplicate(id).await?;
+    repair(&consumer, &repaired, false).await?;
+    consumer.expect_duplicate(id).await?;
 
-    let lease = one.take_only(id, LONG).await?;
-    repair(&one, &stored, false).await?;
-    let mut tx = one.begin().await?;
-    one.settle(&mut tx, lease, Some(Running)).await?;
-    one.commit(tx).await?;
-    repair(&one, &stored, false).await?;
-    one.expect_not_pending(id).await
+    let lease = consumer.take_only(id, LONG).await?;
+    repair(&consumer, &stored, false).await?;
+    let mut tx = consumer.begin().await?;
+    consumer.settle(&mut tx, lease, Some(Running)).await?;
+    consumer.commit(tx).await?;
+    repair(&consumer, &stored, false).await?;
+    consumer.expect_not_pending(id).await
 }
 
-async fn repair(one: &Consumer, repaired: &PendingMessage, answer: bool) -> Check {
-    let store = one.pending()?;
+async fn repair(consumer: &Consumer, repaired: &PendingMessage, expected: bool) -> Check {
+    let store = consumer.pending()?;
     let state = repaired.state;
     let token = repaired.message.token;
-    one.cx
+    consumer
+        .cx
         .step(format!("repaired it if it is {state:?} with token {token}"));
-    let is_repaired = one.cx.retry(|| store.repair(repaired)).await?;
-    expect(is_repaired == answer, answer.to_string(), is_repaired)
+    let is_repaired = consumer.cx.retry(|| store.repair(repaired)).await?;
+    expect(is_repaired == expected, expected.to_string(), is_repaired)
 }

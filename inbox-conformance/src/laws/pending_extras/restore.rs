@@ -9,23 +9,28 @@ use crate::laws::pending::changes::change;
 use crate::pending::{HOUR, LONG};
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let one = cx.consumer("restore").await?;
+    let consumer = cx.consumer("restore").await?;
     let id = cx.new_id();
     cx.case(
         "a dead letter that is discarded and restored",
         "the discard changes its token, or it does not become a dead letter",
     );
-    one.park(&[one.message(id, Dead)], HOUR).await?;
-    let before = one.expect_pending(id, Dead, 0).await?;
+    consumer.park(&[consumer.message(id, Dead)], HOUR).await?;
+    let before = consumer.expect_pending(id, Dead, 0).await?;
     let dead = Revision::from(&before);
     let mut discarded = dead;
     discarded.state = Discarded;
-    cx.needs_method(one.pending()?.change_batch(&one.group, Restore, &[discarded]).await)?;
-    change(&one, Restore, &[discarded], &[false]).await?;
-    change(&one, Discard, &[dead], &[true]).await?;
-    change(&one, Restore, &[discarded], &[true]).await?;
-    let after = one.expect_pending(id, Dead, 0).await?;
+    cx.needs_method(
+        consumer
+            .pending()?
+            .change_batch(&consumer.group, Restore, &[discarded])
+            .await,
+    )?;
+    change(&consumer, Restore, &[discarded], &[false]).await?;
+    change(&consumer, Discard, &[dead], &[true]).await?;
+    change(&consumer, Restore, &[discarded], &[true]).await?;
+    let after = consumer.expect_pending(id, Dead, 0).await?;
     expect(after == before, format!("{before:?}"), format!("{after:?}"))?;
-    one.take_these(&[], LONG).await?;
-    one.forget(id, false).await
+    consumer.take_these(&[], LONG).await?;
+    consumer.forget(id, false).await
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::Take;
 
 use crate::context::{Check, Context, expect, recommend};
-use crate::pending::{ENDED, LONG, ids_of, leases_of, list};
+use crate::pending::{EXPIRED, LONG, ids_of, leases_of, list};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("take_together").await?;
@@ -17,7 +17,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let take = |lease| Take::new(20, lease).per_key(10).isolates_interrupted(false);
     consumer.park(&messages[..7], Duration::ZERO).await?;
     cx.step("took a batch for no time");
-    let expired = leases_of(&consumer.take_batch(take(ENDED)).await?);
+    let expired = leases_of(&consumer.take_batch(take(EXPIRED)).await?);
     consumer.park(&messages[7..], Duration::ZERO).await?;
 
     cx.step("took a batch");
@@ -45,7 +45,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     consumer.release_batch(&lost, &vec![false; lost.len()]).await?;
     consumer.settle_all(&leases_of(&taken)).await?;
     recommend(
-        taken.len() >= cx.fit(expired.len() + 1),
+        taken.len() >= cx.clamp_batch(expired.len() + 1),
         "one take for interrupted and waiting messages",
         format!("{} of {} messages", taken.len(), expired.len() + 1),
     )

@@ -39,7 +39,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
         };
         match connected {
             Ok(store) => cx.consumer_of(store, "bad_input").expect_new(cx.new_id()).await?,
-            Err(error) => refused(name, &error)?,
+            Err(error) => expect_rejected(name, &error)?,
         }
     }
     cx.case(
@@ -49,7 +49,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     ordinary.expect_duplicate(id).await.map(drop)
 }
 
-fn refused(name: &str, error: &Error) -> Check {
+fn expect_rejected(name: &str, error: &Error) -> Check {
     // The error may contain only the beginning of a long name, and may escape it.
     let head: String = name.chars().take(12).collect();
     let text = error.to_string();

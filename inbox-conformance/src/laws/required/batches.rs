@@ -2,7 +2,7 @@
 
 use inbox_core::{Claim, Delivery, Error, ErrorKind, MessageId};
 
-use crate::consumer::{Consumer, answer, expect_answers};
+use crate::consumer::{Consumer, claim_name, expect_claims};
 use crate::context::{Check, Context, Problem, Tasks, describe, expect};
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -18,12 +18,12 @@ async fn empty(cx: &Context, consumer: &Consumer) -> Check {
     cx.case("an empty batch", "the store runs a statement without any rows");
     let mut tx = consumer.begin().await?;
     let claims = consumer.claim_batch(&mut tx, &[]).await?;
-    expect_answers(&claims, [])?;
+    expect_claims(&claims, [])?;
     consumer.commit(tx).await
 }
 
 async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
-    let ids = cx.new_ids(cx.fit(20));
+    let ids = cx.new_ids(cx.clamp_batch(20));
     cx.case(
         format!(
             "a batch of {} messages, of which every third was processed before",
@@ -35,19 +35,19 @@ async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
     consumer.process_all(&done).await?;
     let mut tx = consumer.begin().await?;
     let claims = consumer.claim_batch(&mut tx, &ids).await?;
-    expect_answers(
+    expect_claims(
         &claims,
         (0..ids.len()).map(|index| if index % 3 == 0 { "Duplicate" } else { "New" }),
     )?;
     consumer.commit(tx).await?;
     let mut tx = consumer.begin().await?;
     let claims = consumer.claim_batch(&mut tx, &ids).await?;
-    expect_answers(&claims, vec!["Duplicate"; ids.len()])?;
+    expect_claims(&claims, vec!["Duplicate"; ids.len()])?;
     consumer.rollback(tx).await
 }
 
 async fn large(cx: &Context, consumer: &Consumer) -> Check {
-    let ids = cx.new_ids(cx.fit(cx.scale(5_000, 50_000)));
+    let ids = cx.new_ids(cx.clamp_batch(cx.scale(5_000, 50_000)));
     cx.case(
         format!("a batch of {} messages", ids.len()),
         "the statement has a limit, such as the number of parameters; split the batch, or reject it with \
@@ -62,7 +62,7 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
             Err(error) if error.kind() == ErrorKind::InvalidInput => return consumer.rollback(tx).await,
             claims => claims.map_err(|error| Problem::new("no error", describe(&error)))?,
         };
-        let wrong = claims.iter().filter(|claim| answer(claim) != expected).count();
+        let wrong = claims.iter().filter(|claim| claim_name(claim) != expected).count();
         expect(
             wrong == 0,
             format!("{expected} for each"),
@@ -78,12 +78,12 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
         format!(
             "two consumers that process the same batches of {} messages at once",
-            cx.fit(30)
+            cx.clamp_batch(30)
         ),
         "the store locks messages in a different order than the batch's, or looks for records before it inserts them",
     );
     for _ in 0..cx.scale(10, 300) {
-        let ids = cx.new_ids(cx.fit(30));
+        let ids = cx.new_ids(cx.clamp_batch(30));
         let tasks = [one, other].map(|consumer| process_batch(consumer.clone(), ids.clone()));
         let committed: usize = Tasks::start(tasks).join().await?.into_iter().sum();
         expect(
@@ -112,7 +112,7 @@ async fn process_batch(consumer: Consumer, mut ids: Vec<MessageId>) -> Check<usi
                     describe(&error),
                 ));
             }
-            Err(error) => consumer.cx.pause_after(describe(&error)).await,
+            Err(error) => consumer.cx.backoff_after(describe(&error)).await,
         }
     }
     Ok(committed)

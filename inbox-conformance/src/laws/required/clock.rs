@@ -20,7 +20,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     );
     let consumer = cx.consumer("clock").await?;
     consumer.process_all(&[before]).await?;
-    let first = ahead(&consumer, before).await?;
+    let first = hours_ahead(&consumer, before).await?;
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, during).await?;
     cx.step("advanced the database's clock by 2 hours");
@@ -29,7 +29,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     consumer.process_all(&[after]).await?;
     // The law `time` compares the clocks of the database and of this process. This one checks how the difference changes.
     for (id, hours) in [(during, 0.0), (after, 2.0)] {
-        let advanced = ahead(&consumer, id).await? - first;
+        let advanced = hours_ahead(&consumer, id).await? - first;
         expect(
             (advanced - hours).abs() < 0.5,
             format!("message {id} was claimed {hours} h after the first one, by the database's clock"),
@@ -48,7 +48,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
 }
 
 /// Returns how many hours a record's time is ahead of this process's clock.
-async fn ahead(consumer: &Consumer, id: MessageId) -> Check<f64> {
+async fn hours_ahead(consumer: &Consumer, id: MessageId) -> Check<f64> {
     let record = consumer.find(id).await?;
     let Some(at) = record.and_then(|record| record.processed_at) else {
         return Err(Problem::new("a record with a time", "none"));

@@ -2,7 +2,7 @@
 
 use inbox_core::{Claim, Delivery, Fingerprint};
 
-use crate::consumer::{Consumer, answer};
+use crate::consumer::{Consumer, claim_name};
 use crate::context::{Check, Context, Problem, expect};
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -69,7 +69,7 @@ async fn in_a_batch(cx: &Context, consumer: &Consumer) -> Check {
 
 fn expect_reported(claim: &Claim, stored: Option<Fingerprint>) -> Check {
     let Claim::Duplicate(processed) = claim else {
-        return Err(Problem::new("Duplicate", answer(claim)));
+        return Err(Problem::new("Duplicate", claim_name(claim)));
     };
     let reported = processed.fingerprint;
     expect(

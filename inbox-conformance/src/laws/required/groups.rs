@@ -2,7 +2,7 @@
 
 use inbox_core::MessageId;
 
-use crate::consumer::{Consumer, answer};
+use crate::consumer::{Consumer, claim_name};
 use crate::context::{Check, Context, Problem, expect, id_of};
 
 /// Names that a store may confuse because of collations, patterns or escaping.
@@ -90,7 +90,7 @@ async fn distinct(cx: &Context, case: String, keys: Vec<(Consumer, MessageId)>) 
             let mut tx = store.begin().await?;
             cx.step(format!("claimed {} of them", batch.len()));
             for (consumer, id) in batch {
-                let claim = answer(&consumer.try_claim(&mut tx, (*id).into()).await?);
+                let claim = claim_name(&consumer.try_claim(&mut tx, (*id).into()).await?);
                 expect(
                     claim == expected,
                     format!("{expected} for {}", consumer.key(*id)),

@@ -3,7 +3,7 @@
 use inbox_core::{Claim, Error, ErrorKind, MessageId, Result};
 
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, Problem, UNKNOWN, describe, effect_of, expect};
+use crate::context::{Because, Check, Context, Problem, UNKNOWN_CAUSE, describe, effect_of, expect};
 use crate::erased::Tx;
 use crate::proxy::{Cut, Loss, Proxy};
 
@@ -11,7 +11,7 @@ const NO_ADDRESS: &str = "the fixture names no server, so cut connections were n
                           `Fixture::server_address` or `KeyValueFixture::on_server`";
 
 /// Each effect is a round trip.
-const MOST_EFFECTS: usize = 130;
+const MAX_EFFECTS: usize = 130;
 
 /// A transaction, and the part of it in which the connection is cut.
 #[derive(Clone, Copy)]
@@ -21,7 +21,7 @@ struct Shape {
     /// The connection is cut during these, or during the commit.
     late_effects: usize,
     /// How many of the requests are cut, one in each transaction.
-    most_requests: usize,
+    max_requests: usize,
 }
 
 struct Network {
@@ -34,9 +34,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let Some(server) = cx.fixture().server_address() else {
         return cx.needs(false, NO_ADDRESS);
     };
-    cx.case("a store that connects through a proxy", UNKNOWN);
+    cx.case("a store that connects through a proxy", UNKNOWN_CAUSE);
     let direct = cx.consumer("network").await?;
-    let proxy = Proxy::before(server).await;
+    let proxy = Proxy::start(server).await;
     let proxy = proxy.map_err(|error| Problem::new("a free port on 127.0.0.1", error))?;
     let store = cx.fixture().connect_through(proxy.address).await?;
     store.setup().await?;
@@ -49,10 +49,10 @@ pub(crate) async fn law(cx: &Context) -> Check {
         messages: 1,
         early_effects: 1,
         late_effects: 1,
-        most_requests: 20,
+        max_requests: 20,
     };
     for shape in [small, network.largest().await?] {
-        for loss in [Loss::Request, Loss::EndOfRequest, Loss::Answer] {
+        for loss in [Loss::Request, Loss::EndOfRequest, Loss::Response] {
             network.cut_each_request(shape, loss).await?;
         }
     }
@@ -67,9 +67,9 @@ impl Network {
         loop {
             let shape = Shape {
                 messages,
-                early_effects: messages.min(MOST_EFFECTS),
+                early_effects: messages.min(MAX_EFFECTS),
                 late_effects: 0,
-                most_requests: cx.scale(3, 20),
+                max_requests: cx.scale(3, 20),
             };
             cx.step(format!("committed {messages} messages in one transaction"));
             let attempt = || async {
@@ -94,14 +94,14 @@ impl Network {
         let moment = match loss {
             Loss::Request => "before the server has received",
             Loss::EndOfRequest => "in the middle of",
-            Loss::Answer => "after the server has received",
+            Loss::Response => "after the server has received",
         };
-        for after_requests in 0..shape.most_requests {
+        for after_requests in 0..shape.max_requests {
             let ids = cx.new_ids(shape.messages);
             let number = after_requests + 1;
             cx.case(
                 format!("a transaction of {} message(s), whose connection breaks", ids.len()),
-                UNKNOWN,
+                UNKNOWN_CAUSE,
             );
             cx.step(format!("claimed them, and wrote {} effect(s)", shape.early_effects));
             let tx = cx.retry(|| self.begin(shape, &ids)).await?;
@@ -111,8 +111,8 @@ impl Network {
             ));
             self.proxy.plan(Cut { after_requests, loss });
             let result = self.end(shape, tx, ids[0]).await;
-            let is_cut = self.proxy.call_off().is_none();
-            self.judge(shape, &ids, result).await?;
+            let is_cut = self.proxy.cancel_cut().is_none();
+            self.verify(shape, &ids, result).await?;
             if !is_cut {
                 return expect(after_requests > 0, "a request through the proxy", "none").because(
                     "the store bypasses the proxy, as a driver does that discovers nodes; or commit does not wait for \
@@ -148,10 +148,10 @@ impl Network {
         store.commit(tx).await
     }
 
-    async fn judge(&self, shape: Shape, ids: &[MessageId], result: Result<()>) -> Check {
+    async fn verify(&self, shape: Shape, ids: &[MessageId], result: Result<()>) -> Check {
         let cx = &self.direct.cx;
-        let answer = result.as_ref().map_or_else(describe, |()| "Ok".into());
-        cx.step(format!("got {answer}"));
+        let description = result.as_ref().map_or_else(describe, |()| "Ok".into());
+        cx.step(format!("got {description}"));
         cx.step("another consumer claimed the messages, and counted the effects");
         let records = cx.retry(|| self.count_duplicates(ids)).await?;
         let effects = cx.fixture().count_effects(&effect_of(ids[0])).await?;
@@ -172,7 +172,7 @@ impl Network {
                 found,
             )
             .because("a commit without an answer counts as rolled back; return `OutcomeUnknown`"),
-            Err(error) => expect(error.is_retryable(), "a retryable error", answer)
+            Err(error) => expect(error.is_retryable(), "a retryable error", description)
                 .because("a broken connection is neither `Unavailable` nor `OutcomeUnknown`, so it uses an attempt"),
         }
     }

@@ -70,8 +70,8 @@ async fn forget(cx: &Context, consumer: &Consumer) -> Check {
         "`forget` does not delete the record, or does not report correctly whether there was one",
     );
     consumer.process_all(&[id]).await?;
-    for answer in [true, false] {
-        consumer.forget(id, answer).await?;
+    for expected in [true, false] {
+        consumer.forget(id, expected).await?;
     }
     let claim = consumer.process(id).await?;
     expect(claim.is_new(), "New", "Duplicate")

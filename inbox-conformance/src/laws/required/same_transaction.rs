@@ -1,6 +1,6 @@
 //! A second claim of a message in the same transaction is Duplicate.
 
-use crate::consumer::expect_answers;
+use crate::consumer::expect_claims;
 use crate::context::{Check, Context};
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -16,7 +16,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
             let mut tx = consumer.begin().await?;
             first.claim_new(&mut tx, id).await?;
             let claim = second.claim(&mut tx, id).await?;
-            expect_answers(&[claim], ["Duplicate"])?;
+            expect_claims(&[claim], ["Duplicate"])?;
             consumer.commit(tx).await?;
             consumer.expect_duplicate(id).await?;
         }
@@ -30,6 +30,6 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, ids[1]).await?;
     let claims = consumer.claim_batch(&mut tx, &ids).await?;
-    expect_answers(&claims, ["New", "Duplicate", "New"])?;
+    expect_claims(&claims, ["New", "Duplicate", "New"])?;
     consumer.commit(tx).await
 }

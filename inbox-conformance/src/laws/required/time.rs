@@ -8,19 +8,22 @@ use inbox_core::to_ticks;
 use tokio::time::{Instant, sleep};
 
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, UNKNOWN, expect};
+use crate::context::{Because, Check, Context, UNKNOWN_CAUSE, expect};
 
 const SECOND: Duration = Duration::from_secs(1);
 
 /// Less than any time zone differs from UTC.
-const MOST_OFFSET: Duration = Duration::from_secs(10 * 60);
+const MAX_OFFSET: Duration = Duration::from_secs(10 * 60);
 
-pub(crate) const COARSE: &str =
+pub(crate) const COARSE_CLOCK: &str =
     "the store's clock moves in whole seconds or other coarse steps, but leases and purges need milliseconds";
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("time").await?;
-    cx.case("the times of new records, compared with this machine's clock", UNKNOWN);
+    cx.case(
+        "the times of new records, compared with this machine's clock",
+        UNKNOWN_CAUSE,
+    );
     offset(&consumer).await?;
     let is_coarse = is_coarse(&consumer).await?;
     let tick = if is_coarse { SECOND } else { SECOND / 50 };
@@ -29,13 +32,13 @@ pub(crate) async fn law(cx: &Context) -> Check {
         speed(&consumer, tick).await?;
     }
     let is_too_coarse = is_coarse && consumer.store.pending().is_some();
-    expect(!is_too_coarse, "a time that changes each millisecond", "coarser steps").because(COARSE)
+    expect(!is_too_coarse, "a time that changes each millisecond", "coarser steps").because(COARSE_CLOCK)
 }
 
 async fn offset(consumer: &Consumer) -> Check {
     let before = SystemTime::now();
     let time = consumer.now().await?;
-    let is_near = (before - MOST_OFFSET..SystemTime::now() + MOST_OFFSET).contains(&time);
+    let is_near = (before - MAX_OFFSET..SystemTime::now() + MAX_OFFSET).contains(&time);
     let seconds = to_ticks(time, SECOND).saturating_sub(to_ticks(before, SECOND));
     expect(
         is_near,
@@ -50,9 +53,9 @@ async fn speed(consumer: &Consumer, tick: Duration) -> Check {
     let first = consumer.now().await?;
     let inner = Instant::now();
     sleep(SECOND + 2 * tick).await;
-    let least = inner.elapsed();
+    let min_elapsed = inner.elapsed();
     let passed = consumer.now().await?.duration_since(first).unwrap_or_default();
-    let allowed = least.mul_f64(0.95).saturating_sub(tick)..outer.elapsed().mul_f64(1.05) + tick;
+    let allowed = min_elapsed.mul_f64(0.95).saturating_sub(tick)..outer.elapsed().mul_f64(1.05) + tick;
     expect(
         allowed.contains(&passed),
         format!("{allowed:.2?} between two records"),

@@ -3,7 +3,7 @@
 use inbox_core::Claim;
 
 use super::rollback::poll_at_most;
-use crate::consumer::{Consumer, answer};
+use crate::consumer::{Consumer, claim_name};
 use crate::context::{Check, Context, Tasks, effect_of, expect};
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -27,7 +27,7 @@ async fn committed(cx: &Context, consumer: &Consumer, other: &Consumer) -> Check
     consumer.claim_new(&mut tx, id).await?;
     consumer.write_effect(&mut tx, id).await?;
     cx.step("another consumer looked for the record and the effect before the commit");
-    let look = {
+    let lookup = {
         let other = other.clone();
         async move {
             let record = other.find(id).await?;
@@ -36,13 +36,13 @@ async fn committed(cx: &Context, consumer: &Consumer, other: &Consumer) -> Check
         }
     };
     // If the database makes readers wait for the writer, there is nothing to check.
-    let mut look = Tasks::start([look]);
-    for (record, effects) in look.within(5 * cx.head_start()).await? {
+    let mut lookup = Tasks::start([lookup]);
+    for (record, effects) in lookup.within(5 * cx.head_start()).await? {
         expect(!record, "no record", "a record")?;
         expect(effects == 0, "no effect", "an effect")?;
     }
     consumer.commit(tx).await?;
-    look.join().await?;
+    lookup.join().await?;
     expect_both(cx, other, id, true).await
 }
 
@@ -92,7 +92,7 @@ async fn cancelled_commit(cx: &Context, consumer: &Consumer) -> Check {
         let finished = poll_at_most(polls, consumer.store.commit(tx)).await.is_some();
         cx.step("processed the message again");
         let claim: Claim = consumer.process(id).await?;
-        cx.step(format!("the answer was {}", answer(&claim)));
+        cx.step(format!("the answer was {}", claim_name(&claim)));
         cx.expect_effects(id, 1).await?;
         if finished {
             break;

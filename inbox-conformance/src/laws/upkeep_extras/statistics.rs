@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::{ConsumerGroup, ErrorKind, RecordCounts};
 
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, bystander, expect};
+use crate::context::{Because, Check, Context, control_group, expect};
 use crate::pending::LONG;
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -31,7 +31,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let groups: Vec<&str> = groups
         .iter()
         .map(ConsumerGroup::as_str)
-        .filter(|name| *name != bystander::GROUP)
+        .filter(|name| *name != control_group::GROUP)
         .collect();
     let is_in_order = groups.is_sorted() || groups.is_sorted_by_key(|name| name.to_lowercase());
     let is_complete = groups.len() == expected.len() && expected.iter().all(|name| groups.contains(name));

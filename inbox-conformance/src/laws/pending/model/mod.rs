@@ -8,29 +8,29 @@ use std::time::Duration;
 
 use inbox_core::{Lease, MessageId};
 
-use self::steps::{RANDOM, TOURS, is_specified};
+use self::steps::{RANDOM, SCRIPTS, is_specified};
 use self::view::{Reader, View};
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, UNKNOWN, expect};
-use crate::operation::{Lacking, Operation, model, no_lease};
+use crate::context::{Because, Check, Context, UNKNOWN_CAUSE, expect};
+use crate::operation::{ExcludedOperations, Operation, model, no_lease};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("model").await?;
-    let lacking = consumer.lacking().await?;
-    for (number, tour) in TOURS.into_iter().enumerate() {
-        cx.case("two groups with the same ids, which take the same steps", UNKNOWN);
-        let ids = cx.new_ids(tour.iter().map(|(place, _)| place + 1).max().unwrap_or(1));
-        let mut run = Run::new(&consumer, &format!("tour {number}"), &ids, &lacking).await?;
-        for (turn, &(place, operation)) in tour.iter().enumerate() {
+    let excluded = consumer.excluded_operations().await?;
+    for (number, script) in SCRIPTS.into_iter().enumerate() {
+        cx.case("two groups with the same ids, which take the same steps", UNKNOWN_CAUSE);
+        let ids = cx.new_ids(script.iter().map(|(index, _)| index + 1).max().unwrap_or(1));
+        let mut run = Run::new(&consumer, &format!("tour {number}"), &ids, &excluded).await?;
+        for (turn, &(index, operation)) in script.iter().enumerate() {
             for group in [turn % 2, 1 - turn % 2] {
-                run.step(group, operation, ids[place], 0).await?;
+                run.step(group, operation, ids[index], 0).await?;
             }
         }
     }
     for seed in 0..cx.scale(1, 30) {
-        cx.case(format!("the sequence with the seed {seed}"), UNKNOWN);
+        cx.case(format!("the sequence with the seed {seed}"), UNKNOWN_CAUSE);
         let ids = cx.new_ids(3);
-        let mut run = Run::new(&consumer, &format!("seed {seed}"), &ids, &lacking).await?;
+        let mut run = Run::new(&consumer, &format!("seed {seed}"), &ids, &excluded).await?;
         run.at_random(seed as u64, cx.scale(60, 240)).await?;
     }
     Ok(())
@@ -59,14 +59,14 @@ impl Side {
     /// Uses the lease after which the message has had `age` others. Returns the answer as a text without tokens.
     async fn perform(&mut self, operation: Operation, id: MessageId, age: usize) -> Check<String> {
         let lease = self.leases.get(&id).and_then(|leases| leases.iter().nth_back(age));
-        let answer = self
+        let result = self
             .consumer
-            .complete(operation, lease.copied().unwrap_or(no_lease(id)))
+            .perform_with_retries(operation, lease.copied().unwrap_or(no_lease(id)))
             .await?;
-        for &lease in &answer.leases {
+        for &lease in &result.leases {
             self.leases.entry(lease.id).or_default().push(lease);
         }
-        Ok(format!("{:?}", answer.comparable()))
+        Ok(format!("{:?}", result.comparable()))
     }
 
     /// Returns the previous view.
@@ -99,12 +99,17 @@ struct Run<'r> {
     cx: &'r Context,
     groups: [Group; 2],
     ids: &'r [MessageId],
-    lacking: &'r Lacking,
+    excluded: &'r ExcludedOperations,
 }
 
 impl<'r> Run<'r> {
-    async fn new(consumer: &'r Consumer, name: &str, ids: &'r [MessageId], lacking: &'r Lacking) -> Check<Self> {
-        let [single, batch] = consumer.with_both_forms();
+    async fn new(
+        consumer: &'r Consumer,
+        name: &str,
+        ids: &'r [MessageId],
+        excluded: &'r ExcludedOperations,
+    ) -> Check<Self> {
+        let [single, batch] = consumer.with_both_pending_methods();
         let groups = [
             Group::new(&single, &format!("{name}a"), ids).await?,
             Group::new(&batch, &format!("{name}b"), ids).await?,
@@ -113,7 +118,7 @@ impl<'r> Run<'r> {
             cx: &consumer.cx,
             groups,
             ids,
-            lacking,
+            excluded,
         })
     }
 
@@ -134,7 +139,7 @@ impl<'r> Run<'r> {
 
     async fn step(&mut self, group: usize, operation: Operation, id: MessageId, age: usize) -> Check {
         let Group { store, model } = &mut self.groups[group];
-        if self.lacking.contains(operation) || !is_specified(operation, id, &model.consumer).await? {
+        if self.excluded.contains(operation) || !is_specified(operation, id, &model.consumer).await? {
             return Ok(());
         }
         let method = store.consumer.method_for(operation);
@@ -155,10 +160,10 @@ impl<'r> Run<'r> {
 
         let [first, second] = &mut self.groups;
         let previous = tokio::try_join!(Box::pin(first.read()), Box::pin(second.read()))?;
-        for (place, before) in [(0, previous.0), (1, previous.1)] {
-            let Group { store, model } = &self.groups[place];
+        for (index, before) in [(0, previous.0), (1, previous.1)] {
+            let Group { store, model } = &self.groups[index];
             let compared = store.view.compare(&model.view, &before, method);
-            if place == group {
+            if index == group {
                 compared?;
             } else {
                 compared.because(&format!("`{method}`, or the method that reads, ignores the group"))?;

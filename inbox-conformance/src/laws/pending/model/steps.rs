@@ -11,13 +11,13 @@ use crate::operation::Operation::{
     self, Acquire, Block, Cancel, Discard, Enqueue, Fail, Finish, Forget, Park, Postpone, Process, Purge, Release,
     Renew, Repair, Restore, Retry, Set, Settle, Take, TakeFor,
 };
-use crate::pending::{ENDED, HOUR, LONG};
+use crate::pending::{EXPIRED, HOUR, LONG};
 
 const NOW: Duration = Duration::ZERO;
 
 /// They lead a message through each change of its state, which chance would not. The number says which message is meant.
 #[rustfmt::skip]
-pub(super) const TOURS: [&[(usize, Operation)]; 4] = [
+pub(super) const SCRIPTS: [&[(usize, Operation)]; 4] = [
     // The first of two messages with one key.
     &[
         (1, Park(Waiting, true)), (0, Enqueue(NOW)),
@@ -29,14 +29,14 @@ pub(super) const TOURS: [&[(usize, Operation)]; 4] = [
     ],
     // What operators can do with a message that has used attempts, and what they cannot.
     &[
-        (0, Park(Waiting, false)), (0, TakeFor(ENDED)), (0, Retry), (0, Discard), (0, Purge),
+        (0, Park(Waiting, false)), (0, TakeFor(EXPIRED)), (0, Retry), (0, Discard), (0, Purge),
         (0, TakeFor(HOUR)), (0, Renew(LONG)), (0, Release), (0, Acquire(LONG)),
         (0, Take), (0, Postpone(NOW)), (0, Take), (0, Fail(None)), (0, Enqueue(NOW)),
         (0, Discard), (0, Restore), (0, Repair), (0, Discard), (0, Repair), (0, Cancel), (0, Purge),
     ],
     // A message that the broker still has.
     &[
-        (0, Acquire(ENDED)), (0, Acquire(HOUR)), (0, Renew(LONG)), (0, Retry), (0, Discard), (0, Forget), (0, Purge),
+        (0, Acquire(EXPIRED)), (0, Acquire(HOUR)), (0, Renew(LONG)), (0, Retry), (0, Discard), (0, Forget), (0, Purge),
         (0, Release), (0, Take), (0, Acquire(LONG)), (0, Settle), (0, Forget),
         (0, Acquire(LONG)), (0, Fail(Some(NOW))), (0, Park(Dead, true)), (0, Discard), (0, Forget),
         (0, Park(Dead, false)), (0, Discard), (0, Purge),
@@ -49,7 +49,7 @@ pub(super) const TOURS: [&[(usize, Operation)]; 4] = [
 #[rustfmt::skip]
 pub(super) const RANDOM: &[Operation] = &[
     Process, Park(Waiting, false), Park(Waiting, true), Park(Waiting, true), Park(Dead, true), Enqueue(NOW),
-    Take, Take, Take, Take, TakeFor(ENDED), Acquire(ENDED), Acquire(LONG),
+    Take, Take, Take, Take, TakeFor(EXPIRED), Acquire(EXPIRED), Acquire(LONG),
     Settle, Finish, Renew(LONG), Fail(None), Fail(Some(NOW)), Fail(Some(HOUR)), Release, Postpone(HOUR), Block,
     Retry, Discard, Restore, Repair, Cancel, Forget, Purge,
 ];

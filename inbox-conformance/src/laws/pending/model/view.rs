@@ -17,9 +17,9 @@ const TOLERANCE_MILLIS: u64 = 20 * 60 * 1_000;
 
 /// One thing that a method returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Name {
+struct FieldId {
     /// What concerns one message comes first, because the rest follows from it.
-    is_of_group: bool,
+    is_group_level: bool,
     method: &'static str,
     message: Option<MessageId>,
     field: &'static str,
@@ -33,7 +33,7 @@ enum Value {
 }
 
 impl Value {
-    fn shown(&self) -> String {
+    fn describe(&self) -> String {
         match self {
             Self::Text(text) => text.clone(),
             Self::Time(millis) => format!("{millis} ms after the start"),
@@ -42,12 +42,12 @@ impl Value {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct View(BTreeMap<Name, Value>);
+pub(super) struct View(BTreeMap<FieldId, Value>);
 
 impl View {
     /// Compares what both have, because a store may lack optional methods. `before` has the views of the store and of the
-    /// model before the call of `changer`.
-    pub(super) fn compare(&self, model: &Self, before: &[Self; 2], changer: &str) -> Check {
+    /// model before the call of `last_method`.
+    pub(super) fn compare(&self, model: &Self, before: &[Self; 2], last_method: &str) -> Check {
         for (name, got) in &self.0 {
             let Some(modelled) = model.0.get(name) else { continue };
             let [own_before, modelled_before] = before.each_ref().map(|view| view.0.get(name));
@@ -58,12 +58,12 @@ impl View {
                 _ => got == expected,
             };
             if !is_right {
-                let Name { method, field, .. } = name;
+                let FieldId { method, field, .. } = name;
                 let owner = name.message.map_or("the group".into(), |id| format!("message {id}"));
-                let expected = format!("as the {field} of {owner}, {}", expected.shown());
+                let expected = format!("as the {field} of {owner}, {}", expected.describe());
                 let cause =
-                    format!("`{changer}` leaves the wrong {field}, or `{method}` does not return what is stored");
-                return Err(Problem::new(expected, got.shown()).because(cause));
+                    format!("`{last_method}` leaves the wrong {field}, or `{method}` does not return what is stored");
+                return Err(Problem::new(expected, got.describe()).because(cause));
             }
         }
         Ok(())
@@ -83,8 +83,8 @@ impl Fields<'_> {
         let method = self.method;
         let message = self.message;
         self.view.0.insert(
-            Name {
-                is_of_group: message.is_none(),
+            FieldId {
+                is_group_level: message.is_none(),
                 method,
                 message,
                 field,
@@ -227,7 +227,7 @@ impl Reader {
             self.page(
                 view,
                 "scan_pending",
-                page.iter().map(|one| (&one.pending, one.is_whole)),
+                page.iter().map(|scanned| (&scanned.pending, scanned.is_whole)),
             );
         }
         Ok(())

@@ -12,12 +12,12 @@ use self::model::{Model, Row, State};
 use super::enqueue::enqueue_in;
 use crate::consumer::Consumer;
 use crate::context::{Check, Context};
-use crate::pending::{Change, ENDED, HOUR, LONG, ids_of, leases_of, list};
+use crate::pending::{Change, EXPIRED, HOUR, LONG, ids_of, leases_of, list};
 
 const STEPS: usize = 80;
 
 /// With few messages, most steps change a key that others have changed.
-const MOST_MESSAGES: usize = 9;
+const MAX_MESSAGES: usize = 9;
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumers = [cx.consumer("random").await?, cx.consumer("random").await?];
@@ -65,18 +65,18 @@ impl Run {
     /// Returns the place of a random message among those that are wanted.
     fn pick_row(&mut self, is_wanted: fn(&Row) -> bool) -> Option<usize> {
         let rows = &self.model.rows;
-        let places: Vec<usize> = (0..rows.len()).filter(|&place| is_wanted(&rows[place])).collect();
-        (!places.is_empty()).then(|| self.pick(&places))
+        let indexes: Vec<usize> = (0..rows.len()).filter(|&index| is_wanted(&rows[index])).collect();
+        (!indexes.is_empty()).then(|| self.pick(&indexes))
     }
 
     async fn step(&mut self) -> Check {
         match self.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9]) {
-            0 | 1 if self.model.rows.len() < MOST_MESSAGES => self.add().await,
+            0 | 1 if self.model.rows.len() < MAX_MESSAGES => self.add().await,
             2..=4 => self.use_lease(|row| row.state.has_valid_lease()).await,
             5 => self.use_lease(|row| row.lease.is_some()).await,
             0 | 6 => self.operate().await,
             _ => {
-                let take = Take::new(self.pick(&[1, 2, 10]), self.pick(&[LONG, LONG, ENDED]))
+                let take = Take::new(self.pick(&[1, 2, 10]), self.pick(&[LONG, LONG, EXPIRED]))
                     .per_key(self.pick(&[1, 2, 10]))
                     .isolates_interrupted(self.pick(&[true, true, false]));
                 self.take(take).await.map(drop)
@@ -143,7 +143,7 @@ impl Run {
         };
         self.model.check(take, &taken)?;
         consumer.cx.step(format!("got {}", list(&ids_of(&taken))));
-        let state = if lease == ENDED { State::Expired } else { State::Held };
+        let state = if lease == EXPIRED { State::Expired } else { State::Held };
         for revoked in self.model.lease(&taken, state) {
             self.one.change(Change::Renew(revoked), false).await?;
         }
@@ -152,14 +152,14 @@ impl Run {
 
     /// Does what a holder can do. With an invalid lease, that must change nothing.
     async fn use_lease(&mut self, is_wanted: fn(&Row) -> bool) -> Check {
-        let Some(place) = self.pick_row(is_wanted) else {
+        let Some(index) = self.pick_row(is_wanted) else {
             return Ok(());
         };
         let Row {
             state,
             lease: Some(lease),
             ..
-        } = self.model.rows[place]
+        } = self.model.rows[index]
         else {
             return Ok(());
         };
@@ -180,7 +180,7 @@ impl Run {
                 if !is_valid || self.pick(&[true, false, false, false]) {
                     return self.one.rollback(tx).await;
                 }
-                self.model.rows.remove(place);
+                self.model.rows.remove(index);
                 return self.one.commit(tx).await;
             }
         };
@@ -189,22 +189,22 @@ impl Run {
             None => self.one.postpone_batch(&[lease], delay, &[is_valid]).await?,
         }
         if is_valid {
-            self.model.rows[place].state = next;
+            self.model.rows[index].state = next;
         }
         Ok(())
     }
 
     /// Retries or discards a message.
     async fn operate(&mut self) -> Check {
-        let Some(place) = self.pick_row(|row| row.state != State::Revoked) else {
+        let Some(index) = self.pick_row(|row| row.state != State::Revoked) else {
             return Ok(());
         };
-        let Row { id, state, .. } = self.model.rows[place];
+        let Row { id, state, .. } = self.model.rows[index];
         let retry = (Change::Retry(id), State::Due);
         let (change, next) = self.pick(&[retry, retry, (Change::Discard(id), State::Discarded)]);
         let applies = !state.has_valid_lease() && (state, next) != (State::Discarded, State::Discarded);
         if applies {
-            self.model.rows[place].state = next;
+            self.model.rows[index].state = next;
         }
         self.one.change(change, applies).await
     }

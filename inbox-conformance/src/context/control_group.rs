@@ -1,4 +1,4 @@
-//! [`Bystander`]: a second group with the ids that a law is going to use. The law must leave it untouched.
+//! [`ControlGroup`]: a second group with the ids that a law is going to use. The law must leave it untouched.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ pub(crate) const GROUP: &str = "bystander";
 const MESSAGES: u64 = 48;
 
 /// Its messages are pending, so that no purge of all groups may delete their records.
-pub(crate) struct Bystander {
+pub(crate) struct ControlGroup {
     store: Store,
     batch_size: usize,
     before: Snapshot,
@@ -20,7 +20,7 @@ pub(crate) struct Bystander {
 
 type Snapshot = (usize, Vec<(MessageId, PendingState, u32, i64, String)>);
 
-impl Bystander {
+impl ControlGroup {
     /// Returns `None` if the store keeps no pending messages, or fails at that. The laws for parking say why.
     pub(crate) async fn create(store: &Store, batch_size: usize) -> Option<Self> {
         let pending = store.pending()?;
@@ -86,13 +86,13 @@ async fn snapshot(store: &Store, batch_size: usize) -> Result<Snapshot> {
         Some(pending) => pending.list_pending(group, None, None, 100).await?,
         None => Vec::new(),
     };
-    let summary = |one: PendingMessage| {
+    let summary = |pending: PendingMessage| {
         (
-            one.message.id,
-            one.state,
-            one.message.attempt,
-            one.message.token,
-            one.error,
+            pending.message.id,
+            pending.state,
+            pending.message.attempt,
+            pending.message.token,
+            pending.error,
         )
     };
     Ok((
