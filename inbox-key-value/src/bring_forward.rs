@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, PendingState, Result};
 
 use crate::format::{Index, Keys, MICROSECOND, Part, Queue, id_in};
-use crate::tx::{Work, for_each};
+use crate::tx::{UnitOfWork, for_each_chunked};
 use crate::{Entry, KeyValue, KeyValueInbox};
 
 const PAGE: usize = 256;
@@ -30,7 +30,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
             .await?;
         let mut times = Vec::new();
         for ids in found.chunks(PER_TRANSACTION) {
-            let changed = for_each!(self, group, ids, |work, &id| work.make_due(id, is_postponed).await?)?;
+            let changed = for_each_chunked!(self, group, ids, |work, &id| work.make_due(id, is_postponed).await?)?;
             times.extend(changed.into_iter().flatten());
         }
         Ok(times)
@@ -40,7 +40,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
         &self,
         keys: Keys<'_>,
         from: SystemTime,
-        is_meant: impl Fn(&PendingMessage) -> bool,
+        predicate: impl Fn(&PendingMessage) -> bool,
         limit: usize,
     ) -> Result<Vec<MessageId>> {
         let mut found = Vec::new();
@@ -50,7 +50,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
                 if found.len() == limit {
                     return Ok(found);
                 }
-                let pending = self.message_of(keys, &entry).await?.filter(&is_meant);
+                let pending = self.message_of(keys, &entry).await?.filter(&predicate);
                 // A queue can have several hints.
                 let id = pending
                     .map(|pending| pending.message.id)
@@ -74,14 +74,14 @@ impl<K: KeyValue> KeyValueInbox<K> {
     }
 }
 
-impl<K: KeyValue> Work<'_, K> {
+impl<K: KeyValue> UnitOfWork<'_, K> {
     /// Returns the due time that the message had, unless it stays as it is.
     async fn make_due(
         &mut self,
         id: MessageId,
-        is_meant: impl Fn(&PendingMessage) -> bool,
+        predicate: impl Fn(&PendingMessage) -> bool,
     ) -> Result<Option<SystemTime>> {
-        let Some(old) = self.lock_free_row(id).await?.filter(|row| is_meant(&row.pending)) else {
+        let Some(old) = self.try_lock_row(id).await?.filter(|row| predicate(&row.pending)) else {
             return Ok(None);
         };
         let mut new = old.clone();

@@ -4,8 +4,8 @@ use std::time::SystemTime;
 
 use inbox_core::{CheckpointRows, CheckpointSwap, Checkpoints, ConsumerGroup, Key, MessageId, Result, async_trait};
 
-use crate::format::{self, Keys, Stamp, text, unwrapped, wrapped};
-use crate::tx::alone;
+use crate::format::{self, Keys, StoredRecord, text, unwrapped, wrapped};
+use crate::tx::in_own_tx;
 use crate::{KeyValue, KeyValueInbox};
 
 #[async_trait]
@@ -18,7 +18,7 @@ impl<K: KeyValue> Checkpoints for KeyValueInbox<K> {
             .all()
             .await?
         {
-            let name = key.strip_prefix(&keys.checkpoint("")[..]).ok_or_else(format::damaged)?;
+            let name = key.strip_prefix(&keys.checkpoint("")[..]).ok_or_else(format::corrupt)?;
             rows.push((text(name)?.into(), text(unwrapped(&value)?)?.into()));
         }
         Ok(CheckpointRows::new(rows, clock.now, clock.timeline))
@@ -26,7 +26,7 @@ impl<K: KeyValue> Checkpoints for KeyValueInbox<K> {
 
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
         let value = |text: Option<&str>| text.map(|text| wrapped(text.as_bytes()));
-        alone!(self, group, |work| {
+        in_own_tx!(self, group, |work| {
             let key = work.keys.checkpoint(swap.name);
             let is_expected = work.timeline == swap.timeline && work.lock(key.clone()).await? == value(swap.expected);
             if is_expected {
@@ -37,10 +37,10 @@ impl<K: KeyValue> Checkpoints for KeyValueInbox<K> {
     }
 
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
-        alone!(self, key.group(), |work| {
+        in_own_tx!(self, key.group(), |work| {
             let old = work.lock_record(key.id()).await?.filter(|old| old.at == expected);
             old.map(|old| {
-                work.put_record(key.id(), Some(old), Some(Stamp { at: new, ..old }));
+                work.put_record(key.id(), Some(old), Some(StoredRecord { at: new, ..old }));
                 new
             })
         })

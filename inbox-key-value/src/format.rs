@@ -36,7 +36,7 @@ pub(crate) const VERSION: &[u8] = &[1];
 pub(crate) const GROUPS: &[u8] = &[1];
 
 /// The value of an entry that needs none. Some databases cannot store an empty one.
-pub(crate) const NOTHING: &[u8] = &[0];
+pub(crate) const PLACEHOLDER: &[u8] = &[0];
 
 pub(crate) const MICROSECOND: Duration = Duration::from_micros(1);
 
@@ -154,12 +154,12 @@ pub(crate) fn after(key: &[u8]) -> Vec<u8> {
 
 pub(crate) fn group_in(key: &[u8]) -> Result<ConsumerGroup> {
     let name = key.get(1..).and_then(|rest| rest.split(|byte| *byte == 0).next());
-    ConsumerGroup::new(text(name.ok_or_else(damaged)?)?).map_err(|_| damaged())
+    ConsumerGroup::new(text(name.ok_or_else(corrupt)?)?).map_err(|_| corrupt())
 }
 
 /// Returns the id at the end of a key or a list.
 pub(crate) fn id_in(bytes: &[u8]) -> Result<MessageId> {
-    MessageId::from_uuid(Uuid::from_bytes(*bytes.last_chunk().ok_or_else(damaged)?)).map_err(|_| damaged())
+    MessageId::from_uuid(Uuid::from_bytes(*bytes.last_chunk().ok_or_else(corrupt)?)).map_err(|_| corrupt())
 }
 
 /// Returns the ids in entries of an [`Index`] or a queue.
@@ -170,17 +170,17 @@ pub(crate) fn ids_in<C: FromIterator<MessageId>>(entries: &[Entry]) -> Result<C>
 /// Returns the queue in a key of [`Keys::in_queue`].
 pub(crate) fn queue_in(key: &[u8]) -> Result<Queue> {
     let rest = key.last_chunk::<56>();
-    rest.and_then(|rest| rest.first_chunk().copied()).ok_or_else(damaged)
+    rest.and_then(|rest| rest.first_chunk().copied()).ok_or_else(corrupt)
 }
 
 /// Returns the time in the key of an [`Index`].
 pub(crate) fn time_in_entry(key: &[u8]) -> Result<SystemTime> {
-    read_time(key.last_chunk::<32>().ok_or_else(damaged)?)
+    read_time(key.last_chunk::<32>().ok_or_else(corrupt)?)
 }
 
 /// Returns the time in a key of [`Keys::in_queue`].
 pub(crate) fn time_in_queue(key: &[u8]) -> Result<SystemTime> {
-    read_time(key.last_chunk::<24>().ok_or_else(damaged)?)
+    read_time(key.last_chunk::<24>().ok_or_else(corrupt)?)
 }
 
 pub(crate) fn micros(time: SystemTime) -> i64 {
@@ -188,7 +188,7 @@ pub(crate) fn micros(time: SystemTime) -> i64 {
 }
 
 pub(crate) fn time_of(micros: i64) -> Result<SystemTime> {
-    from_ticks(micros, MICROSECOND).ok_or_else(damaged)
+    from_ticks(micros, MICROSECOND).ok_or_else(corrupt)
 }
 
 pub(crate) fn time_bytes(time: SystemTime) -> [u8; 8] {
@@ -196,7 +196,7 @@ pub(crate) fn time_bytes(time: SystemTime) -> [u8; 8] {
 }
 
 fn read_number(bytes: &[u8]) -> Result<i64> {
-    Ok(i64::from_be_bytes(*bytes.first_chunk().ok_or_else(damaged)?))
+    Ok(i64::from_be_bytes(*bytes.first_chunk().ok_or_else(corrupt)?))
 }
 
 fn read_time(bytes: &[u8]) -> Result<SystemTime> {
@@ -204,26 +204,26 @@ fn read_time(bytes: &[u8]) -> Result<SystemTime> {
 }
 
 pub(crate) fn text(bytes: &[u8]) -> Result<&str> {
-    std::str::from_utf8(bytes).map_err(|_| damaged())
+    std::str::from_utf8(bytes).map_err(|_| corrupt())
 }
 
 /// Returns a value for bytes that may be empty.
 pub(crate) fn wrapped(bytes: &[u8]) -> Vec<u8> {
-    [NOTHING, bytes].concat()
+    [PLACEHOLDER, bytes].concat()
 }
 
 pub(crate) fn unwrapped(value: &[u8]) -> Result<&[u8]> {
-    value.strip_prefix(NOTHING).ok_or_else(damaged)
+    value.strip_prefix(PLACEHOLDER).ok_or_else(corrupt)
 }
 
 /// A record, whose time is always known.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Stamp {
+pub(crate) struct StoredRecord {
     pub(crate) at: SystemTime,
     pub(crate) fingerprint: Option<Fingerprint>,
 }
 
-impl Stamp {
+impl StoredRecord {
     pub(crate) fn read(value: &[u8]) -> Result<Self> {
         Ok(Self {
             at: read_time(value)?,
@@ -287,7 +287,7 @@ struct Json {
 
 impl Row {
     pub(crate) fn read(keys: Keys<'_>, id: MessageId, value: &[u8]) -> Result<Self> {
-        let json: Json = serde_json::from_slice(value).map_err(|error| damaged().with_source(error))?;
+        let json: Json = serde_json::from_slice(value).map_err(|error| corrupt().with_source(error))?;
         let mut message = Message::new(id, []);
         (message.original_id, message.subject, message.origin) = (json.original_id, json.subject, json.origin);
         (message.attempt, message.token) = (json.attempts, json.token);
@@ -324,7 +324,7 @@ impl Row {
 }
 
 pub(crate) fn state_in(value: &[u8]) -> Result<PendingState> {
-    PendingState::from_name(text(value)?).ok_or_else(damaged)
+    PendingState::from_name(text(value)?).ok_or_else(corrupt)
 }
 
 pub(crate) fn content(message: &Message) -> Vec<u8> {
@@ -334,11 +334,11 @@ pub(crate) fn content(message: &Message) -> Vec<u8> {
 pub(crate) fn read_content(value: &[u8], message: &mut Message) -> Result<()> {
     let mut parts = value.splitn(2, |byte| *byte == b'\n');
     message.headers = Headers::from_json(text(parts.next().unwrap_or_default())?)?;
-    message.payload = parts.next().ok_or_else(damaged)?.to_vec();
+    message.payload = parts.next().ok_or_else(corrupt)?.to_vec();
     Ok(())
 }
 
-pub(crate) fn damaged() -> Error {
+pub(crate) fn corrupt() -> Error {
     let text = "cannot read an entry of the inbox; check that the database returns bytes unchanged, and that no other program \
                 writes keys that begin with the byte 0 or 1";
     Error::new(ErrorKind::Store, text)

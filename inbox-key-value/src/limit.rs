@@ -1,4 +1,4 @@
-//! [`TransactionLimit`], and [`Size`]: how much of it a transaction has used.
+//! [`TransactionLimit`], and [`TxSize`]: how much of it a transaction has used.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
@@ -9,7 +9,7 @@ use inbox_core::{Error, ErrorKind, Result};
 pub(crate) const KEYS_PER_MESSAGE: usize = 16;
 
 /// The largest transaction that cannot be split is the visit of a schedule.
-const FEWEST_KEYS: usize = 2 * KEYS_PER_MESSAGE;
+const MIN_KEYS: usize = 2 * KEYS_PER_MESSAGE;
 
 /// The result of [`KeyValue::transaction_limit`](crate::KeyValue::transaction_limit).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,8 +33,8 @@ impl TransactionLimit {
     }
 
     pub(crate) fn check(self) -> Result<()> {
-        if self.keys < FEWEST_KEYS {
-            let why = format!("the inbox needs {FEWEST_KEYS} keys in a transaction; raise the database's limit");
+        if self.keys < MIN_KEYS {
+            let why = format!("the inbox needs {MIN_KEYS} keys in a transaction; raise the database's limit");
             return Err(Error::invalid("transaction limit", &self.keys.to_string(), why));
         }
         Ok(())
@@ -42,13 +42,13 @@ impl TransactionLimit {
 }
 
 /// What the engine has done in a transaction. Without a limit, it counts nothing.
-pub(crate) struct Size {
+pub(crate) struct TxSize {
     limit: Option<TransactionLimit>,
     /// Each with the bytes of the value that was last written to it.
     keys: HashMap<Vec<u8>, usize>,
 }
 
-impl Size {
+impl TxSize {
     pub(crate) fn new(limit: Option<TransactionLimit>) -> Self {
         Self {
             limit,

@@ -10,14 +10,14 @@ use crate::format::{self, Index, Keys, Part, id_in, time_in_entry};
 use crate::{Entry, KeyValue, KeyValueInbox, Scan};
 
 /// The most entries that a [`Scan`] may ask for. That suits indexes, whose entries are small.
-pub(crate) const LARGEST_PAGE: usize = 10_000;
+pub(crate) const MAX_PAGE_SIZE: usize = 10_000;
 
 /// Nearly every message is parked within this time after its claim, because one transaction does both.
 const TIME_TO_PARK: Duration = Duration::from_secs(5);
 
 /// A page of whole messages has this many entries. The fewest are the parts of one message.
-const FEWEST_PARTS: usize = 3;
-const MOST_PARTS: usize = 1_000;
+const MIN_PARTS: usize = 3;
+const MAX_PARTS: usize = 1_000;
 
 /// The next page of whole messages is smaller if one has more bytes than this.
 const PAGE_BYTES: usize = 1 << 20;
@@ -46,7 +46,7 @@ impl<K: KeyValue> Pages<'_, K> {
         let Some(mut scan) = self.next.take().filter(|scan| !scan.keys.is_empty()) else {
             return Ok(None);
         };
-        scan.limit = scan.limit.clamp(1, LARGEST_PAGE);
+        scan.limit = scan.limit.clamp(1, MAX_PAGE_SIZE);
         let page = self.store.database().scan(scan.clone()).await?;
         if let Some((last, _)) = page.get(scan.limit - 1) {
             if scan.is_descending {
@@ -81,7 +81,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
     }
 
     /// Returns those of a page of [`Index::Age`] that may have no pending message. Only a few of them have one.
-    pub(crate) async fn likely_done(&self, keys: Keys<'_>, mut records: Vec<Entry>) -> Result<Vec<Entry>> {
+    pub(crate) async fn likely_processed(&self, keys: Keys<'_>, mut records: Vec<Entry>) -> Result<Vec<Entry>> {
         let (Some((first, _)), Some((last, _))) = (records.first(), records.last()) else {
             return Ok(records);
         };
@@ -92,7 +92,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
             let Some(page) = pages.next().await? else { break };
             let pending: HashSet<MessageId> = format::ids_in(&page)?;
             records.retain(|(key, _)| !id_in(key).is_ok_and(|id| pending.contains(&id)));
-            pages.resize(LARGEST_PAGE);
+            pages.resize(MAX_PAGE_SIZE);
         }
         Ok(records)
     }
@@ -104,7 +104,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
         mut wanted: BTreeSet<MessageId>,
         mut visit: impl FnMut(&PendingMessage),
     ) -> Result<()> {
-        let mut size = FEWEST_PARTS;
+        let mut size = MIN_PARTS;
         while let (Some(&first), Some(&last)) = (wanted.first(), wanted.last()) {
             let range = keys.part(first, Part::Row)..keys.part(last, Part::Content);
             let page = self.pages(range, size).first().await?;
@@ -120,7 +120,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
             }
             // The payloads lie between the rows.
             let bytes: usize = page.iter().map(|(_, value)| value.len()).sum();
-            size = if bytes > PAGE_BYTES { size / 2 } else { size * 2 }.clamp(FEWEST_PARTS, MOST_PARTS);
+            size = if bytes > PAGE_BYTES { size / 2 } else { size * 2 }.clamp(MIN_PARTS, MAX_PARTS);
         }
         Ok(())
     }

@@ -11,15 +11,15 @@ use inbox_core::{
 };
 
 use crate::format::{self, Keys, Part, Row, queue_of};
-use crate::rows::{is_due, later};
-use crate::tx::{Work, alone, for_each};
+use crate::rows::{is_due, time_after};
+use crate::tx::{UnitOfWork, for_each_chunked, in_own_tx};
 use crate::{KeyValue, KeyValueInbox, KeyValueTx};
 
 /// How a holder ends its lease without settling the message.
 #[derive(Clone, Copy)]
-enum End<'e> {
+enum LeaseEnd<'e> {
     Retry(&'e str, Duration),
-    Die {
+    DeadLetter {
         error: &'e str,
         blocks_key: bool,
     },
@@ -37,12 +37,12 @@ impl<K: KeyValue> KeyValueInbox<K> {
         let (now, keys) = (self.clock(None).await?.now, Keys(key.group()));
         match self.peek_pending(keys, key.id(), Part::Renewal).await? {
             Some(held) if held.state == Leased && !is_due(&held, now) => {
-                let rest = held.available_at.and_then(|end| end.duration_since(now).ok());
+                let remaining = held.available_at.and_then(|end| end.duration_since(now).ok());
                 Ok(Acquired::InFlight(
-                    InFlight::new().retry_after(rest.unwrap_or_default()),
+                    InFlight::new().retry_after(remaining.unwrap_or_default()),
                 ))
             }
-            _ => alone!(self, key.group(), |work| work.acquire(key.id(), lease).await?),
+            _ => in_own_tx!(self, key.group(), |work| work.acquire(key.id(), lease).await?),
         }
     }
 
@@ -59,7 +59,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
             let mut pages = self.pages(queue, 2);
             while !is_blocked {
                 let Some(page) = pages.next().await? else { break };
-                is_blocked = page.iter().any(|(place, _)| !tx.queued.contains_key(place));
+                is_blocked = page.iter().any(|(entry_key, _)| !tx.queued.contains_key(entry_key));
             }
             blocked.extend(is_blocked.then(|| key.clone()));
         }
@@ -72,7 +72,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
         group: &ConsumerGroup,
         leases: &[(MessageId, i64)],
     ) -> Result<Vec<Option<PendingState>>> {
-        let (mut work, mut states) = (Work::begin(self, tx, group).await?, Vec::new());
+        let (mut work, mut states) = (UnitOfWork::begin(self, tx, group).await?, Vec::new());
         for &(id, token) in leases {
             states.push(work.settle(id, token).await?);
         }
@@ -81,12 +81,17 @@ impl<K: KeyValue> KeyValueInbox<K> {
             .iter()
             .zip(&states)
             .filter_map(|(lease, state)| state.and(Some(*lease)));
-        self.renewals().note_settled(settled, &tx.presence);
+        self.renewals().note_settled(settled, &tx.liveness);
         Ok(states)
     }
 
-    async fn end_all(&self, group: &ConsumerGroup, leases: &[(MessageId, i64)], end: End<'_>) -> Result<Vec<bool>> {
-        for_each!(self, group, leases, |work, &(id, token)| work
+    async fn end_all(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[(MessageId, i64)],
+        end: LeaseEnd<'_>,
+    ) -> Result<Vec<bool>> {
+        for_each_chunked!(self, group, leases, |work, &(id, token)| work
             .end(id, token, end)
             .await?)
     }
@@ -99,16 +104,17 @@ impl<K: KeyValue> KeyValueInbox<K> {
         reason: Option<&str>,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        self.end_all(group, &tokens(leases), End::Postpone(reason, delay)).await
+        self.end_all(group, &tokens(leases), LeaseEnd::Postpone(reason, delay))
+            .await
     }
 
-    async fn end(&self, key: &Key, token: i64, end: End<'_>) -> Result<bool> {
+    async fn end(&self, key: &Key, token: i64, end: LeaseEnd<'_>) -> Result<bool> {
         only(self.end_all(key.group(), &[(key.id(), token)], end).await?)
     }
 }
 
-impl<K: KeyValue> Work<'_, K> {
-    async fn end(&mut self, id: MessageId, token: i64, end: End<'_>) -> Result<bool> {
+impl<K: KeyValue> UnitOfWork<'_, K> {
+    async fn end(&mut self, id: MessageId, token: i64, end: LeaseEnd<'_>) -> Result<bool> {
         let Some(old) = self.lock_row(id).await?.filter(|row| row.is_held_with(token)) else {
             return Ok(false);
         };
@@ -119,18 +125,18 @@ impl<K: KeyValue> Work<'_, K> {
             pending.state = Waiting;
         }
         let (error, delay) = match end {
-            End::Retry(error, delay) => (Some(error), Some(delay)),
-            End::Die { error, blocks_key } => {
+            LeaseEnd::Retry(error, delay) => (Some(error), Some(delay)),
+            LeaseEnd::DeadLetter { error, blocks_key } => {
                 (pending.state, pending.blocks_key) = (Dead, blocks_key && pending.ordering_key.is_some());
                 (Some(error), None)
             }
-            End::Postpone(reason, delay) => {
+            LeaseEnd::Postpone(reason, delay) => {
                 pending.message.attempt = pending.message.attempt.saturating_sub(1);
                 (reason, Some(delay))
             }
         };
         pending.error = error.unwrap_or(&old.pending.error).into();
-        pending.available_at = delay.map(|delay| later(self.now, delay)).transpose()?;
+        pending.available_at = delay.map(|delay| time_after(self.now, delay)).transpose()?;
         self.put_row(id, Some(&old), Some(&new));
         Ok(true)
     }
@@ -163,13 +169,13 @@ impl<K: KeyValue> Work<'_, K> {
                 }
             }
         };
-        let new = self.leased(&row, duration)?;
+        let new = self.with_new_lease(&row, duration)?;
         self.put_row(id, old.as_ref(), Some(&new));
         Ok(Acquired::Leased(new.pending.message.lease()))
     }
 
     /// Returns the message before and after an operator's change, if it is the one that they mean.
-    async fn changed(&mut self, seen: Revision, change: PendingChange) -> Result<Option<(Row, Row)>> {
+    async fn prepare_change(&mut self, seen: Revision, change: PendingChange) -> Result<Option<(Row, Row)>> {
         let Some(old) = self
             .lock_row_if(seen.id, |pending| seen.matches(pending.state, pending.message.token))
             .await?
@@ -186,7 +192,7 @@ impl<K: KeyValue> Work<'_, K> {
     }
 
     async fn change(&mut self, seen: Revision, change: PendingChange) -> Result<bool> {
-        let Some((old, new)) = self.changed(seen, change).await? else {
+        let Some((old, new)) = self.prepare_change(seen, change).await? else {
             return Ok(false);
         };
         self.put_row(seen.id, Some(&old), Some(&new));
@@ -196,7 +202,7 @@ impl<K: KeyValue> Work<'_, K> {
     async fn repair(&mut self, repaired: &PendingMessage) -> Result<bool> {
         let (mut seen, message) = (Revision::from(repaired), &repaired.message);
         seen.token = Some(message.token);
-        let Some((old, mut new)) = self.changed(seen, PendingChange::Retry).await? else {
+        let Some((old, mut new)) = self.prepare_change(seen, PendingChange::Retry).await? else {
             return Ok(false);
         };
         (new.pending.message.token, new.payload_bytes) = (self.next_token(&old), message.payload.len());
@@ -230,11 +236,11 @@ with_single_forms!(
             let Some((first, _)) = messages.first() else {
                 return Ok(Vec::new());
             };
-            let (mut work, mut answers) = (Work::begin(self, tx, &first.group).await?, Vec::new());
+            let (mut work, mut results) = (UnitOfWork::begin(self, tx, &first.group).await?, Vec::new());
             for &(message, delay) in messages {
-                answers.push(work.park(message, delay).await?);
+                results.push(work.park(message, delay).await?);
             }
-            work.finish().await.map(|_| answers)
+            work.finish().await.map(|_| results)
         }
 
         async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
@@ -260,7 +266,9 @@ with_single_forms!(
 
         async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
             let blocks_key = false;
-            let end = retry_after.map_or(End::Die { error, blocks_key }, |delay| End::Retry(error, delay));
+            let end = retry_after.map_or(LeaseEnd::DeadLetter { error, blocks_key }, |delay| {
+                LeaseEnd::Retry(error, delay)
+            });
             self.end(key, token, end).await
         }
 
@@ -268,7 +276,7 @@ with_single_forms!(
             self.end(
                 key,
                 token,
-                End::Die {
+                LeaseEnd::DeadLetter {
                     error,
                     blocks_key: true,
                 },
@@ -286,7 +294,7 @@ with_single_forms!(
             key: &Key,
             new: Option<(&PendingMessage, Due)>,
         ) -> Result<Option<PendingMessage>> {
-            let mut work = Work::begin(self, tx, key.group()).await?;
+            let mut work = UnitOfWork::begin(self, tx, key.group()).await?;
             let previous = work.replace(key.id(), new).await?;
             work.finish().await.map(|_| previous)
         }
@@ -297,7 +305,7 @@ with_single_forms!(
             change: PendingChange,
             messages: &[Revision],
         ) -> Result<Vec<bool>> {
-            for_each!(self, group, messages, |work, &seen| work.change(seen, change).await?)
+            for_each_chunked!(self, group, messages, |work, &seen| work.change(seen, change).await?)
         }
 
         async fn bring_forward(
@@ -311,7 +319,7 @@ with_single_forms!(
         }
 
         async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            alone!(self, &repaired.group, |work| work.repair(repaired).await?)
+            in_own_tx!(self, &repaired.group, |work| work.repair(repaired).await?)
         }
 
         async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {

@@ -11,8 +11,8 @@ use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Purge, Purged, Result};
 
 use crate::format::{self, Index, Keys, Part, id_in, ids_in, state_in, time_in_entry};
-use crate::pages::LARGEST_PAGE;
-use crate::tx::{Work, for_each};
+use crate::pages::MAX_PAGE_SIZE;
+use crate::tx::{UnitOfWork, for_each_chunked};
 use crate::{KeyValue, KeyValueInbox};
 
 const PAGE: usize = 256;
@@ -61,8 +61,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
             time: format::micros(time_in_entry(last)?),
             position: id_in(last)?.as_uuid().as_u128(),
         };
-        let ids: Vec<MessageId> = ids_in(&self.likely_done(keys, page).await?)?;
-        let deleted = for_each!(self, group, ids, |work, &id| work.delete_record(id, cutoff).await?)?;
+        let ids: Vec<MessageId> = ids_in(&self.likely_processed(keys, page).await?)?;
+        let deleted = for_each_chunked!(self, group, ids, |work, &id| work.delete_record(id, cutoff).await?)?;
         let removed = deleted.into_iter().map(u64::from).sum();
         Ok(Purged::new(removed, true).continued_at(cursor))
     }
@@ -70,7 +70,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
     async fn purge_index(&self, group: &ConsumerGroup, index: Index, cutoff: SystemTime) -> Result<()> {
         let mut pages = self.pages(Keys(group).before(index, cutoff), PAGE);
         while let Some(page) = pages.next().await? {
-            for_each!(self, group, page, |work, (key, _)| work
+            for_each_chunked!(self, group, page, |work, (key, _)| work
                 .delete_ended(index, key, cutoff)
                 .await?)?;
         }
@@ -82,17 +82,17 @@ impl<K: KeyValue> KeyValueInbox<K> {
             return Ok(0);
         };
         let ended = self
-            .pages(keys.before(Index::Ended, cutoff), LARGEST_PAGE)
+            .pages(keys.before(Index::Ended, cutoff), MAX_PAGE_SIZE)
             .all()
             .await?;
         let ended: HashSet<MessageId> = ids_in(&ended)?;
-        let (mut states, mut pages) = (HashMap::new(), self.pages(keys.index(Index::List), LARGEST_PAGE));
+        let (mut states, mut pages) = (HashMap::new(), self.pages(keys.index(Index::List), MAX_PAGE_SIZE));
         while let Some(page) = pages.next().await? {
             for (key, value) in page {
                 states.insert(id_in(&key)?, state_in(&value)?);
             }
         }
-        let (mut count, mut pages) = (0, self.pages(keys.before(Index::Age, cutoff), LARGEST_PAGE));
+        let (mut count, mut pages) = (0, self.pages(keys.before(Index::Age, cutoff), MAX_PAGE_SIZE));
         while let Some(page) = pages.next().await? {
             for id in ids_in::<Vec<_>>(&page)? {
                 let is_purgeable = match states.get(&id) {
@@ -111,7 +111,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
     }
 }
 
-impl<K: KeyValue> Work<'_, K> {
+impl<K: KeyValue> UnitOfWork<'_, K> {
     async fn delete_ended(&mut self, index: Index, key: &[u8], cutoff: SystemTime) -> Result<()> {
         let id = id_in(key)?;
         if index == Index::Renewed {
@@ -120,7 +120,7 @@ impl<K: KeyValue> Work<'_, K> {
                 self.write(self.keys.part(id, Part::Renewal), None);
             }
             self.write(key.into(), None);
-        } else if let Some(row) = self.lock_free_row(id).await? {
+        } else if let Some(row) = self.try_lock_row(id).await? {
             if has_ended(&row.pending, cutoff) && self.has_expired(&row).await? {
                 self.put_row(id, Some(&row), None);
             }

@@ -11,37 +11,37 @@ use std::time::{Duration, SystemTime};
 use inbox_core::PendingState::{Leased, Running};
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result};
 
-use crate::format::{Index, Keys, NOTHING, Part, Renewal, Row, id_in, ids_in};
-use crate::pages::LARGEST_PAGE;
-use crate::rows::{is_due, later, row_in};
-use crate::tx::{Work, for_each};
+use crate::format::{Index, Keys, PLACEHOLDER, Part, Renewal, Row, id_in, ids_in};
+use crate::pages::MAX_PAGE_SIZE;
+use crate::rows::{is_due, row_in, time_after};
+use crate::tx::{UnitOfWork, for_each_chunked};
 use crate::{KeyValue, KeyValueInbox};
 
 /// How long the renewal of settled messages waits for a transaction.
-const PATIENCE: Duration = Duration::from_secs(1);
+const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What this process knows of leases, by their tokens. The database's only writer may be busy with a handler.
 #[derive(Default)]
 pub(crate) struct Renewals {
     /// The ends of renewed leases in an embedded database.
-    ends: Mutex<HashMap<i64, End>>,
+    ends: Mutex<HashMap<i64, InMemoryRenewal>>,
     /// The leases that open transactions have settled. Each of these keeps its entries alive.
     settled: Mutex<HashMap<(MessageId, i64), Weak<()>>>,
 }
 
-struct End {
+struct InMemoryRenewal {
     until: SystemTime,
     /// The key that its message has in [`Index::Running`], if it is running.
     entry: Option<Vec<u8>>,
 }
 
 /// The renewals that last at one moment.
-pub(crate) struct Lasting {
+pub(crate) struct ActiveRenewals {
     pub(crate) stored: HashSet<MessageId>,
     in_memory: HashSet<Vec<u8>>,
 }
 
-impl Lasting {
+impl ActiveRenewals {
     /// Returns whether the lease with this key in [`Index::Running`] is renewed.
     pub(crate) fn covers(&self, entry: &[u8]) -> bool {
         self.in_memory.contains(entry) || id_in(entry).is_ok_and(|id| self.stored.contains(&id))
@@ -49,7 +49,7 @@ impl Lasting {
 }
 
 impl Renewals {
-    fn lock(&self) -> MutexGuard<'_, HashMap<i64, End>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<i64, InMemoryRenewal>> {
         self.ends.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -67,7 +67,11 @@ impl Renewals {
 
 impl<K: KeyValue> KeyValueInbox<K> {
     /// Returns the true [`available_at`](PendingMessage::available_at).
-    pub(crate) fn renewed(&self, pending: &PendingMessage, stored: Option<Renewal>) -> Option<SystemTime> {
+    pub(crate) fn effective_available_at(
+        &self,
+        pending: &PendingMessage,
+        stored: Option<Renewal>,
+    ) -> Option<SystemTime> {
         if !matches!(pending.state, Running | Leased) {
             return pending.available_at;
         }
@@ -80,13 +84,16 @@ impl<K: KeyValue> KeyValueInbox<K> {
     }
 
     /// Returns the renewals that end at `time` or later.
-    pub(crate) async fn lasting_renewals(&self, keys: Keys<'_>, time: SystemTime) -> Result<Lasting> {
-        let stored = self.pages(keys.since(Index::Renewed, time), LARGEST_PAGE).all().await?;
+    pub(crate) async fn active_renewals(&self, keys: Keys<'_>, time: SystemTime) -> Result<ActiveRenewals> {
+        let stored = self
+            .pages(keys.since(Index::Renewed, time), MAX_PAGE_SIZE)
+            .all()
+            .await?;
         let ends = self.renewals().lock();
-        let lasting = ends.values().filter(|end| time <= end.until);
-        Ok(Lasting {
+        let active = ends.values().filter(|end| time <= end.until);
+        Ok(ActiveRenewals {
             stored: ids_in(&stored)?,
-            in_memory: lasting.filter_map(|end| end.entry.clone()).collect(),
+            in_memory: active.filter_map(|end| end.entry.clone()).collect(),
         })
     }
 
@@ -97,29 +104,32 @@ impl<K: KeyValue> KeyValueInbox<K> {
         leases: &[(MessageId, i64)],
         duration: Duration,
     ) -> Result<Vec<bool>> {
-        let mut answers = vec![None; leases.len()];
+        let mut results = vec![None; leases.len()];
         if self.database().is_embedded() {
-            for (answer, &lease) in answers.iter_mut().zip(leases) {
-                *answer = self.renew_in_memory(Keys(group), lease, duration).await?;
+            for (result, &lease) in results.iter_mut().zip(leases) {
+                *result = self.renew_in_memory(Keys(group), lease, duration).await?;
             }
         }
-        if let Some(answers) = answers.iter().copied().collect() {
-            return Ok(answers);
+        if let Some(results) = results.iter().copied().collect() {
+            return Ok(results);
         }
-        let mut open = answers.iter().zip(leases).filter(|(answer, _)| answer.is_none());
+        let mut unresolved = results.iter().zip(leases).filter(|(result, _)| result.is_none());
         // If their own transaction is the only writer, nobody can take them either.
-        if open.all(|(_, lease)| self.renewals().is_settled(*lease)) && !self.can_begin().await {
-            return Ok(answers.iter().map(|answer| answer.unwrap_or(true)).collect());
+        if unresolved.all(|(_, lease)| self.renewals().is_settled(*lease)) && !self.can_begin().await {
+            return Ok(results.iter().map(|result| result.unwrap_or(true)).collect());
         }
-        let leases: Vec<_> = leases.iter().copied().zip(answers).collect();
-        for_each!(self, group, leases, |work, &(lease, answer)| match answer {
-            Some(answer) => answer,
+        let leases: Vec<_> = leases.iter().copied().zip(results).collect();
+        for_each_chunked!(self, group, leases, |work, &(lease, result)| match result {
+            Some(result) => result,
             None => work.renew(lease, duration).await?,
         })
     }
 
     async fn can_begin(&self) -> bool {
-        matches!(tokio::time::timeout(PATIENCE, self.database().begin()).await, Ok(Ok(_)))
+        matches!(
+            tokio::time::timeout(BEGIN_TIMEOUT, self.database().begin()).await,
+            Ok(Ok(_))
+        )
     }
 
     /// Returns `None` if the lease has expired, because a take may be under way.
@@ -136,8 +146,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
         {
             let mut renewals = self.renewals().lock();
             renewals.retain(|_, end| now < end.until);
-            let (until, entry) = (later(now, duration)?, row.key_in(keys, Index::Running));
-            renewals.insert(token, End { until, entry });
+            let (until, entry) = (time_after(now, duration)?, row.key_in(keys, Index::Running));
+            renewals.insert(token, InMemoryRenewal { until, entry });
         }
         // A take reads the clock before the renewals. So if the lease lasts even now, each take that it matters to sees this one.
         Ok((!is_due(&held, self.clock(None).await?.now)).then_some(true))
@@ -151,14 +161,14 @@ impl<K: KeyValue> KeyValueInbox<K> {
     }
 }
 
-impl<K: KeyValue> Work<'_, K> {
+impl<K: KeyValue> UnitOfWork<'_, K> {
     async fn renew(&mut self, (id, token): (MessageId, i64), duration: Duration) -> Result<bool> {
         // Whoever takes the message over writes this key, so one of the two sees the other.
         let old = self.lock_renewal(id).await?;
         if self.store.peek_lease(self.keys, id, token).await?.is_none() {
             return Ok(false);
         }
-        let until = later(self.now, duration)?;
+        let until = time_after(self.now, duration)?;
         self.put_renewal(id, old, Some(Renewal { token, until }));
         Ok(true)
     }
@@ -178,7 +188,7 @@ impl<K: KeyValue> Work<'_, K> {
             self.write(self.keys.entry(Index::Renewed, old.until, id), None);
         }
         if let Some(new) = new {
-            self.write(self.keys.entry(Index::Renewed, new.until, id), Some(NOTHING.into()));
+            self.write(self.keys.entry(Index::Renewed, new.until, id), Some(PLACEHOLDER.into()));
         }
         self.write(self.keys.part(id, Part::Renewal), new.map(Renewal::value));
     }
@@ -194,7 +204,7 @@ impl<K: KeyValue> Work<'_, K> {
             return Ok(is_due(&row.pending, self.now));
         }
         let renewal = self.lock_renewal(row.id()).await?;
-        let has_expired = self.store.renewed(&row.pending, renewal) <= Some(self.now);
+        let has_expired = self.store.effective_available_at(&row.pending, renewal) <= Some(self.now);
         if let Some(until) = row.pending.available_at.filter(|_| has_expired) {
             // It must be a value. For a database that compares versions at the commit, deleting an absent key changes nothing.
             let token = row.token();

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime};
 use inbox_core::PendingState::{Dead, Discarded, Leased, Running, Waiting};
 use inbox_core::{Error, ErrorKind, Message, MessageId, PendingMessage, Result};
 
-use crate::format::{self, Index, Keys, NOTHING, Part, Queue, Renewal, Row, micros, queue_of, time_bytes, time_of};
-use crate::tx::Work;
+use crate::format::{self, Index, Keys, PLACEHOLDER, Part, Queue, Renewal, Row, micros, queue_of, time_bytes, time_of};
+use crate::tx::UnitOfWork;
 use crate::{Entry, KeyValue, KeyValueInbox};
 
 impl Row {
@@ -39,14 +39,14 @@ impl Row {
             keys.entry(Index::List, pending.created_at, id),
             pending.state.as_str().into(),
         )];
-        entries.extend(queue.map(|queue| (keys.in_queue(&queue, pending.created_at, id), NOTHING.into())));
+        entries.extend(queue.map(|queue| (keys.in_queue(&queue, pending.created_at, id), PLACEHOLDER.into())));
         let index = match pending.state {
             Waiting if queue.is_none() => Index::Due,
             Running => Index::Running,
             Leased | Discarded => Index::Ended,
             Waiting | Dead => return entries,
         };
-        let value = queue.map_or(NOTHING.into(), Vec::from);
+        let value = queue.map_or(PLACEHOLDER.into(), Vec::from);
         entries.extend(self.key_in(keys, index).map(|key| (key, value)));
         entries
     }
@@ -63,10 +63,10 @@ pub(crate) fn is_due(pending: &PendingMessage, now: SystemTime) -> bool {
     pending.available_at.is_some_and(|time| time <= now)
 }
 
-/// Returns the time `now + pause`, as exactly as it is stored.
-pub(crate) fn later(now: SystemTime, pause: Duration) -> Result<SystemTime> {
+/// Returns the time `now + delay`, as exactly as it is stored.
+pub(crate) fn time_after(now: SystemTime, delay: Duration) -> Result<SystemTime> {
     const MILLENNIUM: Duration = Duration::from_secs(31_556_952_000);
-    time_of(micros(now + pause.min(MILLENNIUM)))
+    time_of(micros(now + delay.min(MILLENNIUM)))
 }
 
 impl<K: KeyValue> KeyValueInbox<K> {
@@ -96,7 +96,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
             return Ok(None);
         };
         let renewal = value_in(page, &keys.part(id, Part::Renewal)).map(Renewal::read);
-        pending.available_at = self.renewed(&pending, renewal.transpose()?);
+        pending.available_at = self.effective_available_at(&pending, renewal.transpose()?);
         Ok(Some(pending))
     }
 }
@@ -107,11 +107,11 @@ pub(crate) fn row_in(keys: Keys<'_>, id: MessageId, page: &[Entry]) -> Result<Op
 }
 
 fn value_in<'p>(page: &'p [Entry], wanted: &[u8]) -> Option<&'p [u8]> {
-    let place = page.binary_search_by(|(key, _)| key[..].cmp(wanted)).ok()?;
-    Some(&page[place].1)
+    let index = page.binary_search_by(|(key, _)| key[..].cmp(wanted)).ok()?;
+    Some(&page[index].1)
 }
 
-impl<K: KeyValue> Work<'_, K> {
+impl<K: KeyValue> UnitOfWork<'_, K> {
     pub(crate) async fn lock_row(&mut self, id: MessageId) -> Result<Option<Row>> {
         let value = self.lock(self.keys.part(id, Part::Row)).await?;
         value.map(|value| Row::read(self.keys, id, &value)).transpose()
@@ -121,22 +121,22 @@ impl<K: KeyValue> Work<'_, K> {
     pub(crate) async fn lock_row_if(
         &mut self,
         id: MessageId,
-        is_meant: impl Fn(&PendingMessage) -> bool,
+        predicate: impl Fn(&PendingMessage) -> bool,
     ) -> Result<Option<Row>> {
         if self
             .store
             .peek_pending(self.keys, id, Part::Renewal)
             .await?
             .as_ref()
-            .is_some_and(&is_meant)
+            .is_some_and(&predicate)
         {
-            return Ok(self.lock_row(id).await?.filter(|row| is_meant(&row.pending)));
+            return Ok(self.lock_row(id).await?.filter(|row| predicate(&row.pending)));
         }
         Ok(None)
     }
 
     /// Returns `None` if the message is missing, or another transaction has locked it.
-    pub(crate) async fn lock_free_row(&mut self, id: MessageId) -> Result<Option<Row>> {
+    pub(crate) async fn try_lock_row(&mut self, id: MessageId) -> Result<Option<Row>> {
         if self.try_lock(&self.keys.part(id, Part::Row)).await? {
             return self.lock_row(id).await;
         }
@@ -181,7 +181,7 @@ impl<K: KeyValue> Work<'_, K> {
 
     /// Asks a take to look at a queue. With another `nonce`, it is another hint, which a take that is under way does not delete.
     pub(crate) fn hint(&mut self, queue: &Queue, time: SystemTime, nonce: [u8; 16]) {
-        let rank = std::array::from_fn(|place| queue[place]);
+        let rank = std::array::from_fn(|index| queue[index]);
         self.write(self.keys.ranked(Index::Due, time, rank, &nonce), Some(queue.into()));
     }
 
@@ -223,7 +223,7 @@ impl<K: KeyValue> Work<'_, K> {
         };
         let pending = &mut row.pending;
         pending.created_at = parked;
-        pending.available_at = (pending.state != Dead).then_some(later(self.now, delay)?);
+        pending.available_at = (pending.state != Dead).then_some(time_after(self.now, delay)?);
         pending.blocks_key &= pending.state == Dead && pending.ordering_key.is_some();
         self.put_row(id, old, Some(&row));
         self.write(
@@ -240,11 +240,11 @@ impl<K: KeyValue> Work<'_, K> {
     }
 
     /// Returns a locked message with a new lease, and one more attempt.
-    pub(crate) fn leased(&self, old: &Row, duration: Duration) -> Result<Row> {
+    pub(crate) fn with_new_lease(&self, old: &Row, duration: Duration) -> Result<Row> {
         let mut new = old.clone();
         let message = &mut new.pending.message;
         (message.token, message.attempt) = (self.next_token(old), message.attempt.saturating_add(1));
-        new.pending.available_at = Some(later(self.now, duration)?);
+        new.pending.available_at = Some(time_after(self.now, duration)?);
         Ok(new)
     }
 }

@@ -9,13 +9,13 @@ use inbox_core::{
 };
 
 use crate::format::{self, GROUPS, Index, Keys, Part, id_in, ids_in, queue_in, queue_of, state_in, time_in_entry};
-use crate::pages::LARGEST_PAGE;
+use crate::pages::MAX_PAGE_SIZE;
 use crate::{KeyValue, KeyValueInbox};
 
 const PAGE: usize = 1_000;
 
 /// Beyond this number of records, the total is an estimate.
-const MOST_COUNTED: u64 = 200_000;
+const MAX_COUNTED: u64 = 200_000;
 
 fn age_of(entry: &[u8], now: SystemTime) -> Result<Duration> {
     Ok(now.duration_since(time_in_entry(entry)?).unwrap_or_default())
@@ -41,7 +41,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
         let (now, mut counts) = (self.clock(None).await?.now, RecordCounts::default());
         let mut pages = self.pages(keys.index(Index::Age), PAGE).descending();
         while let Some(page) = pages.next().await? {
-            if counts.total >= MOST_COUNTED {
+            if counts.total >= MAX_COUNTED {
                 self.estimate(keys, &mut counts, now).await?;
                 break;
             }
@@ -85,12 +85,12 @@ impl<K: KeyValue> KeyValueInbox<K> {
         // Usually, it is the first.
         let mut pages = self.pages(keys.index(Index::Age), 1);
         while let Some(page) = pages.next().await? {
-            for (key, _) in self.likely_done(keys, page).await? {
+            for (key, _) in self.likely_processed(keys, page).await? {
                 if self.peek(keys.part(id_in(&key)?, Part::Row)).await?.is_none() {
                     return Ok(Some(key));
                 }
             }
-            pages.resize(LARGEST_PAGE);
+            pages.resize(MAX_PAGE_SIZE);
         }
         Ok(None)
     }
@@ -103,7 +103,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
     ) -> Result<()> {
         let (mut ids, mut pages) = (
             BTreeSet::new(),
-            self.pages(keys.since(Index::List, since), LARGEST_PAGE),
+            self.pages(keys.since(Index::List, since), MAX_PAGE_SIZE),
         );
         while let Some(page) = pages.next().await? {
             ids.extend(ids_in::<Vec<_>>(&page)?);
@@ -118,7 +118,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
         limit: usize,
     ) -> Result<Vec<KeyQueue>> {
         let range = only.map_or_else(|| keys.queues(), |key| keys.queue(&queue_of(key)));
-        let (mut queues, mut pages) = (HashMap::new(), self.pages(range, LARGEST_PAGE));
+        let (mut queues, mut pages) = (HashMap::new(), self.pages(range, MAX_PAGE_SIZE));
         while let Some(page) = pages.next().await? {
             for (key, _) in page {
                 let first = id_in(&key)?;
@@ -165,7 +165,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
     }
 
     pub(crate) async fn pending_counts(&self, keys: Keys<'_>) -> Result<PendingCounts> {
-        let (mut states, mut pages) = (BTreeMap::new(), self.pages(keys.index(Index::List), LARGEST_PAGE));
+        let (mut states, mut pages) = (BTreeMap::new(), self.pages(keys.index(Index::List), MAX_PAGE_SIZE));
         while let Some(page) = pages.next().await? {
             for (key, value) in page {
                 states.entry(state_in(&value)?).or_insert((0, time_in_entry(&key)?)).0 += 1;

@@ -13,9 +13,9 @@ use inbox_core::{
     PendingMessage, Purge, Purged, Record, RecordAges, RecordCounts, Result, Transactions, Upkeep, async_trait,
 };
 
-use crate::format::{self, Keys, Stamp, VERSION, VERSION_KEY};
+use crate::format::{self, Keys, StoredRecord, VERSION, VERSION_KEY};
 use crate::renew::Renewals;
-use crate::tx::{Work, alone};
+use crate::tx::{UnitOfWork, in_own_tx};
 use crate::{Clock, KeyValue, KeyValueTx, Scan, TransactionLimit};
 
 /// A complete store on a [`KeyValue`] database. Pass it to [`Inbox::new`](inbox_core::Inbox::new). Cheap to clone.
@@ -74,10 +74,10 @@ impl<K: KeyValue> KeyValueInbox<K> {
 
     async fn redate_settled(&self, tx: &mut KeyValueTx<K::Tx>) -> Result<()> {
         for keys in std::mem::take(&mut tx.settled).chunk_by(|a, b| a.group() == b.group()) {
-            let mut work = Work::begin(self, tx, keys[0].group()).await?;
+            let mut work = UnitOfWork::begin(self, tx, keys[0].group()).await?;
             for key in keys {
                 if let Some(old) = work.lock_record(key.id()).await? {
-                    work.put_record(key.id(), Some(old), Some(Stamp { at: work.now, ..old }));
+                    work.put_record(key.id(), Some(old), Some(StoredRecord { at: work.now, ..old }));
                 }
             }
             work.finish().await?;
@@ -86,13 +86,13 @@ impl<K: KeyValue> KeyValueInbox<K> {
     }
 }
 
-impl<K: KeyValue> Work<'_, K> {
+impl<K: KeyValue> UnitOfWork<'_, K> {
     async fn claim(&mut self, delivery: Delivery) -> Result<Claim> {
         if let Some(record) = self.lock_record(delivery.id()).await? {
             return Ok(Claim::Duplicate(record.processed()));
         }
         let (at, fingerprint) = (self.now, delivery.fingerprint());
-        self.put_record(delivery.id(), None, Some(Stamp { at, fingerprint }));
+        self.put_record(delivery.id(), None, Some(StoredRecord { at, fingerprint }));
         Ok(Claim::New)
     }
 }
@@ -111,7 +111,7 @@ impl<K: KeyValue> InboxStore for KeyValueInbox<K> {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let (mut work, mut claims) = (Work::begin(self, tx, group).await?, Vec::new());
+        let (mut work, mut claims) = (UnitOfWork::begin(self, tx, group).await?, Vec::new());
         for &delivery in deliveries {
             claims.push(work.claim(delivery).await?);
         }
@@ -190,17 +190,17 @@ impl<K: KeyValue> Transactions for KeyValueInbox<K> {
             return Ok(Vec::new());
         };
         tx.enqueues.begin();
-        let mut work = Work::begin(self, tx, &first.group).await?;
+        let mut work = UnitOfWork::begin(self, tx, &first.group).await?;
         // In the order of the ids, so that batches cannot deadlock.
-        let mut places: Vec<usize> = (0..messages.len()).collect();
-        places.sort_by_key(|&place| messages[place].0.message.id);
+        let mut indexes: Vec<usize> = (0..messages.len()).collect();
+        indexes.sort_by_key(|&index| messages[index].0.message.id);
         let mut claims = vec![Claim::New; messages.len()];
-        for place in places {
-            claims[place] = work.claim(messages[place].0.delivery()).await?;
+        for index in indexes {
+            claims[index] = work.claim(messages[index].0.delivery()).await?;
         }
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         for (&(message, delay), claim) in messages.iter().zip(claims) {
-            answers.push(match claim {
+            results.push(match claim {
                 Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
                 _ if work.park(message, delay).await? => Ok(Enqueued::New),
                 _ => return Err(Error::not_enqueued(&message.key())),
@@ -208,7 +208,7 @@ impl<K: KeyValue> Transactions for KeyValueInbox<K> {
         }
         work.finish().await?;
         tx.enqueues.finish();
-        Ok(answers)
+        Ok(results)
     }
 }
 
@@ -220,7 +220,7 @@ impl<K: KeyValue> Upkeep for KeyValueInbox<K> {
         }
         self.database().setup().await?;
         let group = ConsumerGroup::internal();
-        alone!(self, &group, |work| match work.lock(VERSION_KEY.into()).await? {
+        in_own_tx!(self, &group, |work| match work.lock(VERSION_KEY.into()).await? {
             None => work.write(VERSION_KEY.into(), Some(VERSION.into())),
             version => check_version(version.as_deref())?,
         })?;
@@ -241,12 +241,12 @@ impl<K: KeyValue> Upkeep for KeyValueInbox<K> {
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {
         let value = self.peek(Keys(key.group()).record(key.id())).await?;
-        let record = value.as_deref().map(Stamp::read).transpose()?;
+        let record = value.as_deref().map(StoredRecord::read).transpose()?;
         Ok(record.map(|record| Record::new(key.clone(), record.processed())))
     }
 
     async fn forget(&self, key: &Key) -> Result<bool> {
-        alone!(self, key.group(), |work| work.forget(key.id()).await?)
+        in_own_tx!(self, key.group(), |work| work.forget(key.id()).await?)
     }
 
     async fn purge(&self, purge: &Purge) -> Result<Purged> {

@@ -12,10 +12,10 @@ use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result, Take};
 
 use crate::format::{self, Index, Keys, MICROSECOND, Part, Queue, Row, id_in, ids_in, queue_of};
 use crate::limit::{KEYS_PER_MESSAGE, is_too_large};
-use crate::pages::LARGEST_PAGE;
-use crate::renew::Lasting;
+use crate::pages::MAX_PAGE_SIZE;
+use crate::renew::ActiveRenewals;
 use crate::rows::is_due;
-use crate::tx::{Work, alone};
+use crate::tx::{UnitOfWork, in_own_tx};
 use crate::{Entry, KeyValue, KeyValueInbox};
 
 /// What the lease of a locked message adds: its content, three entries of indexes, and an earlier renewal with its entry.
@@ -33,9 +33,9 @@ impl Candidates<'_> {
         self.running.len() + self.due.len()
     }
 
-    fn split_at(self, place: usize) -> (Self, Self) {
-        let (running, later_running) = self.running.split_at(place.min(self.running.len()));
-        let (due, later_due) = self.due.split_at((place - running.len()).min(self.due.len()));
+    fn split_at(self, index: usize) -> (Self, Self) {
+        let (running, later_running) = self.running.split_at(index.min(self.running.len()));
+        let (due, later_due) = self.due.split_at((index - running.len()).min(self.due.len()));
         (
             Self { running, due },
             Self {
@@ -47,26 +47,26 @@ impl Candidates<'_> {
 }
 
 /// The result of one transaction.
-struct Taken {
+struct TakeResult {
     messages: Vec<PendingMessage>,
     /// The number of candidates that it had room to look at.
-    seen: usize,
+    examined: usize,
 }
 
 /// Messages that may be leased together.
-struct Run {
+struct LeaseBatch {
     queue: Option<Queue>,
     /// The first is due. The others are its followers.
     rows: Vec<Row>,
     /// The next messages of the queue.
-    behind: VecDeque<MessageId>,
+    next_ids: VecDeque<MessageId>,
     /// The messages of the queue whose leases have expired, and must become invalid.
     expired: Vec<Row>,
 }
 
 /// What a take has found in a queue.
-enum Found {
-    Due(Box<Run>),
+enum Inspection {
+    Due(Box<LeaseBatch>),
     /// Nothing can run until the queue gets another hint, or a lease ends.
     Nothing,
     /// Another transaction is changing it, and may roll back.
@@ -74,17 +74,17 @@ enum Found {
 }
 
 /// What is left of the limits of a [`Take`].
-struct Room {
+struct Budget {
     messages: u32,
     bytes: usize,
 }
 
-impl Room {
-    const fn is_left(&self) -> bool {
+impl Budget {
+    const fn has_capacity(&self) -> bool {
         self.messages > 0 && self.bytes > 0
     }
 
-    const fn fill(&mut self, row: &Row) {
+    const fn consume(&mut self, row: &Row) {
         (self.messages, self.bytes) = (self.messages - 1, self.bytes.saturating_sub(row.payload_bytes));
     }
 }
@@ -96,8 +96,11 @@ impl<K: KeyValue> KeyValueInbox<K> {
         }
         take.limit = u32::try_from(fitting(self, take.limit as usize)).unwrap_or(take.limit);
         let (keys, end) = (Keys(group), self.clock(None).await?.now + MICROSECOND);
-        let mut running = self.pages(keys.before(Index::Running, end), LARGEST_PAGE).all().await?;
-        let renewals = self.lasting_renewals(keys, end).await?;
+        let mut running = self
+            .pages(keys.before(Index::Running, end), MAX_PAGE_SIZE)
+            .all()
+            .await?;
+        let renewals = self.active_renewals(keys, end).await?;
         running.retain(|(key, _)| !renewals.covers(key));
         // A queue can have several hints.
         let mut pages = self.pages(keys.before(Index::Due, end), (take.limit as usize).saturating_add(32));
@@ -120,16 +123,16 @@ impl<K: KeyValue> KeyValueInbox<K> {
         &self,
         group: &ConsumerGroup,
         mut rest: Candidates<'_>,
-        renewals: &Lasting,
+        renewals: &ActiveRenewals,
         mut take: Take,
     ) -> Result<Vec<PendingMessage>> {
-        let mut most = rest.len();
+        let mut max_candidates = rest.len();
         while rest.len() > 0 {
-            let (part, _) = rest.split_at(most);
-            match alone!(self, group, |work| work.take(part, renewals, take).await?) {
-                Ok(taken) if taken.messages.is_empty() => (_, rest) = rest.split_at(taken.seen),
-                Err(error) if is_too_large(&error) && (most > 1 || take.limit > 1) => {
-                    (most, take.limit) = (most.div_ceil(2), take.limit.div_ceil(2));
+            let (part, _) = rest.split_at(max_candidates);
+            match in_own_tx!(self, group, |work| work.take(part, renewals, take).await?) {
+                Ok(taken) if taken.messages.is_empty() => (_, rest) = rest.split_at(taken.examined),
+                Err(error) if is_too_large(&error) && (max_candidates > 1 || take.limit > 1) => {
+                    (max_candidates, take.limit) = (max_candidates.div_ceil(2), take.limit.div_ceil(2));
                 }
                 taken => return Ok(taken?.messages),
             }
@@ -138,83 +141,89 @@ impl<K: KeyValue> KeyValueInbox<K> {
     }
 }
 
-impl<K: KeyValue> Work<'_, K> {
+impl<K: KeyValue> UnitOfWork<'_, K> {
     async fn take(
         &mut self,
         Candidates { running, due }: Candidates<'_>,
-        renewals: &Lasting,
+        renewals: &ActiveRenewals,
         take: Take,
-    ) -> Result<Taken> {
+    ) -> Result<TakeResult> {
         let (messages, bytes) = (take.limit, take.bytes);
-        let (mut room, mut runs) = (Room { messages, bytes }, Vec::new());
+        let (mut budget, mut batches) = (Budget { messages, bytes }, Vec::new());
         // For each queue that was looked at, whether its hints have done their job.
-        let mut is_done: HashMap<Queue, bool> = HashMap::new();
-        let mut seen = 0;
+        let mut hints_handled: HashMap<Queue, bool> = HashMap::new();
+        let mut examined = 0;
         for (key, value) in running.iter().chain(due) {
-            let is_wanted = room.is_left() || (seen < running.len() && take.isolates_interrupted);
-            let reserved = runs.len() * KEYS_PER_LEASE + is_done.len();
+            let is_wanted = budget.has_capacity() || (examined < running.len() && take.isolates_interrupted);
+            let reserved = batches.len() * KEYS_PER_LEASE + hints_handled.len();
             if !is_wanted || !self.tx.size.has_room_for(reserved + KEYS_PER_MESSAGE) {
                 break;
             }
-            seen += 1;
+            examined += 1;
             let found = match Queue::try_from(&value[..]) {
-                Ok(queue) if is_done.contains_key(&queue) => continue,
+                Ok(queue) if hints_handled.contains_key(&queue) => continue,
                 Ok(queue) => {
-                    let found = self.look_at_queue(queue, take).await?;
-                    is_done.insert(queue, matches!(found, Found::Nothing));
+                    let found = self.inspect_queue(queue, take).await?;
+                    hints_handled.insert(queue, matches!(found, Inspection::Nothing));
                     found
                 }
-                Err(_) => self.look_at_message(id_in(key)?).await?,
+                Err(_) => self.inspect_message(id_in(key)?).await?,
             };
             match found {
-                Found::Due(run) if take.isolates_interrupted && run.rows[0].is_held() => {
-                    (runs, room.messages) = (vec![run], 0);
+                Inspection::Due(batch) if take.isolates_interrupted && batch.rows[0].is_held() => {
+                    (batches, budget.messages) = (vec![batch], 0);
                     break;
                 }
                 // A message can have moved from one index to the other between the scans.
-                Found::Due(run)
-                    if room.is_left() && runs.iter().all(|other| other.rows[0].id() != run.rows[0].id()) =>
+                Inspection::Due(batch)
+                    if budget.has_capacity()
+                        && batches.iter().all(|other| other.rows[0].id() != batch.rows[0].id()) =>
                 {
-                    room.fill(&run.rows[0]);
-                    runs.push(run);
+                    budget.consume(&batch.rows[0]);
+                    batches.push(batch);
                 }
                 _ => {}
             }
         }
         let mut taken = Vec::new();
-        for mut run in runs {
-            self.add_followers(&mut run, &mut room, take).await?;
-            is_done.extend(run.queue.map(|queue| (queue, true)));
-            taken.extend(self.lease(&run, renewals, take).await?);
+        for mut batch in batches {
+            self.add_followers(&mut batch, &mut budget, take).await?;
+            hints_handled.extend(batch.queue.map(|queue| (queue, true)));
+            taken.extend(self.lease(&batch, renewals, take).await?);
         }
         for (key, value) in due {
             // A hint for later is among them if the clock has gone back since the scan.
-            let is_spent = is_done.get(&value[..]) == Some(&true) && format::time_in_entry(key)? <= self.now;
-            if is_spent && self.tx.size.has_room_for(1) {
+            let is_handled = hints_handled.get(&value[..]) == Some(&true) && format::time_in_entry(key)? <= self.now;
+            if is_handled && self.tx.size.has_room_for(1) {
                 self.write(key.clone(), None);
             }
         }
-        Ok(Taken { messages: taken, seen })
+        Ok(TakeResult {
+            messages: taken,
+            examined,
+        })
     }
 
-    async fn look_at_message(&mut self, id: MessageId) -> Result<Found> {
+    async fn inspect_message(&mut self, id: MessageId) -> Result<Inspection> {
         let row = self.lock_due(id, None).await?;
-        Ok(row.map_or(Found::Nothing, |row| Run::of(row, VecDeque::new(), Vec::new())))
+        Ok(row.map_or(Inspection::Nothing, |row| {
+            LeaseBatch::of(row, VecDeque::new(), Vec::new())
+        }))
     }
 
     /// Returns the message if it is free, due, and still waiting or running in this queue.
     async fn lock_due(&mut self, id: MessageId, queue: Option<Queue>) -> Result<Option<Row>> {
         let is_active = |row: &Row| matches!(row.pending.state, inbox_core::PendingState::Waiting | Running);
-        match self.lock_free_row(id).await? {
+        match self.try_lock_row(id).await? {
             Some(row) if is_active(&row) && row.queue() == queue && self.has_expired(&row).await? => Ok(Some(row)),
             _ => Ok(None),
         }
     }
 
-    async fn look_at_queue(&mut self, queue: Queue, take: Take) -> Result<Found> {
+    async fn inspect_queue(&mut self, queue: Queue, take: Take) -> Result<Inspection> {
         let key = self.keys.holders(&queue);
         if !self.try_lock(&key).await? {
-            return Ok(Found::Locked);
+            return Ok(Inspection::Locked);
         }
         let mut expired = Vec::new();
         for holder in self.lock(key.clone()).await?.unwrap_or_default().chunks(16) {
@@ -224,10 +233,10 @@ impl<K: KeyValue> Work<'_, K> {
             match seen.filter(|seen| seen.state == Running && seen.ordering_key.as_deref().map(queue_of) == Some(queue))
             {
                 None => {}
-                Some(seen) if !is_due(&seen, self.now) => return Ok(Found::Nothing),
+                Some(seen) if !is_due(&seen, self.now) => return Ok(Inspection::Nothing),
                 Some(_) => match self.lock_due(id, Some(queue)).await? {
                     Some(row) => expired.push(row),
-                    None => return Ok(Found::Locked),
+                    None => return Ok(Inspection::Locked),
                 },
             }
         }
@@ -237,58 +246,59 @@ impl<K: KeyValue> Work<'_, K> {
         let mut ids: VecDeque<MessageId> = ids_in(&first.first().await?)?;
         let Some(first) = ids.pop_front() else {
             self.write(key, None);
-            return Ok(Found::Nothing);
+            return Ok(Inspection::Nothing);
         };
-        let Some(row) = self
-            .lock_free_row(first)
-            .await?
-            .filter(|row| row.queue() == Some(queue))
-        else {
-            return Ok(Found::Locked);
+        let Some(row) = self.try_lock_row(first).await?.filter(|row| row.queue() == Some(queue)) else {
+            return Ok(Inspection::Locked);
         };
         if self.has_expired(&row).await? {
-            return Ok(Run::of(row, ids, expired));
+            return Ok(LeaseBatch::of(row, ids, expired));
         }
         // A renewed lease is found through its first end, which has passed.
         if let Some(time) = row.pending.available_at.filter(|time| self.now < *time) {
             self.hint(&queue, time, [0; 16]);
         }
-        Ok(Found::Nothing)
+        Ok(Inspection::Nothing)
     }
 
-    async fn add_followers(&mut self, run: &mut Run, room: &mut Room, take: Take) -> Result<()> {
-        while let Some(id) = run.behind.pop_front().filter(|_| room.is_left()) {
-            let row = self.lock_due(id, run.queue).await?;
+    async fn add_followers(&mut self, batch: &mut LeaseBatch, budget: &mut Budget, take: Take) -> Result<()> {
+        while let Some(id) = batch.next_ids.pop_front().filter(|_| budget.has_capacity()) {
+            let row = self.lock_due(id, batch.queue).await?;
             let Some(row) = row.filter(|row| !(take.isolates_interrupted && row.is_held())) else {
                 break;
             };
-            room.fill(&row);
-            run.rows.push(row);
+            budget.consume(&row);
+            batch.rows.push(row);
         }
         Ok(())
     }
 
     /// Returns the messages with their previous states.
-    async fn lease(&mut self, run: &Run, renewals: &Lasting, take: Take) -> Result<Vec<PendingMessage>> {
-        for old in run
+    async fn lease(
+        &mut self,
+        batch: &LeaseBatch,
+        renewals: &ActiveRenewals,
+        take: Take,
+    ) -> Result<Vec<PendingMessage>> {
+        for old in batch
             .expired
             .iter()
-            .filter(|old| run.rows.iter().all(|row| row.id() != old.id()))
+            .filter(|old| batch.rows.iter().all(|row| row.id() != old.id()))
         {
             let mut new = old.clone();
             new.pending.message.token = self.next_token(old);
             self.put_row(old.id(), Some(old), Some(&new));
         }
-        if let Some(queue) = &run.queue {
-            let holders = run.rows.iter().flat_map(|row| *row.id().as_bytes()).collect();
+        if let Some(queue) = &batch.queue {
+            let holders = batch.rows.iter().flat_map(|row| *row.id().as_bytes()).collect();
             self.write(self.keys.holders(queue), Some(holders));
         }
         let mut taken = Vec::new();
-        for old in &run.rows {
+        for old in &batch.rows {
             if renewals.stored.contains(&old.id()) {
                 self.delete_renewal(old.id()).await?;
             }
-            let mut new = self.leased(old, take.lease)?;
+            let mut new = self.with_new_lease(old, take.lease)?;
             let mut pending = new.pending.clone();
             new.pending.state = Running;
             self.put_row(old.id(), Some(old), Some(&new));
@@ -299,12 +309,12 @@ impl<K: KeyValue> Work<'_, K> {
     }
 }
 
-impl Run {
-    fn of(first: Row, behind: VecDeque<MessageId>, expired: Vec<Row>) -> Found {
-        Found::Due(Box::new(Self {
+impl LeaseBatch {
+    fn of(first: Row, next_ids: VecDeque<MessageId>, expired: Vec<Row>) -> Inspection {
+        Inspection::Due(Box::new(Self {
             queue: first.queue(),
             rows: vec![first],
-            behind,
+            next_ids,
             expired,
         }))
     }

@@ -1,4 +1,4 @@
-//! [`KeyValueTx`], and [`Work`]: one operation within it.
+//! [`KeyValueTx`], and [`UnitOfWork`]: one operation within it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,8 +9,8 @@ use std::time::SystemTime;
 use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{ConsumerGroup, Key, MessageId, Result};
 
-use crate::format::{Index, Keys, NOTHING, Stamp};
-use crate::limit::{Size, is_too_large};
+use crate::format::{Index, Keys, PLACEHOLDER, StoredRecord};
+use crate::limit::{TxSize, is_too_large};
 use crate::{KeyValue, KeyValueInbox, TransactionLimit};
 
 /// An open transaction of a [`KeyValueInbox`]. It dereferences to your database's own. Dropping it rolls it back.
@@ -22,10 +22,10 @@ pub struct KeyValueTx<T> {
     pub(crate) queued: BTreeMap<Vec<u8>, bool>,
     pub(crate) enqueues: UnfinishedEnqueues,
     /// Lives as long as the transaction is open.
-    pub(crate) presence: Arc<()>,
+    pub(crate) liveness: Arc<()>,
     /// Tells its hints from those of all other transactions.
     pub(crate) nonce: uuid::Uuid,
-    pub(crate) size: Size,
+    pub(crate) size: TxSize,
 }
 
 impl<T> KeyValueTx<T> {
@@ -35,9 +35,9 @@ impl<T> KeyValueTx<T> {
             settled: Vec::new(),
             queued: BTreeMap::new(),
             enqueues: UnfinishedEnqueues::default(),
-            presence: Arc::default(),
+            liveness: Arc::default(),
             nonce: uuid::Uuid::new_v4(),
-            size: Size::new(limit),
+            size: TxSize::new(limit),
         }
     }
 }
@@ -63,7 +63,7 @@ impl<T> fmt::Debug for KeyValueTx<T> {
 }
 
 /// Locks keys of one group at one time, and collects writes until it is [finished](Self::finish).
-pub(crate) struct Work<'w, K: KeyValue> {
+pub(crate) struct UnitOfWork<'w, K: KeyValue> {
     pub(crate) store: &'w KeyValueInbox<K>,
     pub(crate) tx: &'w mut KeyValueTx<K::Tx>,
     pub(crate) keys: Keys<'w>,
@@ -74,7 +74,7 @@ pub(crate) struct Work<'w, K: KeyValue> {
     absent: BTreeSet<Vec<u8>>,
 }
 
-impl<'w, K: KeyValue> Work<'w, K> {
+impl<'w, K: KeyValue> UnitOfWork<'w, K> {
     pub(crate) async fn begin(
         store: &'w KeyValueInbox<K>,
         tx: &'w mut KeyValueTx<K::Tx>,
@@ -126,92 +126,92 @@ impl<'w, K: KeyValue> Work<'w, K> {
         Ok(has_writes)
     }
 
-    pub(crate) async fn lock_record(&mut self, id: MessageId) -> Result<Option<Stamp>> {
+    pub(crate) async fn lock_record(&mut self, id: MessageId) -> Result<Option<StoredRecord>> {
         self.lock(self.keys.record(id))
             .await?
             .as_deref()
-            .map(Stamp::read)
+            .map(StoredRecord::read)
             .transpose()
     }
 
     /// Writes or deletes a locked record.
-    pub(crate) fn put_record(&mut self, id: MessageId, old: Option<Stamp>, new: Option<Stamp>) {
+    pub(crate) fn put_record(&mut self, id: MessageId, old: Option<StoredRecord>, new: Option<StoredRecord>) {
         if let Some(old) = old {
             self.write(self.keys.entry(Index::Age, old.at, id), None);
         }
         match new {
-            Some(new) => self.write(self.keys.entry(Index::Age, new.at, id), Some(NOTHING.into())),
+            Some(new) => self.write(self.keys.entry(Index::Age, new.at, id), Some(PLACEHOLDER.into())),
             None => self.write(self.keys.answer(id), None),
         }
-        self.write(self.keys.record(id), new.map(Stamp::value));
+        self.write(self.keys.record(id), new.map(StoredRecord::value));
     }
 }
 
-/// Runs `$body` with a [`Work`] in a transaction of its own, and again after a conflict. Commits if it has written anything.
+/// Runs `$body` with a [`UnitOfWork`] in a transaction of its own, and again after a conflict. Commits if it has written anything.
 ///
 /// This is a macro, because the future of an async closure cannot be declared `Send`.
-macro_rules! alone {
+macro_rules! in_own_tx {
     ($store:expr, $group:expr, |$work:ident| $body:expr) => {
-        $crate::tx::repeat(|| async {
+        $crate::tx::retry_on_conflict(|| async {
             let mut tx = inbox_core::Transactions::begin($store).await?;
-            let mut $work = $crate::tx::Work::begin($store, &mut tx, $group).await?;
-            let answer = $body;
+            let mut $work = $crate::tx::UnitOfWork::begin($store, &mut tx, $group).await?;
+            let result = $body;
             if $work.finish().await? {
                 inbox_core::Transactions::commit($store, tx).await?;
             } else {
                 // Otherwise, the caller's next step could still meet the locks.
                 $store.database().rollback(tx.inner).await?;
             }
-            Ok(answer)
+            Ok(result)
         })
         .await
     };
 }
-pub(crate) use alone;
+pub(crate) use in_own_tx;
 
 /// Runs `$body` for each item of a slice, in as few transactions [of their own](alone) as the database's limit allows. Returns one
 /// answer per item. After an error, the earlier transactions stay committed.
-macro_rules! for_each {
+macro_rules! for_each_chunked {
     ($store:expr, $group:expr, $items:expr, |$work:ident, $item:pat_param| $body:expr) => {{
         let items = &$items[..];
-        $crate::tx::in_parts(items.len(), |places| async move {
-            $crate::tx::alone!($store, $group, |$work| {
-                let mut answers = Vec::new();
-                for $item in &items[places.clone()] {
+        $crate::tx::in_chunks(items.len(), |indexes| async move {
+            $crate::tx::in_own_tx!($store, $group, |$work| {
+                let mut results = Vec::new();
+                for $item in &items[indexes.clone()] {
                     if !$work.tx.size.has_room_for($crate::limit::KEYS_PER_MESSAGE) {
                         break;
                     }
-                    answers.push($body);
+                    results.push($body);
                 }
-                answers
+                results
             })
         })
         .await
     }};
 }
-pub(crate) use for_each;
+pub(crate) use for_each_chunked;
 
 /// Collects `count` answers. `part` gets the places of those that are missing, and answers at least the first.
-pub(crate) async fn in_parts<T, F: Future<Output = Result<Vec<T>>>>(
+pub(crate) async fn in_chunks<T, F: Future<Output = Result<Vec<T>>>>(
     count: usize,
     part: impl Fn(Range<usize>) -> F,
 ) -> Result<Vec<T>> {
-    let (mut answers, mut most) = (Vec::new(), count);
-    while answers.len() < count {
-        match part(answers.len()..count.min(answers.len() + most)).await {
-            Err(error) if is_too_large(&error) && most > 1 => most /= 2,
-            more => answers.extend(more?),
+    let (mut results, mut chunk_size) = (Vec::new(), count);
+    while results.len() < count {
+        match part(results.len()..count.min(results.len() + chunk_size)).await {
+            Err(error) if is_too_large(&error) && chunk_size > 1 => chunk_size /= 2,
+            more => results.extend(more?),
         }
     }
-    Ok(answers)
+    Ok(results)
 }
 
-pub(crate) async fn repeat<T, F: Future<Output = Result<T>>>(attempt: impl Fn() -> F) -> Result<T> {
+pub(crate) async fn retry_on_conflict<T, F: Future<Output = Result<T>>>(attempt: impl Fn() -> F) -> Result<T> {
     const ATTEMPTS: u64 = 20;
     for millis in 1..ATTEMPTS {
         match attempt().await {
             Err(error) if error.kind() == inbox_core::ErrorKind::Conflict => {}
-            answer => return answer,
+            result => return result,
         }
         tokio::time::sleep(std::time::Duration::from_millis(millis)).await;
     }
