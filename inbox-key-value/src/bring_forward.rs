@@ -1,4 +1,4 @@
-//! Makes postponed messages due.
+//! Implements `Pending::bring_forward`, which makes postponed messages due immediately.
 
 use std::time::SystemTime;
 
@@ -10,7 +10,8 @@ use crate::{Entry, KeyValue, KeyValueInbox};
 
 const PAGE: usize = 256;
 
-/// Some databases allow few operations in a transaction, and older stores do not say so.
+/// Messages updated per transaction. This is small because some databases allow few operations per transaction, and
+/// `KeyValue` implementations that predate `transaction_limit` do not report that.
 const PER_TRANSACTION: usize = 16;
 
 impl<K: KeyValue> KeyValueInbox<K> {
@@ -51,7 +52,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
                     return Ok(found);
                 }
                 let pending = self.message_of(keys, &entry).await?.filter(&predicate);
-                // A queue can have several hints.
+                // The due index can hold several hints (reminders to check a queue) for one ordering key. They all
+                // resolve to the same message, so deduplicate the ids.
                 let id = pending
                     .map(|pending| pending.message.id)
                     .filter(|id| !found.contains(id));
@@ -61,7 +63,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
         Ok(found)
     }
 
-    /// Returns the message of an entry in [`Index::Due`]. For a hint, that is the first in its queue.
+    /// Loads the message that an [`Index::Due`] entry refers to. If the entry is a hint (a reminder to check an
+    /// ordering key's queue), loads the first message in that queue.
     async fn message_of(&self, keys: Keys<'_>, (key, value): &Entry) -> Result<Option<PendingMessage>> {
         let id = match Queue::try_from(&value[..]) {
             Ok(queue) => match self.pages(keys.queue(&queue), 1).first().await?.pop() {
@@ -75,7 +78,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
 }
 
 impl<K: KeyValue> UnitOfWork<'_, K> {
-    /// Returns the due time that the message had, unless it stays as it is.
+    /// Makes a message due now and returns its previous due time. Returns `None`, and changes nothing, if the message
+    /// is missing, is locked by another transaction, or fails `predicate`.
     async fn make_due(
         &mut self,
         id: MessageId,

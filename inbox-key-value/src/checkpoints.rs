@@ -11,7 +11,8 @@ use crate::{KeyValue, KeyValueInbox};
 #[async_trait]
 impl<K: KeyValue> Checkpoints for KeyValueInbox<K> {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
-        // The timeline first, so that a swap fails if the rows come from a later one.
+        // Read the timeline (the database's failover epoch) before the rows. If a failover happens between the two
+        // reads, we return the old timeline and the caller's compare-and-swap fails.
         let (clock, keys, mut rows) = (self.clock(None).await?, Keys(group), Vec::new());
         for (key, value) in self
             .pages(format::with_prefix(keys.checkpoint(prefix)), 10_000)

@@ -14,70 +14,80 @@ pub type Entry = (Vec<u8>, Vec<u8>);
 /// A key and its new value, or `None` to delete it.
 pub type Write = (Vec<u8>, Option<Vec<u8>>);
 
-/// One ordered map of bytes, in the database that also has the handlers' data.
+/// An ordered, transactional map of byte strings, in the database that also holds the handlers' data.
 ///
 /// # Rules
 ///
-/// 1. **Locks take turns.** If a transaction has [locked](Self::lock) a key, and another one locks and writes that key before
-///    the first has ended, then one of them waits for the other's end and sees its writes, or they do not both commit. That
-///    also holds for a key without a value, and for a transaction that writes only other keys. So snapshot isolation is not
-///    enough. It is enough to compare the version of each locked key at the commit.
-/// 2. **Commit means stored.** A commit returns `Ok` only if all writes are durable, together with those of the handler.
-///    Otherwise, none of them is ever visible. Others must not see a write before it is durable, because a duplicate is
-///    acknowledged without a commit. So a database that recovers its log after a kill must sync it before it answers.
-/// 3. **Scans are fresh, and never wait.** A [scan](Self::scan) shows one moment, after every commit that has returned.
-/// 4. **Keys are bytes**, and ordered as such, without a sign.
+/// 1. **Locks serialize transactions.** Suppose a transaction has [locked](Self::lock) a key, and a second transaction
+///    locks and writes that key before the first ends. Then either one waits for the other to end and sees its writes,
+///    or at most one of them commits. This also applies to a key without a value, and to a transaction that writes only
+///    other keys, so snapshot isolation is not enough. Comparing the version of each locked key at commit time is
+///    enough.
+/// 2. **Commit means stored.** A commit returns `Ok` only if all writes, including the handler's, are durable. If it
+///    does not store all of them, none may ever become visible. Other transactions must not see a write before it is
+///    durable, because a duplicate is acknowledged without a commit. A database that recovers its log after a crash
+///    must therefore sync that log before it serves requests.
+/// 3. **Scans are fresh, and never wait.** A [scan](Self::scan) reads a consistent snapshot that includes every commit
+///    that has already returned.
+/// 4. **Keys are bytes**, sorted lexicographically as unsigned bytes.
 ///
-/// A key has 1 to 400 bytes, and begins with the byte 0 or 1, so you can keep other keys in the same map. A value is never empty,
-/// and has at most the size of a message or an answer, plus a few bytes. Store it whole, or refuse it.
+/// Keys are 1 to 400 bytes long and begin with the byte 0 or 1, so you can keep your own keys in the same map. Values
+/// are never empty, and are at most a few bytes larger than a message or a stored answer. Store a value in full or
+/// reject it; never truncate it.
 ///
 /// # Errors
 ///
-/// The [kind](ErrorKind) of an error decides what happens next. The caller drops the transaction after each.
+/// The error's [kind](ErrorKind) decides how the inbox reacts. The caller drops the transaction after any error.
 ///
-/// | kind | if |
+/// | Kind | Return it when |
 /// | --- | --- |
-/// | `Conflict` | the transaction has lost against another one |
-/// | `Busy` | a lock or a connection was not free within about five seconds |
-/// | `Unavailable` | the server does not answer, or takes no writes |
-/// | `OutcomeUnknown` | a commit may have succeeded |
-/// | `InvalidInput` | a value or a transaction is too large |
-/// | `Schema` | the table is missing. The text must mention `setup` |
-/// | `Store` | anything else has failed |
+/// | `Conflict` | the transaction lost a conflict with another transaction |
+/// | `Busy` | a lock or connection did not become available within about five seconds |
+/// | `Unavailable` | the server does not respond, or does not accept writes |
+/// | `OutcomeUnknown` | a commit may or may not have succeeded |
+/// | `InvalidInput` | a value or transaction is too large |
+/// | `Schema` | the table is missing (the error message must mention `setup`) |
+/// | `Store` | anything else failed |
 #[async_trait]
 #[allow(clippy::missing_errors_doc, reason = "they are the same for all methods")]
 pub trait KeyValue: Send + Sync + 'static {
-    /// An open transaction, which handlers get too. Dropping it must roll it back. Any future of this trait can be dropped.
+    /// An open transaction, which is also passed to handlers. Dropping it must roll it back. Callers may drop any
+    /// future returned by this trait before it completes.
     type Tx: Send + 'static;
 
     /// Begins a transaction.
     async fn begin(&self) -> Result<Self::Tx>;
 
-    /// Returns the value of a key, including the transaction's own writes, and protects it as rule 1 says.
+    /// Reads a key, including the transaction's own writes, and protects it from concurrent writers as described in
+    /// [rule 1](KeyValue#rules).
     ///
-    /// With one writer, or with serializable transactions, this is a plain read. A database that can only lock rows may insert
-    /// one without a value. The caller writes or deletes such a key before it commits.
+    /// In a single-writer or serializable database, this is a plain read. A database that can only lock existing rows
+    /// may insert a row without a value for an absent key. The caller writes or deletes every absent key that it locked
+    /// before it commits.
     async fn lock(&self, tx: &mut Self::Tx, key: &[u8]) -> Result<Option<Vec<u8>>>;
 
-    /// Sets or deletes distinct keys, which need not exist or be locked.
+    /// Sets or deletes keys. The keys are distinct, and need not exist or be locked.
     async fn write(&self, tx: &mut Self::Tx, writes: Vec<Write>) -> Result<()>;
 
     /// Commits a transaction.
     async fn commit(&self, tx: Self::Tx) -> Result<()>;
 
-    /// Returns committed entries. It is called while transactions are open, so it must not need their locks or connections.
+    /// Reads a range of committed entries. This is called while transactions are open, so it must not wait for their
+    /// locks or connections.
     async fn scan(&self, scan: Scan) -> Result<Vec<Entry>>;
 
-    /// Returns `true` if no other process can open the database. Leases are then renewed in memory, without waiting for a
-    /// writer. The default is `false`.
+    /// Returns `true` if no other process can open the database. Leases are then renewed in memory, without waiting for
+    /// the write lock. The default is `false`.
     fn is_embedded(&self) -> bool {
         false
     }
 
-    /// Returns the largest transaction that the database commits. The default is `None`, for any size.
+    /// Returns the size of the largest transaction that the database can commit. The default is `None`, meaning
+    /// unlimited.
     ///
-    /// The inbox keeps its own transactions and its batches below it, and refuses to commit a caller's larger one. It does not see
-    /// what handlers write, so report the database's own refusal as [`ErrorKind::InvalidInput`].
+    /// The inbox keeps its own transactions and batches within the limit, and rejects a caller's transaction that
+    /// exceeds it at commit time. The inbox cannot count what handlers write, so when the database itself rejects a
+    /// transaction as too large, return [`ErrorKind::InvalidInput`].
     fn transaction_limit(&self) -> Option<TransactionLimit> {
         None
     }
@@ -87,62 +97,69 @@ pub trait KeyValue: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Reads the database's clock, on the connection of `tx` if there is one. **A server must implement this.** The default is
-    /// this machine's time, and a timeline that never changes.
+    /// Reads the database's clock, using the connection of `tx` if one is given.
     ///
-    /// The time is UTC, within ten minutes of this machine's. It runs at real speed, in steps of a millisecond or less.
+    /// **A database with a server must implement this.** The default returns this machine's time and a constant
+    /// [timeline](Clock::timeline).
     ///
-    /// If the server has no clock, return this machine's time with the server's [timeline](Clock::timeline), and keep the clocks of
-    /// all machines synchronized. Timers, leases and purges are then early or late by their difference.
+    /// The time must be UTC and within ten minutes of this machine's clock. It must advance in real time, with a
+    /// resolution of one millisecond or better.
+    ///
+    /// If the server has no clock, return this machine's time with the server's [timeline](Clock::timeline), and keep
+    /// all machines' clocks synchronized. Any clock skew then makes timers, lease expiries and purges early or late by
+    /// that amount.
     async fn clock(&self, tx: Option<&mut Self::Tx>) -> Result<Clock> {
         let _ = tx;
         Ok(Clock::new(SystemTime::now(), String::new()))
     }
 
-    /// Returns `false` if [`lock`](Self::lock) would have to wait. Consumers then pass over a message that another one has
-    /// locked. The default is `true`, which suits a database without locks.
+    /// Returns `false` if [`lock`](Self::lock) would have to wait for this key.
+    ///
+    /// Consumers use this to skip messages that another consumer has locked. The default returns `true`, which is right
+    /// for a database without locks.
     async fn try_lock(&self, tx: &mut Self::Tx, key: &[u8]) -> Result<bool> {
         let _ = (tx, key);
         Ok(true)
     }
 
-    /// Rolls a transaction back, and waits until its locks are free. The default drops it.
+    /// Rolls a transaction back and waits until its locks are released. The default drops the transaction.
     ///
-    /// If a handler can end its transaction by a statement, this and [`commit`](Self::commit) must notice it. They then return
-    /// [`ErrorKind::TransactionEnded`], [with possible effects](inbox_core::Error::with_possible_effects).
+    /// If a handler can end its transaction with a statement such as `COMMIT`, both this method and
+    /// [`commit`](Self::commit) must detect that and return [`ErrorKind::TransactionEnded`], marked [with possible
+    /// effects](inbox_core::Error::with_possible_effects).
     async fn rollback(&self, tx: Self::Tx) -> Result<()> {
         drop(tx);
         Ok(())
     }
 
-    /// Returns the kind of a driver's error in a handler, so that its conflicts and outages use no attempt. The default is
-    /// `None`, for an error that the store does not know.
+    /// Classifies a driver error that a handler returned, so that conflicts and outages do not count as failed
+    /// attempts. The default returns `None`, meaning that the error is not recognized.
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         let _ = error;
         None
     }
 
-    /// Reports settings of the server that break these rules. The default reports nothing.
+    /// Reports server settings that violate the [rules](KeyValue#rules) of this trait. The default reports nothing.
     async fn check(&self, health: &mut Health) -> Result<()> {
         let _ = health;
         Ok(())
     }
 }
 
-/// Says which entries [`KeyValue::scan`] returns.
+/// The key range, limit and direction of a [`KeyValue::scan`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Scan {
-    /// The start is included, and the end is not. The start is never after the end.
+    /// The half-open key range to scan. The start is never greater than the end.
     pub keys: Range<Vec<u8>>,
-    /// The number of entries, from 1 to 10,000. A scan returns fewer only if there are no more.
+    /// The maximum number of entries, from 1 to 10,000. A scan may return fewer only if the range has no more.
     pub limit: usize,
     /// Whether the scan begins with the greatest key.
     pub is_descending: bool,
 }
 
 impl Scan {
-    /// Asks for the first entries in ascending order.
+    /// Creates a scan of the first `limit` entries in the range, in ascending order.
     pub const fn new(keys: Range<Vec<u8>>, limit: usize) -> Self {
         Self {
             keys,
@@ -151,14 +168,14 @@ impl Scan {
         }
     }
 
-    /// Asks for the last entries instead, in descending order.
+    /// Reverses the scan, so that it returns the last entries in the range, in descending order.
     #[must_use]
     pub const fn descending(mut self) -> Self {
         self.is_descending = true;
         self
     }
 
-    /// Applies the direction and the limit to an iterator over [`keys`](Self::keys).
+    /// Applies the scan's direction and limit to `entries`, an ascending iterator over the range [`keys`](Self::keys).
     pub fn select<T>(&self, entries: impl DoubleEndedIterator<Item = T>) -> Vec<T> {
         if self.is_descending {
             entries.rev().take(self.limit).collect()
@@ -172,15 +189,16 @@ impl Scan {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Clock {
-    /// The time that all processes share.
+    /// The current time, on the clock that all processes share.
     pub now: SystemTime,
-    /// A text that changes whenever the database can have lost a commit, such as the time of the server's start. Consumers then
-    /// look for lost messages. See [`CheckpointRows::timeline`](inbox_core::CheckpointRows::timeline).
+    /// An opaque epoch that changes whenever the database may have lost a commit, such as the server's start time. When
+    /// it changes, consumers check for lost messages. See
+    /// [`CheckpointRows::timeline`](inbox_core::CheckpointRows::timeline).
     pub timeline: String,
 }
 
 impl Clock {
-    /// Creates a result.
+    /// Creates a clock reading.
     pub const fn new(now: SystemTime, timeline: String) -> Self {
         Self { now, timeline }
     }

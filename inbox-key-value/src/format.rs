@@ -1,20 +1,22 @@
-//! The keys and values. All of this is the stored format, whose [`VERSION`] is the value of the key `[0]`.
+//! The storage format: how keys and values are encoded. The format's [`VERSION`] is stored under the key `[0]`.
 //!
-//! Each other key is the byte 1, the group, the byte 0, and one of these. Times are microseconds since 1970, in eight bytes.
+//! Every other key consists of the byte 1, the group name, the byte 0, and one of the suffixes below. Times are encoded
+//! as eight big-endian bytes of microseconds since the Unix epoch.
 //!
-//! | key | value |
+//! | Key suffix | Value |
 //! | --- | --- |
-//! | `r`, id, 0 | the record: its time, and its fingerprint if it has one |
-//! | `r`, id, 1 | the byte 0, and the answer |
-//! | `m`, id, 0 | the pending message without its content, as JSON |
-//! | `m`, id, 1 | a renewal: the token, and the end of its lease |
-//! | `m`, id, 2 | the headers as JSON, a line break, and the payload |
-//! | `h`, queue | the ids that the last take of this queue has leased |
-//! | `q`, queue, time of parking, id | the byte 0 |
-//! | `c`, name | the byte 0, and a checkpoint's text |
-//! | an [`Index`], a time, eight bytes, id | see there |
+//! | `r`, id, 0 | the record: its timestamp, and its fingerprint if it has one |
+//! | `r`, id, 1 | the byte 0, then the stored answer |
+//! | `m`, id, 0 | the pending message without its headers and payload, as JSON |
+//! | `m`, id, 1 | a lease renewal: the fencing token and the new expiry |
+//! | `m`, id, 2 | the headers as JSON, a newline, and the payload |
+//! | `h`, queue | the holders: ids of the messages leased by the last dequeue from this queue |
+//! | `q`, queue, time parked, id | the byte 0 |
+//! | `c`, name | the byte 0, then a checkpoint's text |
+//! | an [`Index`] tag, a time, an eight-byte tiebreaker, id | depends on the [`Index`] |
 //!
-//! A *queue* is the SHA-256 hash of an ordering key.
+//! A *queue* holds the messages that share an ordering key, and is identified by that key's SHA-256 hash. A *hint* is
+//! an [`Index::Due`] entry that tells the next dequeue to check a queue. It has a nonce in place of the id.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -32,10 +34,10 @@ use crate::Entry;
 pub(crate) const VERSION_KEY: &[u8] = &[0];
 pub(crate) const VERSION: &[u8] = &[1];
 
-/// The keys of all groups.
+/// The prefix shared by the keys of all consumer groups.
 pub(crate) const GROUPS: &[u8] = &[1];
 
-/// The value of an entry that needs none. Some databases cannot store an empty one.
+/// The value for entries whose key carries all the information. Some databases cannot store an empty value.
 pub(crate) const PLACEHOLDER: &[u8] = &[0];
 
 pub(crate) const MICROSECOND: Duration = Duration::from_micros(1);
@@ -46,25 +48,29 @@ pub(crate) fn queue_of(ordering_key: &str) -> Queue {
     Sha256::digest(ordering_key).into()
 }
 
-/// Entries in the order of a time.
+/// The secondary indexes, each sorted by a timestamp. The discriminant is the index's tag in stored keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Index {
-    /// Records.
+    /// Records, by timestamp.
     Age = b'a',
-    /// Pending messages by the time of parking. The value is the name of the state.
+    /// All pending messages, by the time they were parked. The value is the name of the message's state.
     List = b'l',
-    /// Waiting messages without an ordering key by their due time, and hints. The value of a hint is its queue.
+    /// Waiting messages without an ordering key, by due time. Ordering keys are represented by hints instead: entries
+    /// that tell a dequeue to check the queue named in their value.
     Due = b'd',
-    /// Running messages by the first end of their lease. The value is their queue, if they have one.
+    /// Running messages, by original lease expiry (ignoring renewals). The value is the message's queue, if it has an
+    /// ordering key.
     Running = b'u',
-    /// Discarded and leased messages by the time from which a purge counts.
+    /// Discarded messages by discard time, and leased messages by lease expiry. A purge measures their age from this
+    /// time.
     Ended = b'e',
-    /// Renewals by their end.
+    /// Lease renewals, by their new expiry.
     Renewed = b'n',
 }
 
-/// The parts of a pending message. They are neighbours, so that one scan reads them at one moment.
+/// The entries that make up a pending message. Their keys are adjacent, so a single scan reads a consistent snapshot of
+/// all three.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Part {
     Row = 0,
@@ -72,7 +78,7 @@ pub(crate) enum Part {
     Content = 2,
 }
 
-/// The keys of one group.
+/// Builds the storage keys of one consumer group.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Keys<'g>(pub(crate) &'g ConsumerGroup);
 
@@ -81,7 +87,7 @@ impl Keys<'_> {
         [GROUPS, self.0.as_str().as_bytes(), &[0, kind], &parts.concat()].concat()
     }
 
-    /// Returns the first key of the next group.
+    /// Returns a key that sorts after all keys of this group and before those of the next group.
     pub(crate) fn end(self) -> Vec<u8> {
         self.key(u8::MAX, &[])
     }
@@ -102,7 +108,8 @@ impl Keys<'_> {
         self.key(b'h', &[queue])
     }
 
-    /// Returns the keys of all queues. A hash can begin with any byte.
+    /// Returns the key range of all queues. This cannot use `with_prefix`, because a queue's hash may begin with the
+    /// byte 255.
     pub(crate) fn queues(self) -> Range<Vec<u8>> {
         self.key(b'q', &[])..self.key(b'q' + 1, &[])
     }
@@ -135,13 +142,14 @@ impl Keys<'_> {
         self.ranked(index, time, [0; 8], id.as_bytes())
     }
 
-    /// `rank` orders entries with the same time.
+    /// Returns the key of an index entry. `rank` is the tiebreaker between entries with the same time.
     pub(crate) fn ranked(self, index: Index, time: SystemTime, rank: [u8; 8], id: &[u8]) -> Vec<u8> {
         self.key(index as u8, &[&time_bytes(time), &rank, id])
     }
 }
 
-/// No prefix is followed by the byte 255, because neither a time nor a name begins with it.
+/// Returns the range of keys that start with `prefix`. The exclusive upper bound is `prefix` plus the byte 255, which
+/// is safe because neither an encoded time nor a name begins with that byte.
 pub(crate) fn with_prefix(prefix: Vec<u8>) -> Range<Vec<u8>> {
     let end = [&prefix[..], &[u8::MAX]].concat();
     prefix..end
@@ -157,28 +165,28 @@ pub(crate) fn group_in(key: &[u8]) -> Result<ConsumerGroup> {
     ConsumerGroup::new(text(name.ok_or_else(corrupt)?)?).map_err(|_| corrupt())
 }
 
-/// Returns the id at the end of a key or a list.
+/// Decodes the message id in the last 16 bytes of a key or an id list.
 pub(crate) fn id_in(bytes: &[u8]) -> Result<MessageId> {
     MessageId::from_uuid(Uuid::from_bytes(*bytes.last_chunk().ok_or_else(corrupt)?)).map_err(|_| corrupt())
 }
 
-/// Returns the ids in entries of an [`Index`] or a queue.
+/// Decodes the message ids from the keys of [`Index`] or queue entries.
 pub(crate) fn ids_in<C: FromIterator<MessageId>>(entries: &[Entry]) -> Result<C> {
     entries.iter().map(|(key, _)| id_in(key)).collect()
 }
 
-/// Returns the queue in a key of [`Keys::in_queue`].
+/// Decodes the queue hash from a key built by [`Keys::in_queue`].
 pub(crate) fn queue_in(key: &[u8]) -> Result<Queue> {
     let rest = key.last_chunk::<56>();
     rest.and_then(|rest| rest.first_chunk().copied()).ok_or_else(corrupt)
 }
 
-/// Returns the time in the key of an [`Index`].
+/// Decodes the timestamp from the key of an [`Index`] entry.
 pub(crate) fn time_in_entry(key: &[u8]) -> Result<SystemTime> {
     read_time(key.last_chunk::<32>().ok_or_else(corrupt)?)
 }
 
-/// Returns the time in a key of [`Keys::in_queue`].
+/// Decodes the time at which a message was parked from a key built by [`Keys::in_queue`].
 pub(crate) fn time_in_queue(key: &[u8]) -> Result<SystemTime> {
     read_time(key.last_chunk::<24>().ok_or_else(corrupt)?)
 }
@@ -207,7 +215,7 @@ pub(crate) fn text(bytes: &[u8]) -> Result<&str> {
     std::str::from_utf8(bytes).map_err(|_| corrupt())
 }
 
-/// Returns a value for bytes that may be empty.
+/// Prepends a placeholder byte, so that the stored value is never empty even if `bytes` is.
 pub(crate) fn wrapped(bytes: &[u8]) -> Vec<u8> {
     [PLACEHOLDER, bytes].concat()
 }
@@ -216,7 +224,7 @@ pub(crate) fn unwrapped(value: &[u8]) -> Result<&[u8]> {
     value.strip_prefix(PLACEHOLDER).ok_or_else(corrupt)
 }
 
-/// A record, whose time is always known.
+/// The stored value of a deduplication record. Unlike in [`Processed`], the timestamp is always known.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StoredRecord {
     pub(crate) at: SystemTime,
@@ -241,7 +249,7 @@ impl StoredRecord {
     }
 }
 
-/// A later end for the lease with this token.
+/// A lease renewal, which extends the lease with this fencing token to `until`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Renewal {
     pub(crate) token: i64,
@@ -261,7 +269,8 @@ impl Renewal {
     }
 }
 
-/// A pending message. Its headers and payload are stored apart, so that a lease does not write them again.
+/// A pending message's metadata. Headers and payload are stored under a separate key, so that leasing the message does
+/// not rewrite them.
 #[derive(Debug, Clone)]
 pub(crate) struct Row {
     pub(crate) pending: PendingMessage,

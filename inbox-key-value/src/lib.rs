@@ -1,10 +1,10 @@
-//! **A complete store of the inbox pattern from five operations of your database.**
+//! **Build a complete inbox store from five operations of your database.**
 //!
-//! Implement [`KeyValue`] for a database with transactions and ordered keys, and pass it to [`KeyValueInbox::new`]. The result
-//! has claims, answers, retries, leases, ordering keys, the outbox, checkpoints, timers, purges and the methods for operators.
-//! Handlers get your database's own transaction.
+//! Implement [`KeyValue`] for a database with transactions and ordered keys, and pass it to [`KeyValueInbox::new`]. The
+//! resulting store supports claims, stored answers, retries, leases, ordering keys, the outbox, checkpoints, timers,
+//! purges and the operator methods. Handlers receive your database's native transaction.
 //!
-//! The guide's page "Writing a store" has a whole example, and the crate `inbox-conformance` tests yours.
+//! The guide's "Writing a store" page has a complete example. Use the `inbox-conformance` crate to test your store.
 
 mod bring_forward;
 mod checkpoints;

@@ -1,29 +1,33 @@
-//! [`TransactionLimit`], and [`TxSize`]: how much of it a transaction has used.
+//! Transaction size limits: [`TransactionLimit`] is the database's limit, and [`TxSize`] tracks usage against it.
 
 use std::collections::HashMap;
 use std::num::NonZeroUsize;
 
 use inbox_core::{Error, ErrorKind, Result};
 
-/// No operation needs more for one message. Firing a timer needs 13. A handler gets what a retry with its 9 leaves.
+/// Upper bound on the keys that any operation locks or writes for one message. Firing a timer needs 13. A retry needs
+/// 9, which leaves 7 for the handler's own writes.
 pub(crate) const KEYS_PER_MESSAGE: usize = 16;
 
-/// The largest transaction that cannot be split is the visit of a schedule.
+/// The smallest key limit that we accept. It must fit the evaluation of a recurring schedule, which is the largest
+/// transaction that cannot be split.
 const MIN_KEYS: usize = 2 * KEYS_PER_MESSAGE;
 
-/// The result of [`KeyValue::transaction_limit`](crate::KeyValue::transaction_limit).
+/// A database's maximum transaction size, returned by
+/// [`KeyValue::transaction_limit`](crate::KeyValue::transaction_limit).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TransactionLimit {
-    /// The number of distinct keys that a transaction can lock or write. A batch has one message for each 16 of them. `setup`
-    /// refuses fewer than 32.
+    /// The maximum number of distinct keys that a transaction can lock or write. Batches are limited to one message per
+    /// 16 keys. `setup` rejects a limit below 32.
     pub keys: usize,
-    /// The bytes of these keys, and of the values that it writes. Leave room for what your protocol adds.
+    /// The maximum total size, in bytes, of the keys that a transaction locks or writes and the values that it writes.
+    /// Leave room for your protocol's overhead.
     pub bytes: usize,
 }
 
 impl TransactionLimit {
-    /// Creates a limit. Pass `usize::MAX` for what the database does not limit.
+    /// Creates a limit. Pass `usize::MAX` for a dimension that the database does not limit.
     pub const fn new(keys: usize, bytes: usize) -> Self {
         Self { keys, bytes }
     }
@@ -41,10 +45,11 @@ impl TransactionLimit {
     }
 }
 
-/// What the engine has done in a transaction. Without a limit, it counts nothing.
+/// Tracks the keys and bytes that this crate has used in a transaction, excluding the handler's writes. Tracks nothing
+/// if the database has no limit.
 pub(crate) struct TxSize {
     limit: Option<TransactionLimit>,
-    /// Each with the bytes of the value that was last written to it.
+    /// Each key locked or written so far, with the size in bytes of the last value written to it.
     keys: HashMap<Vec<u8>, usize>,
 }
 
@@ -68,7 +73,8 @@ impl TxSize {
         }
     }
 
-    /// Returns whether this many more keys fit. An empty transaction always has room, so that work advances or fails.
+    /// Returns whether `keys` more keys fit in the transaction. An empty transaction always has room, so that callers
+    /// make progress or get an error instead of looping forever.
     pub(crate) fn has_room_for(&self, keys: usize) -> bool {
         self.keys.is_empty() || self.limit.is_none_or(|limit| self.keys.len() + keys <= limit.keys)
     }
@@ -98,7 +104,8 @@ impl TxSize {
     }
 }
 
-/// Returns whether a smaller transaction may succeed. Keys are counted ahead, but bytes are known only afterwards.
+/// Returns whether `error` may mean that the transaction was too large, so that a smaller one could succeed. We budget
+/// keys in advance, but only learn the size in bytes after doing the work.
 pub(crate) fn is_too_large(error: &Error) -> bool {
     error.kind() == ErrorKind::InvalidInput
 }

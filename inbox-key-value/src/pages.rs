@@ -1,4 +1,4 @@
-//! [`Pages`], and what the engine learns of many messages without a call for each.
+//! Paginated scans ([`Pages`]), and bulk reads that avoid a database round trip per message.
 
 use std::collections::{BTreeSet, HashSet};
 use std::ops::Range;
@@ -9,20 +9,22 @@ use inbox_core::{MessageId, PendingMessage, Result};
 use crate::format::{self, Index, Keys, Part, id_in, time_in_entry};
 use crate::{Entry, KeyValue, KeyValueInbox, Scan};
 
-/// The most entries that a [`Scan`] may ask for. That suits indexes, whose entries are small.
+/// The maximum number of entries that a [`Scan`] may request. Pages this large suit indexes, whose entries are small.
 pub(crate) const MAX_PAGE_SIZE: usize = 10_000;
 
-/// Nearly every message is parked within this time after its claim, because one transaction does both.
+/// How soon after its claim we expect a message to be parked. This nearly always holds, because one transaction does
+/// both.
 const TIME_TO_PARK: Duration = Duration::from_secs(5);
 
-/// A page of whole messages has this many entries. The fewest are the parts of one message.
+/// Page size bounds, in entries, for scans of full messages. The minimum covers one message: its row, renewal and
+/// content.
 const MIN_PARTS: usize = 3;
 const MAX_PARTS: usize = 1_000;
 
-/// The next page of whole messages is smaller if one has more bytes than this.
+/// When a page of full messages exceeds this many bytes, we halve the size of the next page.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Reads a range of committed entries in parts.
+/// A cursor that reads a range of committed entries one page at a time.
 pub(crate) struct Pages<'s, K> {
     store: &'s KeyValueInbox<K>,
     next: Option<Scan>,
@@ -41,7 +43,7 @@ impl<K: KeyValue> Pages<'_, K> {
         }
     }
 
-    /// Returns `None` at the end.
+    /// Reads the next page. Returns `None` at the end of the range.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Entry>>> {
         let Some(mut scan) = self.next.take().filter(|scan| !scan.keys.is_empty()) else {
             return Ok(None);
@@ -80,7 +82,10 @@ impl<K: KeyValue> KeyValueInbox<K> {
         }
     }
 
-    /// Returns those of a page of [`Index::Age`] that may have no pending message. Only a few of them have one.
+    /// Filters a page of [`Index::Age`] entries down to the records that probably have no pending message.
+    ///
+    /// This only detects messages that were parked at about the time of their claim. A few of the returned records may
+    /// still be pending, so the caller must check each one.
     pub(crate) async fn likely_processed(&self, keys: Keys<'_>, mut records: Vec<Entry>) -> Result<Vec<Entry>> {
         let (Some((first, _)), Some((last, _))) = (records.first(), records.last()) else {
             return Ok(records);
@@ -97,7 +102,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
         Ok(records)
     }
 
-    /// Visits those of the messages that are still pending. Each page begins at the next one that is wanted.
+    /// Calls `visit` for each message in `wanted` that is still pending. Each scan starts at the next wanted id, which
+    /// skips long stretches of other messages.
     pub(crate) async fn visit_messages(
         &self,
         keys: Keys<'_>,
@@ -118,7 +124,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
                     visit(&pending);
                 }
             }
-            // The payloads lie between the rows.
+            // Payloads are stored between the rows, so the scan reads them too. Adapt the page size to their size.
             let bytes: usize = page.iter().map(|(_, value)| value.len()).sum();
             size = if bytes > PAGE_BYTES { size / 2 } else { size * 2 }.clamp(MIN_PARTS, MAX_PARTS);
         }

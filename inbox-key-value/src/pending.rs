@@ -15,7 +15,7 @@ use crate::rows::{is_due, time_after};
 use crate::tx::{UnitOfWork, for_each_chunked, in_own_tx};
 use crate::{KeyValue, KeyValueInbox, KeyValueTx};
 
-/// How a holder ends its lease without settling the message.
+/// The ways in which a lease can end while its message stays pending.
 #[derive(Clone, Copy)]
 enum LeaseEnd<'e> {
     Retry(&'e str, Duration),
@@ -23,7 +23,7 @@ enum LeaseEnd<'e> {
         error: &'e str,
         blocks_key: bool,
     },
-    /// Without a reason, the last error stays.
+    /// Delays the message without counting the attempt. If the reason is `None`, the message keeps its last error.
     Postpone(Option<&'e str>, Duration),
 }
 
@@ -33,7 +33,8 @@ fn tokens(leases: &[Lease]) -> Vec<(MessageId, i64)> {
 
 impl<K: KeyValue> KeyValueInbox<K> {
     async fn lease(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-        // Without a lock first, because that would wait for the holder's handler.
+        // Check for a live lease without locking first. Locking the row would block until the lease holder's handler
+        // finishes.
         let (now, keys) = (self.clock(None).await?.now, Keys(key.group()));
         match self.peek_pending(keys, key.id(), Part::Renewal).await? {
             Some(held) if held.state == Leased && !is_due(&held, now) => {
@@ -96,7 +97,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
             .await?)
     }
 
-    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    /// Ends leases without counting their attempts. If `reason` is `None`, the messages keep their last errors. The
+    /// methods that `with_single_forms!` generates call this by name.
     async fn give_back(
         &self,
         group: &ConsumerGroup,
@@ -174,7 +176,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(Acquired::Leased(new.pending.message.lease()))
     }
 
-    /// Returns the message before and after an operator's change, if it is the one that they mean.
+    /// Locks a message and returns its row before and after an operator's `change`, without writing it. Returns `None`
+    /// if the message no longer matches the revision that the operator saw.
     async fn prepare_change(&mut self, seen: Revision, change: PendingChange) -> Result<Option<(Row, Row)>> {
         let Some(old) = self
             .lock_row_if(seen.id, |pending| seen.matches(pending.state, pending.message.token))

@@ -1,4 +1,4 @@
-//! Deletes old records, and what is left of discarded messages, leases and renewals.
+//! Purges old records, discarded messages, and expired leases and renewals.
 
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, SystemTime};
@@ -17,7 +17,8 @@ use crate::{KeyValue, KeyValueInbox};
 
 const PAGE: usize = 256;
 
-/// Returns whether the message was discarded before `cutoff`, or its lease ended before it.
+/// Returns whether the message was discarded before `cutoff`, or is in the `Leased` state with a lease that expired
+/// before `cutoff`.
 fn has_ended(pending: &PendingMessage, cutoff: SystemTime) -> bool {
     matches!(pending.state, Discarded | Leased) && pending.available_at < Some(cutoff)
 }
@@ -48,7 +49,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
         } else {
             self.purge_index(group, Index::Ended, cutoff).await?;
             self.purge_index(group, Index::Renewed, cutoff).await?;
-            // The slots of timers have no records, so nobody purges their group.
+            // Timers are stored in a companion group. That group has no records, so it is never purged on its own, and
+            // we clean up its expired renewals here.
             if let Ok(slots) = Slot::group(group) {
                 self.purge_index(&slots, Index::Renewed, cutoff).await?;
             }
@@ -97,7 +99,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
             for id in ids_in::<Vec<_>>(&page)? {
                 let is_purgeable = match states.get(&id) {
                     None => true,
-                    // It may be renewed. A lease beside a record is rare.
+                    // `Index::Ended` does not reflect renewals, so read the message to get its real lease expiry. The
+                    // extra lookup is affordable because a leased message rarely has a record.
                     Some(Leased) => {
                         let pending = self.peek_pending(keys, id, Part::Renewal).await?;
                         pending.is_none_or(|pending| has_ended(&pending, cutoff))
@@ -139,7 +142,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(true)
     }
 
-    /// After `false`, nobody can park the message before this transaction ends.
+    /// Returns whether the message is pending. If it is not, its row key is now locked, so nobody can park the message
+    /// until this transaction ends.
     async fn is_pending(&mut self, id: MessageId) -> Result<bool> {
         Ok(self.store.peek(self.keys.part(id, Part::Row)).await?.is_some() || self.lock_row(id).await?.is_some())
     }

@@ -1,8 +1,10 @@
-//! Renews leases without touching their messages, which an open transaction may have settled.
+//! Lease renewal. Renewals are stored apart from the message's row, because the handler's open transaction may already
+//! have locked and deleted (settled) that row.
 //!
-//! So a renewed message stays in [`Index::Running`] with its first end, and takes pass over it by [`Index::Renewed`]. That has no
-//! tokens, so whoever makes a message running deletes its earlier renewal. One that escapes this, through a race or an older
-//! version, only keeps an interrupted message waiting until the end that was asked for.
+//! A renewed message therefore stays in [`Index::Running`] under its original expiry, and dequeues skip it if it has a
+//! live entry in [`Index::Renewed`]. That index has no fencing tokens, so any operation that marks a message as running
+//! deletes the renewal of its previous lease. A stale renewal can survive through a race or an older version of this
+//! crate. At worst, it delays the retry of an interrupted message until the renewal expires.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -17,32 +19,35 @@ use crate::rows::{is_due, row_in, time_after};
 use crate::tx::{UnitOfWork, for_each_chunked};
 use crate::{KeyValue, KeyValueInbox};
 
-/// How long the renewal of settled messages waits for a transaction.
+/// How long a renewal of already settled messages waits to begin a transaction. After that, we assume that the
+/// handler's open transaction holds the database's only write lock.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// What this process knows of leases, by their tokens. The database's only writer may be busy with a handler.
+/// In-process lease state, keyed by fencing token. It lets us renew leases while a handler's transaction holds the only
+/// write lock of a single-writer database.
 #[derive(Default)]
 pub(crate) struct Renewals {
-    /// The ends of renewed leases in an embedded database.
+    /// The leases renewed in memory, by fencing token. Only used for embedded databases.
     ends: Mutex<HashMap<i64, InMemoryRenewal>>,
-    /// The leases that open transactions have settled. Each of these keeps its entries alive.
+    /// The leases (id and token) whose messages were settled in a transaction of this process. The weak reference is
+    /// live for as long as that transaction is open.
     settled: Mutex<HashMap<(MessageId, i64), Weak<()>>>,
 }
 
 struct InMemoryRenewal {
     until: SystemTime,
-    /// The key that its message has in [`Index::Running`], if it is running.
+    /// The key under which the message is listed in [`Index::Running`], if it is running.
     entry: Option<Vec<u8>>,
 }
 
-/// The renewals that last at one moment.
+/// A snapshot of the unexpired lease renewals, both stored and in memory.
 pub(crate) struct ActiveRenewals {
     pub(crate) stored: HashSet<MessageId>,
     in_memory: HashSet<Vec<u8>>,
 }
 
 impl ActiveRenewals {
-    /// Returns whether the lease with this key in [`Index::Running`] is renewed.
+    /// Returns whether the lease behind `entry`, a key in [`Index::Running`], has an unexpired renewal.
     pub(crate) fn covers(&self, entry: &[u8]) -> bool {
         self.in_memory.contains(entry) || id_in(entry).is_ok_and(|id| self.stored.contains(&id))
     }
@@ -66,7 +71,8 @@ impl Renewals {
 }
 
 impl<K: KeyValue> KeyValueInbox<K> {
-    /// Returns the true [`available_at`](PendingMessage::available_at).
+    /// Returns the message's [`available_at`](PendingMessage::available_at), extended by any stored or in-memory
+    /// renewal of its current lease.
     pub(crate) fn effective_available_at(
         &self,
         pending: &PendingMessage,
@@ -83,7 +89,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
             .max(self.renewals().lock().get(&token).map(|end| end.until))
     }
 
-    /// Returns the renewals that end at `time` or later.
+    /// Returns the renewals that expire at or after `time`.
     pub(crate) async fn active_renewals(&self, keys: Keys<'_>, time: SystemTime) -> Result<ActiveRenewals> {
         let stored = self
             .pages(keys.since(Index::Renewed, time), MAX_PAGE_SIZE)
@@ -97,7 +103,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
         })
     }
 
-    /// Returns for each id and token whether its lease is valid.
+    /// Renews leases, given as pairs of id and fencing token. Returns for each lease whether it is still valid.
     pub(crate) async fn renew_all(
         &self,
         group: &ConsumerGroup,
@@ -114,7 +120,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
             return Ok(results);
         }
         let mut unresolved = results.iter().zip(leases).filter(|(result, _)| result.is_none());
-        // If their own transaction is the only writer, nobody can take them either.
+        // If open transactions have settled all remaining leases and we cannot begin another transaction, assume that a
+        // handler holds the only write lock. Nobody can dequeue those messages either, so report their leases as valid.
         if unresolved.all(|(_, lease)| self.renewals().is_settled(*lease)) && !self.can_begin().await {
             return Ok(results.iter().map(|result| result.unwrap_or(true)).collect());
         }
@@ -132,7 +139,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
         )
     }
 
-    /// Returns `None` if the lease has expired, because a take may be under way.
+    /// Renews a lease in memory and returns whether it is valid. Returns `None` if the lease had already expired: a
+    /// dequeue may be taking it over, so the caller must renew it in a transaction.
     async fn renew_in_memory(
         &self,
         keys: Keys<'_>,
@@ -149,11 +157,13 @@ impl<K: KeyValue> KeyValueInbox<K> {
             let (until, entry) = (time_after(now, duration)?, row.key_in(keys, Index::Running));
             renewals.insert(token, InMemoryRenewal { until, entry });
         }
-        // A take reads the clock before the renewals. So if the lease lasts even now, each take that it matters to sees this one.
+        // Read the clock again, now that the renewal is visible. A dequeue reads the clock before the renewals, so if
+        // the old lease still has not expired, any dequeue that considers it expired will also see this renewal.
         Ok((!is_due(&held, self.clock(None).await?.now)).then_some(true))
     }
 
-    /// Returns the message as it is stored, and with the true end of its lease.
+    /// Reads a message without locking it, if it is leased with `token`. Returns both the stored row and the message
+    /// with renewals applied to its lease expiry.
     async fn peek_lease(&self, keys: Keys<'_>, id: MessageId, token: i64) -> Result<Option<(Row, PendingMessage)>> {
         let parts = self.peek_parts(keys, id, Part::Renewal).await?;
         let row = row_in(keys, id, &parts)?.filter(|row| row.is_held_with(token));
@@ -163,7 +173,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
 
 impl<K: KeyValue> UnitOfWork<'_, K> {
     async fn renew(&mut self, (id, token): (MessageId, i64), duration: Duration) -> Result<bool> {
-        // Whoever takes the message over writes this key, so one of the two sees the other.
+        // A consumer that takes over an expired lease also writes the renewal key. Locking that key serializes us with
+        // the takeover: either we see the new token, or the other consumer sees our renewal.
         let old = self.lock_renewal(id).await?;
         if self.store.peek_lease(self.keys, id, token).await?.is_none() {
             return Ok(false);
@@ -173,7 +184,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(true)
     }
 
-    /// Deletes the renewal of an earlier lease, if it would still hide the message from takes.
+    /// Deletes the renewal of a message's previous lease if it has not expired, because it would make dequeues skip the
+    /// message.
     pub(crate) async fn delete_renewal(&mut self, id: MessageId) -> Result<()> {
         let old = self.lock_renewal(id).await?;
         if old.is_some_and(|old| self.now < old.until) {
@@ -182,7 +194,7 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(())
     }
 
-    /// Writes or deletes a locked renewal.
+    /// Writes or deletes a renewal and its index entry. The caller must have locked the renewal.
     fn put_renewal(&mut self, id: MessageId, old: Option<Renewal>, new: Option<Renewal>) {
         if let Some(old) = old {
             self.write(self.keys.entry(Index::Renewed, old.until, id), None);
@@ -198,7 +210,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         value.as_deref().map(Renewal::read).transpose()
     }
 
-    /// Returns whether a locked message is due, or its lease has expired. Nobody can then renew it before this transaction ends.
+    /// Returns whether a locked message is due, or its lease has expired even with renewals. If the lease has expired,
+    /// nobody can renew it until this transaction ends.
     pub(crate) async fn has_expired(&mut self, row: &Row) -> Result<bool> {
         if !row.is_held() || !is_due(&row.pending, self.now) {
             return Ok(is_due(&row.pending, self.now));
@@ -206,7 +219,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         let renewal = self.lock_renewal(row.id()).await?;
         let has_expired = self.store.effective_available_at(&row.pending, renewal) <= Some(self.now);
         if let Some(until) = row.pending.available_at.filter(|_| has_expired) {
-            // It must be a value. For a database that compares versions at the commit, deleting an absent key changes nothing.
+            // Write the renewal key to force a conflict with any concurrent renewal. This must store a value: in a
+            // database that compares versions at commit, deleting an absent key changes nothing.
             let token = row.token();
             self.put_renewal(row.id(), None, renewal.or(Some(Renewal { token, until })));
         }

@@ -1,4 +1,4 @@
-//! Reads and writes pending messages, and keeps their entries in the indexes.
+//! Reads and writes pending messages, and keeps their index entries up to date.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,7 +18,7 @@ impl Row {
         self.pending.message.token
     }
 
-    /// Returns whether it has a lease, which may have expired.
+    /// Returns whether the message has a lease, even an expired one.
     pub(crate) const fn is_held(&self) -> bool {
         matches!(self.pending.state, Running | Leased)
     }
@@ -27,7 +27,8 @@ impl Row {
         self.is_held() && self.token() == token
     }
 
-    /// Returns its queue, if the later messages there wait for it.
+    /// Returns the queue of the message's ordering key if the message holds up later ones there: it is waiting,
+    /// running, or a dead letter that blocks its key.
     pub(crate) fn queue(&self) -> Option<Queue> {
         let is_queued = matches!(self.pending.state, Waiting | Running) || self.pending.blocks_key;
         self.pending.ordering_key.as_deref().filter(|_| is_queued).map(queue_of)
@@ -51,7 +52,8 @@ impl Row {
         entries
     }
 
-    /// Returns the key that it would have in an index of due times.
+    /// Returns the message's key in an index sorted by `available_at`, with ties broken by the time it was parked.
+    /// Returns `None` if the message has no `available_at`.
     pub(crate) fn key_in(&self, keys: Keys<'_>, index: Index) -> Option<Vec<u8>> {
         let rank = time_bytes(self.pending.created_at);
         Some(keys.ranked(index, self.pending.available_at?, rank, self.id().as_bytes()))
@@ -63,14 +65,15 @@ pub(crate) fn is_due(pending: &PendingMessage, now: SystemTime) -> bool {
     pending.available_at.is_some_and(|time| time <= now)
 }
 
-/// Returns the time `now + delay`, as exactly as it is stored.
+/// Returns `now + delay`, rounded to the stored precision of one microsecond. The delay is capped at 1,000 years.
 pub(crate) fn time_after(now: SystemTime, delay: Duration) -> Result<SystemTime> {
     const MILLENNIUM: Duration = Duration::from_secs(31_556_952_000);
     time_of(micros(now + delay.min(MILLENNIUM)))
 }
 
 impl<K: KeyValue> KeyValueInbox<K> {
-    /// Returns a committed message with the true end of its lease, and with all parts up to `last`.
+    /// Reads a committed message without locking it, including all parts up to and including `last`. Renewals are
+    /// applied to its lease expiry.
     pub(crate) async fn peek_pending(
         &self,
         keys: Keys<'_>,
@@ -90,7 +93,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
         self.pages(range, 3).first().await
     }
 
-    /// Returns a message from a page, with the true end of its lease, and without its content.
+    /// Decodes a message, without its headers and payload, from a scanned page. Renewals are applied to its lease
+    /// expiry.
     pub(crate) fn pending_in(&self, keys: Keys<'_>, id: MessageId, page: &[Entry]) -> Result<Option<PendingMessage>> {
         let Some(Row { mut pending, .. }) = row_in(keys, id, page)? else {
             return Ok(None);
@@ -117,7 +121,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         value.map(|value| Row::read(self.keys, id, &value)).transpose()
     }
 
-    /// Returns the message if it meets a condition. It looks without a lock first, so that it waits for no handler.
+    /// Locks and returns a message if it satisfies `predicate`. We check without the lock first, to avoid waiting for
+    /// the handler of a message that does not match.
     pub(crate) async fn lock_row_if(
         &mut self,
         id: MessageId,
@@ -135,7 +140,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(None)
     }
 
-    /// Returns `None` if the message is missing, or another transaction has locked it.
+    /// Locks and returns a message without waiting. Returns `None` if the message is missing or another transaction has
+    /// locked it.
     pub(crate) async fn try_lock_row(&mut self, id: MessageId) -> Result<Option<Row>> {
         if self.try_lock(&self.keys.part(id, Part::Row)).await? {
             return self.lock_row(id).await;
@@ -143,15 +149,16 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(None)
     }
 
-    /// Adds the headers and the payload to a locked message.
+    /// Loads the headers and payload of a message whose row the caller has locked.
     pub(crate) async fn add_content(&mut self, message: &mut Message) -> Result<()> {
-        // A database that finds conflicts at the commit may show a later moment than for the row.
+        // An optimistic database only detects conflicts at commit, so the content may have been deleted since we read
+        // the row. Report that as a conflict.
         let gone = || Error::new(ErrorKind::Conflict, "another transaction has deleted the message");
         let content = self.lock(self.keys.part(message.id, Part::Content)).await?;
         format::read_content(&content.ok_or_else(gone)?, message)
     }
 
-    /// Changes or deletes a locked message.
+    /// Writes or deletes a message's row, and updates its index and queue entries. The caller must have locked the row.
     pub(crate) fn put_row(&mut self, id: MessageId, old: Option<&Row>, new: Option<&Row>) {
         let [before, after] = [old, new].map(|row| row.map_or(Vec::new(), |row| row.entries(self.keys)));
         for (key, _) in before.iter().filter(|entry| !after.contains(entry)) {
@@ -164,7 +171,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         if new.is_none() {
             self.write(self.keys.part(id, Part::Content), None);
         }
-        // A take looks at a running message when its lease ends.
+        // Tell the next dequeue to check this ordering key's queue by leaving a hint. A running message needs none,
+        // because dequeues find it in `Index::Running` when its lease expires.
         let needs_hint = new.is_none_or(|new| new.pending.state != Running);
         for (row, is_queued) in [(old, false), (new, true)] {
             let Some((row, queue)) = row.and_then(|row| Some((row, row.queue()?))) else {
@@ -179,13 +187,14 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         }
     }
 
-    /// Asks a take to look at a queue. With another `nonce`, it is another hint, which a take that is under way does not delete.
+    /// Writes a hint: a due-index entry that tells dequeues to check `queue` at `time`. A different `nonce` creates a
+    /// separate entry, which a dequeue that is already in progress will not delete.
     pub(crate) fn hint(&mut self, queue: &Queue, time: SystemTime, nonce: [u8; 16]) {
         let rank = std::array::from_fn(|index| queue[index]);
         self.write(self.keys.ranked(Index::Due, time, rank, &nonce), Some(queue.into()));
     }
 
-    /// Returns `false` if somebody holds a lease on the message.
+    /// Stores a message as pending. Returns `false` if someone holds an unexpired lease on it.
     pub(crate) async fn park(&mut self, message: &PendingMessage, delay: Duration) -> Result<bool> {
         let old = self.lock_row(message.message.id).await?;
         if let Some(old) = old.as_ref().filter(|old| old.is_held()) {
@@ -198,7 +207,7 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         }
         let mut earliest = micros(self.now);
         if let Some(key) = &message.ordering_key {
-            // The clock may have gone back.
+            // Sort the message after the last one with its ordering key, even if the clock has gone backward.
             let last = self.store.pages(self.keys.queue(&queue_of(key)), 1).descending();
             for (last, _) in last.first().await? {
                 earliest = earliest.max(micros(format::time_in_queue(&last)?) + 1);
@@ -208,7 +217,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         self.put_message(old.as_ref(), message, parked, delay).map(|()| true)
     }
 
-    /// Stores a locked message with its content. The time at which it is `parked` is its place in its queue.
+    /// Stores a message with its headers and payload. The caller must have locked its row. The `parked` time determines
+    /// the message's position among those with the same ordering key.
     pub(crate) fn put_message(
         &mut self,
         old: Option<&Row>,
@@ -233,13 +243,14 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(())
     }
 
-    /// Returns a token that is greater than all earlier ones of the message, even if it was deleted in between.
+    /// Returns a fencing token greater than all of the message's earlier tokens. Tokens follow the clock, so this holds
+    /// even if the message was deleted and parked again.
     pub(crate) fn next_token(&self, row: &Row) -> i64 {
         self.store
             .next_number(micros(self.now).max(row.token().saturating_add(1)))
     }
 
-    /// Returns a locked message with a new lease, and one more attempt.
+    /// Returns a copy of a locked row with a new fencing token, a new lease expiry and an incremented attempt count.
     pub(crate) fn with_new_lease(&self, old: &Row, duration: Duration) -> Result<Row> {
         let mut new = old.clone();
         let message = &mut new.pending.message;

@@ -1,4 +1,4 @@
-//! Lists and counts for operators. All of it reads committed entries, and locks nothing.
+//! Listings and counts for operators. These read only committed entries and take no locks.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -14,7 +14,7 @@ use crate::{KeyValue, KeyValueInbox};
 
 const PAGE: usize = 1_000;
 
-/// Beyond this number of records, the total is an estimate.
+/// We stop counting records after this many, and estimate the total instead.
 const MAX_COUNTED: u64 = 200_000;
 
 fn age_of(entry: &[u8], now: SystemTime) -> Result<Duration> {
@@ -52,7 +52,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
         Ok(counts)
     }
 
-    /// Assumes that the older records have come at the rate of those that were counted.
+    /// Extrapolates the total from a partial count, assuming that the older, uncounted records arrived at the same rate
+    /// as the counted ones.
     async fn estimate(&self, keys: Keys<'_>, counts: &mut RecordCounts, now: SystemTime) -> Result<()> {
         let age = |time| now.duration_since(time).unwrap_or_default().as_millis().max(1);
         let counted = counts.oldest.map_or(1, age);
@@ -80,9 +81,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
         Ok(RecordAges::new(oldest, newest))
     }
 
-    /// Returns the entry in [`Index::Age`] of the oldest record without a pending message.
+    /// Returns the [`Index::Age`] key of the oldest record that has no pending message.
     pub(crate) async fn oldest_processed(&self, keys: Keys<'_>) -> Result<Option<Vec<u8>>> {
-        // Usually, it is the first.
+        // Start with a page of one entry, because the oldest record usually has no pending message.
         let mut pages = self.pages(keys.index(Index::Age), 1);
         while let Some(page) = pages.next().await? {
             for (key, _) in self.likely_processed(keys, page).await? {
@@ -156,7 +157,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
                         self.peek_pending(keys, id_in(&key)?, Part::Renewal).await?,
                         time_in_entry(&key)?,
                     );
-                    // It may have changed since the scan.
+                    // The message may have changed since the index scan, so check its state and position again.
                     listed.extend(pending.filter(|pending| is_wanted(pending.state) && pending.created_at == parked));
                 }
             }

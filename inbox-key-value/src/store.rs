@@ -18,9 +18,9 @@ use crate::renew::Renewals;
 use crate::tx::{UnitOfWork, in_own_tx};
 use crate::{Clock, KeyValue, KeyValueTx, Scan, TransactionLimit};
 
-/// A complete store on a [`KeyValue`] database. Pass it to [`Inbox::new`](inbox_core::Inbox::new). Cheap to clone.
+/// A complete inbox store built on a [`KeyValue`] database. Pass it to [`Inbox::new`](inbox_core::Inbox::new).
 ///
-/// Create one per database and process, and clone it.
+/// Create one store per database and process, and share it by cloning. Clones are cheap.
 pub struct KeyValueInbox<K>(Arc<Shared<K>>);
 
 struct Shared<K> {
@@ -30,7 +30,7 @@ struct Shared<K> {
 }
 
 impl<K: KeyValue> KeyValueInbox<K> {
-    /// Creates the store, without using the database.
+    /// Creates the store. This does not access the database.
     pub fn new(database: K) -> Self {
         Self(Arc::new(Shared {
             database,
@@ -48,20 +48,20 @@ impl<K: KeyValue> KeyValueInbox<K> {
         &self.0.renewals
     }
 
-    /// Returns a token or a time of parking that this process has not used. They follow the clock, so that processes share no
-    /// counter.
+    /// Returns a number that is at least `at_least` and greater than any this store has returned before. It serves as a
+    /// fencing token or parking time. Callers derive `at_least` from the clock, so processes need no shared counter.
     pub(crate) fn next_number(&self, at_least: i64) -> i64 {
         self.0.last_number.fetch_max(at_least - 1, Ordering::Relaxed);
         self.0.last_number.fetch_add(1, Ordering::Relaxed) + 1
     }
 
-    /// Returns the time as exactly as it is stored.
+    /// Reads the database's clock, rounded to the stored precision of one microsecond.
     pub(crate) async fn clock(&self, tx: Option<&mut K::Tx>) -> Result<Clock> {
         let clock = self.database().clock(tx).await?;
         Ok(Clock::new(format::time_of(format::micros(clock.now))?, clock.timeline))
     }
 
-    /// Returns a committed value.
+    /// Reads the committed value of a key, without a transaction or lock.
     pub(crate) async fn peek(&self, key: Vec<u8>) -> Result<Option<Vec<u8>>> {
         let end = format::after(&key);
         Ok(self
@@ -191,7 +191,7 @@ impl<K: KeyValue> Transactions for KeyValueInbox<K> {
         };
         tx.enqueues.begin();
         let mut work = UnitOfWork::begin(self, tx, &first.group).await?;
-        // In the order of the ids, so that batches cannot deadlock.
+        // Claim the messages in id order, so that overlapping batches cannot deadlock.
         let mut indexes: Vec<usize> = (0..messages.len()).collect();
         indexes.sort_by_key(|&index| messages[index].0.message.id);
         let mut claims = vec![Claim::New; messages.len()];

@@ -1,8 +1,12 @@
-//! Chooses and leases due messages.
+//! Dequeuing (`Pending::take`): selects due messages and leases them.
 //!
-//! Scans only propose candidates, and each is decided under its lock. Whoever changes a message with an ordering key leaves a
-//! *hint* for its queue, and locks nothing else. Takes of one queue take turns at its list of holders, and delete the hints
-//! that they have seen before they looked. So no change goes unnoticed, and no waiting message is passed twice.
+//! Index scans only propose candidates. We check each candidate again under its row lock.
+//!
+//! Messages with the same ordering key form a queue. A transaction that changes a queued message does not lock the
+//! queue. It writes a *hint* instead: a due-index entry that tells dequeues to check that queue. Dequeues from one
+//! queue serialize on its holders key, which lists the messages leased last, and delete only the hints that they
+//! scanned before checking the queue. As a result, no change is missed, and dequeues do not keep skipping over the same
+//! waiting messages.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -18,10 +22,11 @@ use crate::rows::is_due;
 use crate::tx::{UnitOfWork, in_own_tx};
 use crate::{Entry, KeyValue, KeyValueInbox};
 
-/// What the lease of a locked message adds: its content, three entries of indexes, and an earlier renewal with its entry.
+/// The additional keys needed to lease a message whose row is already locked: its content, three index entries, and a
+/// previous renewal with its index entry.
 const KEYS_PER_LEASE: usize = 6;
 
-/// The entries that a transaction looks at, in this order.
+/// The index entries that a dequeue transaction examines: first expired leases (`running`), then due messages (`due`).
 #[derive(Clone, Copy)]
 struct Candidates<'c> {
     running: &'c [Entry],
@@ -46,34 +51,35 @@ impl Candidates<'_> {
     }
 }
 
-/// The result of one transaction.
+/// The result of one dequeue transaction.
 struct TakeResult {
     messages: Vec<PendingMessage>,
-    /// The number of candidates that it had room to look at.
+    /// How many candidates the transaction examined before it stopped, for example at the transaction size limit.
     examined: usize,
 }
 
-/// Messages that may be leased together.
+/// Messages to lease together: consecutive messages with one ordering key, or a single message without a key.
 struct LeaseBatch {
     queue: Option<Queue>,
-    /// The first is due. The others are its followers.
+    /// The locked rows to lease, in queue order. The first is the due message that started the batch.
     rows: Vec<Row>,
-    /// The next messages of the queue.
+    /// The ids of the next messages in the queue, which may still be added to the batch.
     next_ids: VecDeque<MessageId>,
-    /// The messages of the queue whose leases have expired, and must become invalid.
+    /// The queue's messages whose leases have expired. Leasing this batch must invalidate their fencing tokens.
     expired: Vec<Row>,
 }
 
-/// What a take has found in a queue.
+/// The result of checking a candidate message or an ordering key's queue for work.
 enum Inspection {
     Due(Box<LeaseBatch>),
-    /// Nothing can run until the queue gets another hint, or a lease ends.
+    /// Nothing can run until the queue changes (which writes a new hint) or a lease expires.
     Nothing,
-    /// Another transaction is changing it, and may roll back.
+    /// Another transaction is changing the queue. It may roll back, so we must keep the queue's hints and check again
+    /// later.
     Locked,
 }
 
-/// What is left of the limits of a [`Take`].
+/// The remaining message and byte budget of a [`Take`].
 struct Budget {
     messages: u32,
     bytes: usize,
@@ -102,7 +108,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
             .await?;
         let renewals = self.active_renewals(keys, end).await?;
         running.retain(|(key, _)| !renewals.covers(key));
-        // A queue can have several hints.
+        // Scan some extra entries. One ordering key can have several hints (reminders to check its queue) in the index,
+        // so not every entry yields a message.
         let mut pages = self.pages(keys.before(Index::Due, end), (take.limit as usize).saturating_add(32));
         loop {
             let due = pages.next().await?.unwrap_or_default();
@@ -118,7 +125,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
         }
     }
 
-    /// Runs transactions until one has leased a message, or all candidates are seen.
+    /// Runs dequeue transactions until one leases a message or all candidates have been examined. Halves the batch if a
+    /// transaction is too large.
     async fn take_among(
         &self,
         group: &ConsumerGroup,
@@ -150,7 +158,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
     ) -> Result<TakeResult> {
         let (messages, bytes) = (take.limit, take.bytes);
         let (mut budget, mut batches) = (Budget { messages, bytes }, Vec::new());
-        // For each queue that was looked at, whether its hints have done their job.
+        // For each queue that we inspected, whether we have acted on its hints (due-index reminders to check the queue)
+        // and can delete them.
         let mut hints_handled: HashMap<Queue, bool> = HashMap::new();
         let mut examined = 0;
         for (key, value) in running.iter().chain(due) {
@@ -174,7 +183,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
                     (batches, budget.messages) = (vec![batch], 0);
                     break;
                 }
-                // A message can have moved from one index to the other between the scans.
+                // Skip a message that is already selected. It can appear twice if it moved from the running index to
+                // the due index between our two scans.
                 Inspection::Due(batch)
                     if budget.has_capacity()
                         && batches.iter().all(|other| other.rows[0].id() != batch.rows[0].id()) =>
@@ -192,7 +202,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
             taken.extend(self.lease(&batch, renewals, take).await?);
         }
         for (key, value) in due {
-            // A hint for later is among them if the clock has gone back since the scan.
+            // Delete the hints that we have acted on, but keep any dated in the future. The scan can include those if
+            // the clock has gone backward since.
             let is_handled = hints_handled.get(&value[..]) == Some(&true) && format::time_in_entry(key)? <= self.now;
             if is_handled && self.tx.size.has_room_for(1) {
                 self.write(key.clone(), None);
@@ -211,7 +222,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         }))
     }
 
-    /// Returns the message if it is free, due, and still waiting or running in this queue.
+    /// Locks and returns a message if it is due, still waiting or running, and still in `queue`. Returns `None` without
+    /// waiting if another transaction has locked it.
     async fn lock_due(&mut self, id: MessageId, queue: Option<Queue>) -> Result<Option<Row>> {
         let is_active = |row: &Row| matches!(row.pending.state, inbox_core::PendingState::Waiting | Running);
         match self.try_lock_row(id).await? {
@@ -227,7 +239,7 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         }
         let mut expired = Vec::new();
         for holder in self.lock(key.clone()).await?.unwrap_or_default().chunks(16) {
-            // Without a lock first, because that would wait for a handler.
+            // Read the message without a lock first. Locking it would wait for its running handler.
             let id = id_in(holder)?;
             let seen = self.store.peek_pending(self.keys, id, Part::Renewal).await?;
             match seen.filter(|seen| seen.state == Running && seen.ordering_key.as_deref().map(queue_of) == Some(queue))
@@ -254,7 +266,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         if self.has_expired(&row).await? {
             return Ok(LeaseBatch::of(row, ids, expired));
         }
-        // A renewed lease is found through its first end, which has passed.
+        // The first message is not due yet, so schedule a hint to check the queue when it is. A renewed lease needs no
+        // hint: its original expiry has passed, so dequeues already find it in `Index::Running`.
         if let Some(time) = row.pending.available_at.filter(|time| self.now < *time) {
             self.hint(&queue, time, [0; 16]);
         }
@@ -273,7 +286,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(())
     }
 
-    /// Returns the messages with their previous states.
+    /// Leases the batch, and invalidates the other expired leases in its queue. The returned messages carry their new
+    /// leases but their previous states.
     async fn lease(
         &mut self,
         batch: &LeaseBatch,

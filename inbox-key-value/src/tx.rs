@@ -1,4 +1,4 @@
-//! [`KeyValueTx`], and [`UnitOfWork`]: one operation within it.
+//! Transactions: [`KeyValueTx`] wraps the database's transaction, and [`UnitOfWork`] is one operation within it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -13,17 +13,21 @@ use crate::format::{Index, Keys, PLACEHOLDER, StoredRecord};
 use crate::limit::{TxSize, is_too_large};
 use crate::{KeyValue, KeyValueInbox, TransactionLimit};
 
-/// An open transaction of a [`KeyValueInbox`]. It dereferences to your database's own. Dropping it rolls it back.
+/// An open transaction of a [`KeyValueInbox`]. It dereferences to your database's native transaction, and rolls back
+/// when dropped.
 pub struct KeyValueTx<T> {
     pub(crate) inner: T,
-    /// The records of settled messages. They get their time at the commit, so that duplicates do not wait for a handler.
+    /// The messages settled (finished) in this transaction. We refresh their record timestamps only at commit, because
+    /// locking the records earlier would make duplicates wait for the handler.
     pub(crate) settled: Vec<Key>,
-    /// The places in queues that this transaction has filled or left. A scan does not show them yet.
+    /// The ordering-key queue entries that this transaction has added (`true`) or removed (`false`). Scans do not show
+    /// them until it commits.
     pub(crate) queued: BTreeMap<Vec<u8>, bool>,
     pub(crate) enqueues: UnfinishedEnqueues,
-    /// Lives as long as the transaction is open.
+    /// Dropped when the transaction ends. Lease renewal holds weak references to it, to tell whether the transaction is
+    /// still open.
     pub(crate) liveness: Arc<()>,
-    /// Tells its hints from those of all other transactions.
+    /// Makes the keys of this transaction's hints (due-index reminders to check a queue) unique across transactions.
     pub(crate) nonce: uuid::Uuid,
     pub(crate) size: TxSize,
 }
@@ -62,7 +66,8 @@ impl<T> fmt::Debug for KeyValueTx<T> {
     }
 }
 
-/// Locks keys of one group at one time, and collects writes until it is [finished](Self::finish).
+/// One store operation on one consumer group, inside a transaction. It reads the clock once, locks keys as it goes, and
+/// buffers writes until [`finish`](Self::finish) is called.
 pub(crate) struct UnitOfWork<'w, K: KeyValue> {
     pub(crate) store: &'w KeyValueInbox<K>,
     pub(crate) tx: &'w mut KeyValueTx<K::Tx>,
@@ -70,7 +75,8 @@ pub(crate) struct UnitOfWork<'w, K: KeyValue> {
     pub(crate) now: SystemTime,
     pub(crate) timeline: String,
     writes: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// Locked keys without a value. The database may have inserted a row for each.
+    /// Locked keys that had no value. The database may have inserted an empty row to lock each of them, so `finish`
+    /// deletes those that we did not write.
     absent: BTreeSet<Vec<u8>>,
 }
 
@@ -113,7 +119,8 @@ impl<'w, K: KeyValue> UnitOfWork<'w, K> {
         self.writes.insert(key, value);
     }
 
-    /// Sends the writes to the database. Returns whether there were any.
+    /// Flushes the buffered writes to the database. Returns whether the operation wrote anything, not counting the
+    /// cleanup of absent keys.
     pub(crate) async fn finish(mut self) -> Result<bool> {
         let has_writes = !self.writes.is_empty();
         for key in self.absent {
@@ -134,7 +141,8 @@ impl<'w, K: KeyValue> UnitOfWork<'w, K> {
             .transpose()
     }
 
-    /// Writes or deletes a locked record.
+    /// Writes or deletes a record and its index entry. Deleting a record also deletes its stored answer. The caller
+    /// must have locked the record.
     pub(crate) fn put_record(&mut self, id: MessageId, old: Option<StoredRecord>, new: Option<StoredRecord>) {
         if let Some(old) = old {
             self.write(self.keys.entry(Index::Age, old.at, id), None);
@@ -147,9 +155,10 @@ impl<'w, K: KeyValue> UnitOfWork<'w, K> {
     }
 }
 
-/// Runs `$body` with a [`UnitOfWork`] in a transaction of its own, and again after a conflict. Commits if it has written anything.
+/// Runs `$body` with a [`UnitOfWork`] in a new transaction, retrying on conflicts. Commits if the body wrote anything,
+/// and rolls back otherwise.
 ///
-/// This is a macro, because the future of an async closure cannot be declared `Send`.
+/// This is a macro because the future returned by an async closure cannot be declared `Send`.
 macro_rules! in_own_tx {
     ($store:expr, $group:expr, |$work:ident| $body:expr) => {
         $crate::tx::retry_on_conflict(|| async {
@@ -159,7 +168,8 @@ macro_rules! in_own_tx {
             if $work.finish().await? {
                 inbox_core::Transactions::commit($store, tx).await?;
             } else {
-                // Otherwise, the caller's next step could still meet the locks.
+                // Await the rollback instead of dropping the transaction. Otherwise the caller's next operation could
+                // run into locks that have not been released yet.
                 $store.database().rollback(tx.inner).await?;
             }
             Ok(result)
@@ -169,8 +179,8 @@ macro_rules! in_own_tx {
 }
 pub(crate) use in_own_tx;
 
-/// Runs `$body` for each item of a slice, in as few transactions [of their own](alone) as the database's limit allows. Returns one
-/// answer per item. After an error, the earlier transactions stay committed.
+/// Runs `$body` for each item of a slice, using as few [transactions](in_own_tx) as the database's size limit allows.
+/// Returns one result per item. If a transaction fails, the earlier ones stay committed.
 macro_rules! for_each_chunked {
     ($store:expr, $group:expr, $items:expr, |$work:ident, $item:pat_param| $body:expr) => {{
         let items = &$items[..];
@@ -191,7 +201,8 @@ macro_rules! for_each_chunked {
 }
 pub(crate) use for_each_chunked;
 
-/// Collects `count` answers. `part` gets the places of those that are missing, and answers at least the first.
+/// Collects `count` results by calling `part` with the range of indexes that still need one. `part` must return results
+/// for a non-empty prefix of that range. Halves the range if the transaction is too large.
 pub(crate) async fn in_chunks<T, F: Future<Output = Result<Vec<T>>>>(
     count: usize,
     part: impl Fn(Range<usize>) -> F,
