@@ -1,4 +1,4 @@
-//! [`AnyDatabase`]: a database for the small trait, which the laws can watch and disturb.
+//! [`AnyDatabase`]: a type-erased [`KeyValue`] database that lets tests count calls, inject faults and shift the clock.
 
 use std::any::Any;
 use std::error::Error as StdError;
@@ -12,18 +12,18 @@ use inbox_key_value::{Clock, Entry, KeyValue, Scan, TransactionLimit, Write};
 
 pub(crate) type AnyTx = Box<dyn Any + Send>;
 
-/// What all processes of a fixture share.
+/// Fault injection state and call counters, shared by all connections that a fixture opens.
 #[derive(Default)]
 pub(crate) struct Controls {
     pub(crate) clock_ahead: Duration,
     pub(crate) calls: Calls,
-    /// The next begin or scan fails with this kind.
+    /// If set, the next `begin` or `scan` fails with this error kind.
     pub(crate) next_failure: Option<ErrorKind>,
-    /// It runs when the next scan has read its entries.
+    /// A hook that runs once, after the next scan has read its entries but before the scan returns.
     pub(crate) after_next_scan: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
 }
 
-/// How often some of the methods were called.
+/// Call counts for selected [`KeyValue`] methods.
 #[derive(Debug, Default)]
 pub(crate) struct Calls {
     pub(crate) begins: usize,
@@ -32,7 +32,7 @@ pub(crate) struct Calls {
     pub(crate) classifications: usize,
 }
 
-/// A database of any type.
+/// A type-erased [`KeyValue`] database with test hooks.
 #[doc(hidden)]
 pub struct AnyDatabase {
     inner: Box<dyn KeyValue<Tx = AnyTx>>,
@@ -134,7 +134,7 @@ impl KeyValue for AnyDatabase {
     }
 }
 
-/// Hides the type of a database's transactions.
+/// Erases a database's transaction type by boxing each transaction.
 struct Boxed<K>(K);
 
 #[async_trait]

@@ -1,9 +1,9 @@
-//! Which laws apply to a store.
+//! Decides which laws (conformance tests) apply to a store.
 
 use crate::Law;
 use crate::context::Context;
 
-/// Returns the fixture's reason why it cannot run the law, or one that the law builds on.
+/// Returns the fixture's reason for skipping `law` or any law that it builds on, or `None` if `law` should run.
 pub(crate) fn skip_reason(law: Law, cx: &Context) -> Option<String> {
     let mut bases = builds_on(law).iter();
     cx.fixture()
@@ -15,8 +15,11 @@ pub(crate) fn can_test(law: Law, cx: &Context) -> bool {
     skip_reason(law, cx).is_none()
 }
 
-/// Returns whether the store must have what the law tests. A fixture that promises all laws but some cannot mean those that
-/// were added after it, or that need a method of the fixture.
+/// Returns whether the fixture promises the capability that `law` tests, so that lacking it is a failure instead of a
+/// skip.
+///
+/// The laws listed here never count as promised. A fixture that promises "all laws except these" cannot have meant laws
+/// that were added after it was written, or laws that need an optional fixture method.
 pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
     !matches!(
         law,
@@ -33,7 +36,7 @@ pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
     ) && cx.fixture().promises(law)
 }
 
-/// The laws for the required methods of `Pending`.
+/// The laws that test the required methods of `Pending`.
 const PENDING: &[Law] = &[
     Law::Park,
     Law::Take,
@@ -47,7 +50,8 @@ pub(crate) fn needs_pending(law: Law) -> bool {
     PENDING.contains(&law) || law == Law::Retention || builds_on(law).iter().copied().any(needs_pending)
 }
 
-/// A fixture cannot name laws that were added after it, so these inherit its reasons.
+/// Returns the laws that `law` depends on. A fixture cannot opt out of laws that were added after it was written, so a
+/// law is also skipped when the fixture opts out of one of these.
 const fn builds_on(law: Law) -> &'static [Law] {
     match law {
         Law::TakeBatch

@@ -1,4 +1,4 @@
-//! [`Capability`], an optional part of a store.
+//! [`Capability`], an optional store feature.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use crate::Law;
 /// Generates [`Capability`] from `Variant "name" [laws] "what users lose without it";`.
 macro_rules! capabilities {
     ($($(#[$doc:meta])* $capability:ident $name:literal [$($law:ident),*] $loss:literal;)*) => {
-        /// An optional part of a store. A store that lacks it still keeps the guarantee.
+        /// An optional store feature. A store without it still keeps the inbox's guarantee.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum Capability {
@@ -15,7 +15,7 @@ macro_rules! capabilities {
         }
 
         impl Capability {
-            /// All capabilities, in the order in which the guide adds them.
+            /// All capabilities, in the order in which the guide introduces them.
             pub const ALL: &'static [Self] = &[$(Self::$capability),*];
 
             /// Returns the name that the report prints.
@@ -25,14 +25,16 @@ macro_rules! capabilities {
                 }
             }
 
-            /// Returns the laws that test the capability. A store has it if the first of them applies.
+            /// Returns the laws that test this capability. A store has the capability if the first law in the list
+            /// applies to it.
             pub const fn laws(self) -> &'static [Law] {
                 match self {
                     $(Self::$capability => &[$(Law::$law),*],)*
                 }
             }
 
-            /// Returns what users lose if the store lacks the capability, as the rest of "Without it, ..".
+            /// Returns what users lose if the store lacks this capability, phrased to complete the sentence "Without
+            /// it, ...".
             pub const fn without_it(self) -> &'static str {
                 match self {
                     $(Self::$capability => $loss,)*
@@ -43,7 +45,7 @@ macro_rules! capabilities {
 }
 
 capabilities! {
-    /// A record can hold an answer for duplicates.
+    /// A record can store the handler's result (a stored answer), which is returned for duplicates.
     Answers "answers" [Answers]
         "`process_with_answer` and the HTTP layer do not work";
     /// The store implements [`Pending`](inbox_core::Pending).
@@ -53,25 +55,25 @@ capabilities! {
         Durations, Sizes, Backlogs
     ]
         "failed messages return to the broker forever, and there are no dead letters, leases, ordering keys or outbox";
-    /// No commit stores the record of a failed enqueue without its message.
+    /// A commit after a failed enqueue never stores the record without its message.
     WholeEnqueues "whole enqueues" [EnqueueFailed]
         "a caller that ignores a failed enqueue and commits can lose that message";
-    /// A dead letter can hold back the later messages with its ordering key.
+    /// A dead letter can block later messages that have the same ordering key.
     BlockingKeys "blocking keys" [Blocking]
         "dead letters cannot block their ordering key";
-    /// A message can wait without using an attempt.
+    /// A message can be postponed without counting as an attempt.
     Postponing "postponing" [Postpone]
         "postponing a message uses an attempt";
     /// The store implements [`Checkpoints`](inbox_core::Checkpoints).
     Checkpoints "checkpoints" [Checkpoints]
         "lost commits go unnoticed, records must outlive every replay, and operators cannot pause a group";
-    /// The store lists its groups, and counts their records.
+    /// The store can list its consumer groups and count their records.
     Statistics "statistics" [Statistics]
         "operators see no groups or numbers, and the web page does not work";
-    /// The store knows the ages of its oldest and newest record.
+    /// The store can report the ages of a group's oldest and newest records.
     RecordAges "record ages" [RecordAges]
         "a consumer does not purge from its start, or report the age of the oldest record";
-    /// The store counts what a purge would delete.
+    /// The store can count the records that a purge would delete.
     PurgePreview "purge preview" [CountOld]
         "operators cannot see what a purge would delete";
     /// Operators can replace the content of a pending message.
@@ -80,19 +82,19 @@ capabilities! {
     /// Operators can undo a discard.
     Restore "restore" [Restore]
         "operators can undo a discard only by a retry";
-    /// A take ends when its payloads have enough bytes.
+    /// A dequeue (`take`) stops once the payloads reach the requested byte limit.
     SmallTakes "small takes" [TakeBytes]
         "a take of large messages needs much memory";
-    /// Interrupted messages are taken together if the caller allows it.
+    /// Messages whose last run was interrupted can be dequeued in one batch, if the caller does not need them isolated.
     JointTakes "joint takes" [TakeTogether]
         "after a crash, a relay takes its messages one by one";
-    /// Enqueuing the id of a running message does not wait for its handler.
+    /// Enqueuing the id of a running message does not wait for that message's handler.
     PromptEnqueues "prompt enqueues" [EnqueueRunning]
         "enqueuing a running message waits for its handler, and can deadlock with it";
-    /// Batches lock the ids that they enqueue in one order.
+    /// Batch enqueues lock their ids in a consistent order, which prevents deadlocks.
     OrderedLocks "ordered locks" [EnqueueLocks]
         "batches that enqueue the same ids can deadlock";
-    /// A commit wakes the consumers of other processes.
+    /// A commit notifies consumers in other processes, so they need not wait for their next poll.
     WakeUps "wake-ups" [Listen]
         "a consumer finds the messages of other processes only at its next poll";
 }
@@ -103,14 +105,15 @@ impl fmt::Display for Capability {
     }
 }
 
-/// What the suite has found out about a [`Capability`].
+/// The suite's verdict on a [`Capability`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Support {
-    /// The store has it, and obeys all its laws that apply.
+    /// The store has the capability and passes all of its applicable laws.
     Passed,
-    /// The store breaks one of its laws, or lacks it although the fixture [promises](crate::Fixture::promises) it.
+    /// The store fails one of the capability's laws, or lacks a capability that the fixture
+    /// [promises](crate::Fixture::promises).
     Failed,
-    /// The store lacks it, or the fixture [cannot](crate::Fixture::cannot) test it.
+    /// The store lacks the capability, or the fixture [cannot](crate::Fixture::cannot) test it.
     Absent,
 }
 

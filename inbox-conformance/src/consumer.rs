@@ -1,4 +1,4 @@
-//! [`Consumer`], which claims and processes messages for the laws.
+//! [`Consumer`], the simulated consumer through which tests claim and process messages.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,13 +8,14 @@ use crate::Law;
 use crate::context::{Check, Context, Problem, Tasks, UNKNOWN_CAUSE, describe, effect_of, expect, group_named};
 use crate::erased::{Store, Tx};
 
-/// A consumer process: a store with its own connections, and a consumer group.
+/// A simulated consumer process: a store with its own connections, and a consumer group.
 #[derive(Clone)]
 pub(crate) struct Consumer {
     pub(crate) cx: Context,
     pub(crate) store: Store,
     pub(crate) group: ConsumerGroup,
-    /// Whether to claim messages with `try_claim_batch` instead of `try_claim`, and to do the same in other operations.
+    /// Whether to call the store's batch methods, such as `try_claim_batch`, instead of the single-message ones, such
+    /// as `try_claim`.
     pub(crate) in_batches: bool,
     isolation: Option<String>,
 }
@@ -33,7 +34,7 @@ impl Context {
     }
 }
 
-/// Methods without a doc comment log a step, and then call the store's method of the same name.
+/// Methods without a doc comment log a test step and then call the store method of the same name.
 impl Consumer {
     pub(crate) const fn new(cx: Context, store: Store, group: ConsumerGroup) -> Self {
         Self {
@@ -45,8 +46,8 @@ impl Consumer {
         }
     }
 
-    /// Returns two copies of this consumer. One claims with `try_claim`, the other with `try_claim_batch`. Both must
-    /// behave the same.
+    /// Returns two clones of this consumer: one claims with `try_claim`, the other with `try_claim_batch`. Tests run
+    /// both, because the two methods must behave identically.
     pub(crate) fn with_both_methods(&self) -> [Self; 2] {
         [false, true].map(|in_batches| Self {
             in_batches,
@@ -109,7 +110,7 @@ impl Consumer {
         }
     }
 
-    /// Claims a message, and checks that the answer is New.
+    /// Claims a message and checks that the result is `New`.
     pub(crate) async fn claim_new(&self, tx: &mut Tx, delivery: impl Into<Delivery>) -> Check {
         let claim = self.claim(tx, delivery).await?;
         expect(claim.is_new(), "New", claim_name(&claim))
@@ -120,7 +121,7 @@ impl Consumer {
         Ok(self.try_claim_batch(tx, ids).await?)
     }
 
-    /// Logs no step, and returns the store's own error.
+    /// Claims a batch without logging a test step, and returns the store's error unconverted.
     pub(crate) async fn try_claim_batch(&self, tx: &mut Tx, ids: &[MessageId]) -> Result<Vec<Claim>> {
         let deliveries: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
         self.store.try_claim_batch(tx, &self.group, &deliveries).await
@@ -155,7 +156,7 @@ impl Consumer {
         self.cx.retry(|| self.store.find(&key)).await
     }
 
-    /// Reads the store's clock, through the record of a new message in another group.
+    /// Reads the store's clock by processing a new message in a separate group and returning its record's timestamp.
     pub(crate) async fn now(&self) -> Check<SystemTime> {
         let (reader, id) = (self.of_group("now"), self.cx.new_id());
         let _new = reader.process(id).await?;
@@ -163,7 +164,7 @@ impl Consumer {
         time.ok_or_else(|| Problem::new("a record with a time", "none").because(UNKNOWN_CAUSE))
     }
 
-    /// Checks how many of these messages have a record.
+    /// Checks that exactly `count` of these messages have a record.
     pub(crate) async fn expect_records(&self, ids: &[MessageId], count: usize) -> Check {
         let mut found = 0;
         for &id in ids {
@@ -173,7 +174,7 @@ impl Consumer {
         expect(found == count, expected, found)
     }
 
-    /// Runs one step of a purge, and moves its cursor.
+    /// Runs one step of a purge and advances `purge.cursor` for the next step.
     pub(crate) async fn purge_step(&self, purge: &mut Purge) -> Check<Purged> {
         purge.follows_cursors = true;
         let step = self.cx.retry(|| self.store.purge(purge)).await?;
@@ -194,7 +195,7 @@ impl Consumer {
         Ok(true)
     }
 
-    /// Forgets a message, and expects this answer.
+    /// Calls `forget` for a message and checks that it returns `expected`.
     pub(crate) async fn forget(&self, id: MessageId, expected: bool) -> Check {
         self.cx.step(format!("called forget for message {id}"));
         let key = self.key(id);
@@ -202,10 +203,10 @@ impl Consumer {
         expect(forgotten == expected, expected.to_string(), forgotten)
     }
 
-    /// Processes a message as an application does: claims it, writes its effect, and commits. Tries again after
-    /// `InFlight` and after retryable errors. Returns `New` or `Duplicate`.
+    /// Processes a message as an application would: claims it, writes its effect and commits. Retries after `InFlight`
+    /// and after retryable errors, so the result is `New` or `Duplicate`.
     ///
-    /// Logs no steps, because it may run at the same time as the law.
+    /// Does not log test steps, because it may run in a background task while the test is logging its own.
     pub(crate) async fn process(&self, delivery: impl Into<Delivery>) -> Check<Claim> {
         let delivery = delivery.into();
         loop {
@@ -246,7 +247,7 @@ impl Consumer {
                     .fixture
                     .write_effect(&mut tx, &effect_of(delivery.id()))
                     .await;
-                // Give other consumers time to run.
+                // Keep the transaction open briefly, so that concurrent consumers overlap with it.
                 tokio::time::sleep(Duration::from_millis(1)).await;
                 written.map(|()| Claim::New)
             }
@@ -256,14 +257,15 @@ impl Consumer {
             Ok(Claim::New) => self.store.commit(tx).await.map(|()| Claim::New),
             Ok(claim) => self.store.rollback(tx).await.map(|()| claim),
             Err(error) => {
-                // The database may have ended the transaction already.
+                // Ignore rollback errors: the database may already have aborted the transaction.
                 let _ = self.store.rollback(tx).await;
                 Err(error)
             }
         }
     }
 
-    /// Processes a message, and checks that it was new. Then checks that it is a duplicate and has one effect.
+    /// Processes a message and checks that it is new. Then checks that a redelivery is a duplicate, and that the effect
+    /// was committed exactly once.
     pub(crate) async fn expect_new(&self, id: MessageId) -> Check {
         self.cx.step(format!("processed message {id}"));
         let claim = self.process(id).await?;
@@ -293,7 +295,7 @@ impl Consumer {
     }
 }
 
-/// Lets several consumers process the same message at once, and checks that exactly one of them commits.
+/// Has several consumers process the same message concurrently, and checks that exactly one of them commits.
 pub(crate) async fn race(consumers: Vec<Consumer>, id: MessageId) -> Check {
     let cx = consumers[0].cx.clone();
     cx.step(format!("{} consumers processed message {id} at once", consumers.len()));
@@ -306,7 +308,7 @@ pub(crate) async fn race(consumers: Vec<Consumer>, id: MessageId) -> Check {
     cx.expect_effects(id, 1).await
 }
 
-/// Returns the name of an answer.
+/// Returns the name of the claim's variant, for failure reports.
 pub(crate) const fn claim_name(claim: &Claim) -> &'static str {
     match claim {
         Claim::New => "New",
@@ -315,7 +317,7 @@ pub(crate) const fn claim_name(claim: &Claim) -> &'static str {
     }
 }
 
-/// Checks the answers to a batch.
+/// Checks that the results of a batch claim have the expected variant names, in order.
 pub(crate) fn expect_claims<'a>(claims: &[Claim], expected: impl IntoIterator<Item = &'a str>) -> Check {
     let expected: Vec<&str> = expected.into_iter().collect();
     let got: Vec<&str> = claims.iter().map(claim_name).collect();

@@ -1,10 +1,10 @@
-//! Items that only exist so that older programs still compile.
+//! Deprecated items, kept so that existing code still compiles.
 
 use crate::{Law, Report};
 
 impl Law {
-    /// Returns the [promise](Self::promise) that a store has broken if this law fails. The mistake behind that depends
-    /// on the case, and is in [`Failure::likely_cause`](crate::Failure::likely_cause).
+    /// Returns the [promise](Self::promise) that a store breaks if it fails this law. The underlying mistake depends on
+    /// the test case, and is reported in [`Failure::likely_cause`](crate::Failure::likely_cause).
     #[deprecated(note = "use `Failure::likely_cause`")]
     pub const fn usual_mistakes(self) -> &'static str {
         self.promise()

@@ -1,4 +1,5 @@
-//! Looks for a mistake that breaks many laws, because none of them could name it.
+//! Root cause analysis after a failure. Some defects, such as stale reads or a coarse clock, break many tests, and no
+//! single test can identify them.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::laws::required::time;
 
 const STALE_READS: &str = "reads or scans miss the latest commits, as they do on a stale replica or in a cache";
 
-/// Returns a mistake for which there is evidence, after `law` has failed.
+/// Probes the store for a general defect that would explain why `law` failed. Returns `None` if there is no evidence of
+/// one.
 pub(crate) async fn root_cause(law: Law, cx: &Context) -> Option<String> {
     if has_stale_reads(cx).await.unwrap_or(false) {
         return Some(STALE_READS.into());
@@ -33,7 +35,7 @@ async fn has_coarse_clock(cx: &Context) -> Check<bool> {
     time::is_coarse(&cx.consumer("diagnosis").await?).await
 }
 
-/// The evidence is a record that a claim sees before a look-up does.
+/// Detects stale reads: a committed record that a claim already sees, but that `find` only returns later.
 async fn has_stale_reads(cx: &Context) -> Check<bool> {
     let (writer, reader) = (cx.consumer("diagnosis").await?, cx.consumer("diagnosis").await?);
     let mut missed = None;
@@ -47,7 +49,7 @@ async fn has_stale_reads(cx: &Context) -> Check<bool> {
     }
     let Some(id) = missed else { return Ok(false) };
     for _ in 0..60 {
-        // Some replicas only catch up with further commits.
+        // Keep writing, because some database replicas only catch up when further commits arrive.
         writer.process_all(&[cx.new_id()]).await?;
         tokio::time::sleep(Duration::from_millis(50)).await;
         if reader.find(id).await?.is_some() {

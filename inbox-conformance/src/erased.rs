@@ -44,7 +44,8 @@ pub(crate) trait WholeStore: InboxStore<Tx = Tx> + Transactions + Upkeep {}
 impl<S: Transactions + Upkeep> WholeStore for Erased<S> {}
 
 impl Store {
-    /// Like the store's own method, but the laws can rely on one answer per delivery.
+    /// Calls the store's `try_claim_batch` and checks the length of the result, so that tests can rely on one claim per
+    /// delivery.
     pub(crate) async fn try_claim_batch(
         &self,
         tx: &mut Tx,
@@ -69,7 +70,7 @@ impl Deref for Store {
     }
 }
 
-/// Those methods of a [`Fixture`] that take a store, for one store.
+/// The [`Fixture`] methods that take a store argument, bound to one store.
 #[async_trait]
 pub(crate) trait StoreFixture: Send + Sync {
     async fn begin_at(&self, level: &str) -> Result<Tx>;
@@ -161,7 +162,7 @@ impl<F: Fixture> StoreFixture for WithStore<F> {
 
     async fn write_effect(&self, tx: &mut Tx, name: &str) -> Result<()> {
         let written = self.fixture.write_effect(&self.store, tx.get(), name).await;
-        // Sets the kind in the same way as `Inbox::process` does for a handler's error.
+        // Let the store classify the error, as `Inbox::process` does with a handler's error.
         written.map_err(|error| {
             let mut causes = std::iter::successors(Some(&error as &(dyn StdError + 'static)), |&link| link.source());
             match causes.find_map(|cause| self.store.classify(cause)) {

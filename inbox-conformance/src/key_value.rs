@@ -1,4 +1,4 @@
-//! [`KeyValueFixture`], the fixture of every store for the small trait.
+//! [`KeyValueFixture`], a ready-made fixture for any store built on the [`KeyValue`] trait.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use crate::any_database::{AnyDatabase, AnyTx};
 use crate::{Fixture, Law};
 
-/// The first byte of the keys that the suite writes itself.
+/// The first byte of the keys that the suite writes for its own use. The inbox's keys begin with 0 or 1.
 pub(crate) const SUITE_KEY_PREFIX: u8 = 2;
 
 pub(crate) const NOT_REALLY_EMBEDDED: &str = "`is_embedded` returns true, but other processes can open the database; they do not \
@@ -22,7 +22,8 @@ pub(crate) const NOT_REALLY_EMBEDDED: &str = "`is_embedded` returns true, but ot
 
 type OpenFuture = Pin<Box<dyn Future<Output = Result<AnyDatabase>> + Send>>;
 
-/// A complete [`Fixture`] for a [`KeyValue`] database. It writes the effects into the same map, and moves the clock itself.
+/// A ready-made [`Fixture`] for a [`KeyValue`] database. It writes effects to the same key space as the inbox, and
+/// simulates advancing the database's clock.
 ///
 /// ```no_run
 /// # use inbox_conformance::KeyValueFixture;
@@ -32,18 +33,23 @@ type OpenFuture = Pin<Box<dyn Future<Output = Result<AnyDatabase>> + Send>>;
 /// # }
 /// ```
 pub struct KeyValueFixture {
-    /// An embedded database, which can be opened only once.
+    /// The store shared by all `connect` calls if the database is embedded, because such a database can be opened only
+    /// once.
     embedded: Mutex<Option<KeyValueInbox<AnyDatabase>>>,
-    /// It reads the effects.
+    /// A separate store through which `count_effects` reads committed effects.
     observer: tokio::sync::OnceCell<KeyValueInbox<AnyDatabase>>,
     server: Option<SocketAddr>,
-    /// It gets the address of the proxy, if it is to use one. Last, because it may own the database's folder.
+    /// Opens the database, through the given proxy address if there is one. Declared last so that it is dropped last,
+    /// because the closure may own the database's directory.
     open: Box<dyn Fn(Option<SocketAddr>) -> OpenFuture + Send + Sync>,
 }
 
 impl KeyValueFixture {
-    /// `open` opens the same **new, empty** database each time, with connections of its own, as another process would. It is
-    /// called only once if the database [is embedded](KeyValue::is_embedded). It is dropped with the fixture.
+    /// Creates a fixture for the **new, empty** database that `open` opens.
+    ///
+    /// Each call to `open` must open that same database with its own connections, as another process would. If the
+    /// database [is embedded](KeyValue::is_embedded), `open` is called only once. The closure is dropped with the
+    /// fixture.
     ///
     /// For a database with a server, use [`on_server`](Self::on_server), which tests more.
     pub fn new<K: KeyValue, F>(open: impl Fn() -> F + Send + Sync + 'static) -> Self
@@ -53,10 +59,11 @@ impl KeyValueFixture {
         Self::with(None, move |_| open())
     }
 
-    /// Like [`new`](Self::new), for a database whose server has this address. The suite then also
-    /// [cuts connections](Law::Network), and checks that the database does not call itself embedded.
+    /// Like [`new`](Self::new), for a database server at `address`. The suite then also tests [broken
+    /// connections](Law::Network), and checks that the database does not claim to be embedded.
     ///
-    /// `open` gets the address of the server, or of a proxy for it on 127.0.0.1. It must connect to no other.
+    /// `open` receives either the server's address or that of a proxy on 127.0.0.1. It must connect only to that
+    /// address.
     pub fn on_server<K: KeyValue, F>(
         address: SocketAddr,
         open: impl Fn(SocketAddr) -> F + Send + Sync + 'static,
@@ -131,7 +138,8 @@ impl Fixture for KeyValueFixture {
         Ok(store.database().scan(scan).await?.len() as u64)
     }
 
-    /// With one writer, an enqueue waits for each handler.
+    /// Promises every capability except notifications and non-blocking enqueues. In a single-writer database, an
+    /// enqueue has to wait for any running handler.
     fn promises(&self, law: Law) -> bool {
         !matches!(law, Law::Listen | Law::EnqueueRunning)
     }

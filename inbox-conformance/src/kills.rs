@@ -1,4 +1,4 @@
-//! [`kill_test`]: kills processes that use a store, and checks that each effect is there once.
+//! [`kill_test`]: kills processes while they use a store, and checks that each effect is committed exactly once.
 
 use std::env;
 use std::io::{BufRead, BufReader, Read};
@@ -17,25 +17,30 @@ use crate::erased::erase;
 use crate::key_value::NOT_REALLY_EMBEDDED;
 use crate::run::block_on;
 
-/// Tells a process its place, and the number of its first message.
+/// The environment variable that makes a process a worker. Its value is the database namespace and the number of the
+/// worker's first message.
 const WORKER_ENV: &str = "INBOX_KILL_TEST_WORKER";
 const ACKNOWLEDGED: &str = "acknowledged ";
 const LEASE: Duration = Duration::from_millis(300);
 
-/// Kills processes while they use a store, and then checks that no effect is lost or repeated. Call it as the only statement
-/// of a `#[test]`, which it starts again in `processes` processes at a time. Pass 1 for an embedded database.
+/// Kills processes while they use a store, and then checks that no effect was lost or repeated.
 ///
-/// `open` gets a name of lowercase letters, digits and `_`, such as for a file or a schema. It must open **the same place for the
-/// same name**, and create it if it is missing. The test's own process opens it last, so its fixture may remove the place.
+/// Call this as the only statement of a `#[test]`. It runs that test again in child processes, `processes` at a time.
+/// Pass 1 for an embedded database.
 ///
-/// Each message has an effect, and enqueues a second one if the store keeps pending messages. The test runs for five seconds, or
-/// as many as the environment variable `INBOX_KILL_TEST_SECONDS` says. It kills no server, so it cannot show that commits
-/// survive a power failure.
+/// `open` receives a name made of lowercase letters, digits and `_`, suitable for a file or schema. It must open **the
+/// same namespace for the same name**, creating it if necessary. The parent process opens the namespace last, so its
+/// fixture may remove it.
+///
+/// Each message writes an effect and, if the store supports pending messages, enqueues a second message. The test runs
+/// for five seconds, unless the `INBOX_KILL_TEST_SECONDS` environment variable sets another duration. It never kills
+/// the database server, so it cannot show that commits survive a power failure.
 ///
 /// # Panics
 ///
-/// Panics if an effect is lost or repeated, if a process ends by itself, or if the test does not run in a thread of its name.
-/// Also panics if a database [is embedded](KeyValue::is_embedded), but a second process can use it.
+/// Panics if an effect is lost or repeated, if a child process exits on its own, or if the current thread is not named
+/// after the test. Also panics if a database claims to be [embedded](KeyValue::is_embedded) but a second process can
+/// use it.
 pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
     let consumer = async move |namespace: &str| {
         Context::new(erase(open(namespace).await), false)
@@ -48,7 +53,7 @@ pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
         .as_deref()
         .and_then(|text| text.split_once(' '))
     {
-        // Standard input closes when the test ends, even if that is killed.
+        // Exit when stdin closes. That happens when the parent test process ends, even if it is killed.
         std::thread::spawn(|| std::process::exit(std::io::stdin().read(&mut [0]).map_or(1, |_| 0)));
         let problem = block_on(async { work(&consumer(namespace).await?, first.parse().unwrap_or(1)).await });
         panic!("{problem:?}");
@@ -85,7 +90,7 @@ pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
     }
 }
 
-/// Starts a worker. Also returns the numbers of the messages that it acknowledges.
+/// Spawns a worker process. Returns the child and an iterator over the message numbers that it acknowledges.
 fn start(test: &str, namespace: &str, first: u64, errors: Stdio) -> (Child, impl Iterator<Item = u64> + use<>) {
     let spawn = || -> std::io::Result<Child> {
         let mut command = Command::new(env::current_exe()?);
@@ -108,19 +113,19 @@ fn start(test: &str, namespace: &str, first: u64, errors: Stdio) -> (Child, impl
     (child, numbers)
 }
 
-/// Returns whether a worker gets an answer from the database that this process has open.
+/// Returns whether a worker process can process a message while this process has the database open.
 fn admits_second_process(test: &str, namespace: &str) -> bool {
     let (mut child, mut numbers) = start(test, namespace, 1, Stdio::null());
     let (sender, receiver) = std::sync::mpsc::channel();
     std::thread::spawn(move || sender.send(numbers.next()));
-    // Some databases let it wait for their lock.
+    // Use a timeout, because some databases make a second process wait for their lock instead of failing.
     let acknowledged = receiver.recv_timeout(Duration::from_secs(30));
     let _ = (child.kill(), child.wait());
     matches!(acknowledged, Ok(Some(_)))
 }
 
 fn run_and_kill(test: &str, namespace: &str, acknowledged: &AtomicU64, round: u64) {
-    // Like a broker, it delivers the last messages again.
+    // Start a few messages before the last acknowledged one, to simulate a broker's redeliveries.
     let first = acknowledged.load(Ordering::Relaxed).saturating_sub(3).max(1);
     let (mut child, numbers) = start(test, namespace, first, Stdio::inherit());
     let mut is_killed = false;
@@ -150,7 +155,7 @@ async fn work(consumer: &Consumer, first: u64) -> Check {
     Ok(())
 }
 
-/// Returns whether the message may be acknowledged.
+/// Processes one delivery. Returns `true` if the message may be acknowledged, and `false` if it is in flight elsewhere.
 async fn deliver(consumer: &Consumer, number: u64) -> Result<bool> {
     let ([id, second], store) = (ids(number), &consumer.store);
     let mut tx = store.begin().await?;
@@ -167,7 +172,7 @@ async fn deliver(consumer: &Consumer, number: u64) -> Result<bool> {
     store.commit(tx).await.map(|()| true)
 }
 
-/// Returns whether any were due.
+/// Dequeues and processes a few enqueued messages. Returns whether any were due.
 async fn run_enqueued(consumer: &Consumer) -> Result<bool> {
     let Some(pending) = consumer.store.pending() else {
         return Ok(false);

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
-/// The list of laws, passed to another macro as `$then! { $given.. Variant name "promise"; .. }`. [`Law`] and
-/// [`laws!`](crate::laws) are generated from it.
+/// Passes the list of all laws to another macro, as `$then! { $given.. Variant name "promise"; .. }`. Both [`Law`] and
+/// [`laws!`](crate::laws) are generated from this list.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __each_law {
@@ -104,7 +104,7 @@ macro_rules! __law_enum {
         }
 
         impl Law {
-            /// All laws. If several fail, fix the first one first.
+            /// All laws, in order. If several fail, fix the earliest one first.
             pub const ALL: &'static [Self] = &[$(Self::$law),*];
 
             /// Returns the name of the law, which is also the name of its test.

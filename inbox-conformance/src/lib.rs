@@ -1,9 +1,9 @@
-//! The **conformance suite for stores of the inbox pattern**. Run it on a store that you write for your own database.
+//! The **conformance suite for inbox stores**. Run it against a store that you write for your own database.
 //!
-//! For a store on the small trait of `inbox-key-value`, [`KeyValueFixture`] is all that you need. Otherwise,
-//! you implement [`InboxStore`](inbox_core::InboxStore) for your database, and a [`Fixture`] for the tests. The suite
-//! runs concurrent consumers, rollbacks, lost connections and cancelled calls. For each [`Law`] that your store breaks,
-//! it reports what happened and the likely cause.
+//! If your store is built on the `KeyValue` trait from `inbox-key-value`, [`KeyValueFixture`] is all you need.
+//! Otherwise, implement [`InboxStore`](inbox_core::InboxStore) for your database and a [`Fixture`] for the tests. The
+//! suite exercises concurrent consumers, rollbacks, lost connections and cancelled calls. Each test checks one rule,
+//! called a [`Law`]. For every law that your store breaks, the suite reports what happened and the likely cause.
 //!
 //! ```
 //! use inbox_conformance::{Fixture, async_trait, run};
@@ -48,21 +48,23 @@
 //! # }
 //! ```
 //!
-//! The [`Report`] also lists each optional [`Capability`] as passed, failed or absent, with what users lose without it,
-//! and the store's [time per message](Timing) with a small and a large backlog.
+//! The [`Report`] also lists each optional [`Capability`] as passed, failed or absent, explains what users lose without
+//! it, and shows the store's [per-message latency](Timing) with a small and a large backlog.
 //!
-//! To create one test per law instead, use [`laws!`]. [`kill_test`] kills processes that use your store.
+//! To generate one `#[test]` per law instead, use [`laws!`]. To test crash safety, [`kill_test`] kills processes while
+//! they use your store.
 //!
-//! The laws accept different designs. For example, a store may let a claim wait for another transaction or return
+//! The laws allow for different designs. For example, a store may make a claim wait for another transaction or return
 //! `InFlight`, allow only one writer, or reject one of two conflicting commits. If a law does not apply to your store,
-//! return the reason from [`Fixture::cannot`], and the report shows it. The laws of a capability do not
-//! apply to a store that lacks it, unless [`Fixture::promises`] says so.
+//! return the reason from [`Fixture::cannot`], and the report shows it. If your store lacks a capability, that
+//! capability's laws are skipped, unless [`Fixture::promises`] says that the store should have it.
 //!
-//! For a database with a server, give the suite [its address](Fixture::server_address), so that it can cut connections.
+//! If the database has a server, give the suite [its address](Fixture::server_address) so that it can test broken
+//! connections.
 //!
 //! To run many more consumers and rounds, set the environment variable `INBOX_CONFORMANCE_HEAVY=1`.
 //!
-//! With the feature `brokers`, the module `broker` has a suite for brokers and publishers.
+//! With the `brokers` feature, the `broker` module provides a suite for brokers and publishers.
 
 mod any_database;
 mod applicability;
@@ -103,7 +105,7 @@ pub use run::{Test, test};
 pub use run::{run, run_law, run_with};
 pub use timing::{Measurement, Timing, Work};
 
-/// Creates one test per [`Law`]. Each test runs on the fixture that the expression returns.
+/// Generates one `#[test]` per [`Law`]. Each test runs on the fixture that the given expression returns.
 ///
 /// The expression runs once per test, and may contain `.await`. To test several configurations of a store, use one
 /// module for each:
@@ -143,8 +145,8 @@ pub use timing::{Measurement, Timing, Work};
 ///
 /// Each test has its own tokio runtime with two threads.
 ///
-/// One more test prints the [`Report`], with the store's capabilities and times. It runs all laws again, so it is ignored
-/// unless you ask for it: `cargo test conformance_report -- --ignored`.
+/// The macro also generates a test that prints the [`Report`], with the store's capabilities and timings. That test
+/// runs all laws again, so it is ignored by default. Run it with `cargo test conformance_report -- --ignored`.
 #[macro_export]
 macro_rules! laws {
     ($fixture:expr $(,)?) => {

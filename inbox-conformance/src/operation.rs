@@ -1,4 +1,5 @@
-//! [`Operation`]: a call for one message, which the laws make on the store and on a model.
+//! [`Operation`]: a store call for one message, as data, so that tests can apply it to both the store and a reference
+//! model.
 
 use std::mem::discriminant;
 use std::time::{Duration, SystemTime};
@@ -20,21 +21,22 @@ use crate::{Fixture, Law};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     Process,
-    /// With an ordering key or without.
+    /// Parks the message in the given state. The flag says whether the message has an ordering key.
     Park(PendingState, bool),
-    /// Parks a waiting message that is due after this time.
+    /// Parks a waiting message that becomes due after this delay.
     Delay(Duration),
-    /// With an ordering key.
+    /// Enqueues the message with an ordering key, due after this delay.
     Enqueue(Duration),
-    /// Replaces the message with a new one, as a timer does.
+    /// Replaces the message with a new one that is due after this delay, as setting a timer does.
     Set(Duration),
-    /// Takes until nothing is due.
+    /// Dequeues repeatedly until nothing is due.
     Take,
-    /// Takes once.
+    /// Dequeues once, with a lease of this duration.
     TakeFor(Duration),
     Acquire(Duration),
     Settle,
-    /// It has no answer, so it never counts as having worked.
+    /// Calls `finish_batch`. That method does not report whether it changed anything, so this operation never counts as
+    /// succeeded.
     Finish,
     Renew(Duration),
     Fail(Option<Duration>),
@@ -50,16 +52,16 @@ pub(crate) enum Operation {
     Purge,
 }
 
-/// What an operation has answered.
+/// The result of an [`Operation`].
 #[derive(Debug, Clone, Default)]
 pub(crate) struct OperationResult {
     pub(crate) succeeded: bool,
-    /// In the order of their ids.
+    /// The leases that the operation obtained. [`Operation::Take`] sorts them by message id.
     pub(crate) leases: Vec<Lease>,
 }
 
 impl OperationResult {
-    /// Leaves out the tokens, which differ between stores.
+    /// Returns the result without its fencing tokens, which differ between stores.
     pub(crate) fn comparable(&self) -> (bool, Vec<(MessageId, u32)>) {
         (
             self.succeeded,
@@ -68,7 +70,7 @@ impl OperationResult {
     }
 }
 
-/// What is stored of a message.
+/// A summary of a message's stored state, for comparison with the reference model.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Stored {
     has_record: bool,
@@ -77,11 +79,12 @@ pub(crate) struct Stored {
     is_repaired: bool,
 }
 
-/// The operations that a store lacks, or does in another permitted way than the model.
+/// The operations that we do not compare with the reference model, because the store lacks them or implements them in a
+/// different but permitted way.
 pub(crate) struct ExcludedOperations(Vec<Operation>);
 
 impl ExcludedOperations {
-    /// The arguments of the operation do not matter.
+    /// Returns whether this kind of operation is excluded, regardless of its arguments.
     pub(crate) fn contains(&self, operation: Operation) -> bool {
         self.0
             .iter()
@@ -89,12 +92,12 @@ impl ExcludedOperations {
     }
 }
 
-/// The ordering key of the messages that have one.
+/// The ordering key shared by all test messages that have one.
 pub(crate) const KEY: &str = "key";
 
 const REPAIRED: &[u8] = b"repaired";
 
-/// A consumer of a new [`MemoryInbox`].
+/// Returns a consumer on a new [`MemoryInbox`], which serves as the reference model.
 pub(crate) async fn model(group: &str) -> Check<Consumer> {
     struct Model(MemoryInbox);
 
@@ -165,7 +168,8 @@ impl Consumer {
         })
     }
 
-    /// Like [`with_both_methods`](Self::with_both_methods), unless the fixture cannot test batches of pending messages.
+    /// Like [`with_both_methods`](Self::with_both_methods), but if the fixture cannot test batches of pending messages,
+    /// both consumers use the single-message methods.
     pub(crate) fn with_both_pending_methods(&self) -> [Self; 2] {
         let laws = [Law::Batches, Law::PendingBatches, Law::Changes];
         let mut forms = self.with_both_methods();
@@ -173,7 +177,7 @@ impl Consumer {
         forms
     }
 
-    /// Returns the name of the method that this consumer calls for an operation.
+    /// Returns the name of the store method that this consumer calls for `operation`.
     pub(crate) fn method_for(&self, operation: Operation) -> &'static str {
         let either = |single, batch| if self.in_batches { batch } else { single };
         match operation {
@@ -204,7 +208,7 @@ impl Consumer {
         self.store.pending().ok_or_else(unsupported)
     }
 
-    /// Performs each operation with the latest lease, and returns that.
+    /// Performs the operations in order, each with the most recently obtained lease, and returns the final lease.
     pub(crate) async fn apply_history(&self, history: &[Operation], mut lease: Lease) -> Check<Lease> {
         for &operation in history {
             let result = self.perform_with_retries(operation, lease).await?;
@@ -213,14 +217,15 @@ impl Consumer {
         Ok(lease)
     }
 
-    /// Performs an operation, again after each retryable error.
+    /// Performs an operation, retrying after retryable errors.
     pub(crate) async fn perform_with_retries(&self, operation: Operation, lease: Lease) -> Check<OperationResult> {
         self.cx
             .retry(|| Box::pin(self.perform(operation, lease, Duration::ZERO)))
             .await
     }
 
-    /// Makes one attempt for the message and the token of `lease`. A transaction stays open for `hold_open`.
+    /// Attempts an operation once, on the message and fencing token in `lease`. If the operation needs a transaction,
+    /// keeps it open for `hold_open` before committing.
     pub(crate) async fn perform(
         &self,
         operation: Operation,
@@ -240,7 +245,7 @@ impl Consumer {
                 let mut tx = self.store.begin().await?;
                 let succeeded = self.write(store, &mut tx, operation, lease).await;
                 if !matches!(succeeded, Ok(true)) {
-                    // The database may have ended the transaction already.
+                    // Ignore rollback errors: the database may already have aborted the transaction.
                     let _ = self.store.rollback(tx).await;
                     return succeeded.map(|_| OperationResult::default());
                 }
@@ -290,7 +295,7 @@ impl Consumer {
             },
             Operation::Forget => self.store.forget(&key).await?,
             Operation::Purge => {
-                // Some stores measure time in milliseconds.
+                // Let the clock tick past the records' timestamps. Some stores have only millisecond resolution.
                 tokio::time::sleep(Duration::from_millis(2)).await;
                 while self
                     .store
@@ -354,7 +359,7 @@ impl Consumer {
         })
     }
 
-    /// Each field has a value of its own, so that a law sees which one is lost.
+    /// Builds a message with a distinct value in each field, so that a test can tell which field a store has lost.
     fn populated_message(&self, id: MessageId, state: PendingState, has_key: bool) -> PendingMessage {
         let mut pending = self.message(id, state);
         pending.ordering_key = has_key.then(|| KEY.into());
@@ -420,7 +425,7 @@ impl Consumer {
     }
 }
 
-/// A lease that nobody has.
+/// Returns a placeholder lease, for a message that nobody has leased.
 pub(crate) const fn no_lease(id: MessageId) -> Lease {
     Lease {
         id,

@@ -23,11 +23,12 @@ pub struct Options {
 }
 
 impl Options {
-    /// The environment variable that turns on the [heavy](Self::heavy) suite, unless its value is empty or `0`.
+    /// The environment variable that enables the [heavy](Self::heavy) suite. Any value other than `0` or the empty
+    /// string enables it.
     pub const HEAVY: &'static str = "INBOX_CONFORMANCE_HEAVY";
 
-    /// Runs all laws, with a time limit of one minute each. Most laws take much less than a second. Then measures the
-    /// time per message with [backlogs](Self::backlogs) of 100 and 10,000 messages.
+    /// Returns the default options: run all laws with a timeout of one minute each, then measure per-message latency
+    /// with [backlogs](Self::backlogs) of 100 and 10,000 messages. Most laws take well under a second.
     pub const fn new() -> Self {
         Self {
             time_limit: Duration::from_secs(60),
@@ -37,8 +38,8 @@ impl Options {
         }
     }
 
-    /// Returns the default options, with [`heavy`](Self::heavy) if the environment variable [`HEAVY`](Self::HEAVY) is
-    /// set.
+    /// Returns the default options, switched to [`heavy`](Self::heavy) if the [`HEAVY`](Self::HEAVY) environment
+    /// variable is set.
     pub fn from_environment() -> Self {
         match std::env::var(Self::HEAVY) {
             Ok(value) if !value.is_empty() && value != "0" => Self::new().heavy(),
@@ -46,41 +47,41 @@ impl Options {
         }
     }
 
-    /// Runs many more consumers, messages and rounds, to find rare races. Sets the time limit to ten minutes per law.
+    /// Runs many more consumers, messages and rounds, to find rare races. Also sets the timeout to ten minutes per law.
     pub const fn heavy(mut self) -> Self {
         self.heavy = true;
         self.time_limit = Duration::from_secs(600);
         self
     }
 
-    /// Sets how long a law may run before it fails. After the same time, the suite gives up measuring. Laws with many
-    /// steps, such as `races` and `model`, get four or ten times as long.
+    /// Sets the timeout after which a law fails. The latency measurement has the same timeout. Laws with many steps get
+    /// a multiple of it, such as four times for `races` and ten times for `model`.
     pub const fn time_limit(mut self, limit: Duration) -> Self {
         self.time_limit = limit;
         self
     }
 
-    /// Runs only these laws, and measures no times. If `laws` is empty, runs all laws.
+    /// Runs only these laws, and skips the latency measurement. If `laws` is empty, runs all laws.
     pub fn only(mut self, laws: impl IntoIterator<Item = Law>) -> Self {
         self.only = laws.into_iter().collect();
         self
     }
 
-    /// Sets with how many messages in the store the suite measures the [time per message](crate::Timing). Each backlog
-    /// has at least one message, and the large one at least as many as the small one.
+    /// Sets the two backlog sizes, in messages, at which the suite measures [per-message latency](crate::Timing).
+    /// `small` is raised to at least 1, and `large` to at least `small`.
     pub fn backlogs(mut self, small: usize, large: usize) -> Self {
         let small = small.max(1);
         self.backlogs = Some((small, large.max(small)));
         self
     }
 
-    /// Measures no times.
+    /// Skips the latency measurement.
     pub const fn without_timings(mut self) -> Self {
         self.backlogs = None;
         self
     }
 
-    /// Returns the small and the large backlog, if times are measured.
+    /// Returns the small and large backlog sizes, or `None` if the latency measurement is skipped.
     pub(crate) fn measured_backlogs(&self) -> Option<(usize, usize)> {
         self.backlogs.filter(|_| self.only.is_empty())
     }

@@ -1,4 +1,4 @@
-//! The steps of a [`Consumer`] that use pending messages.
+//! [`Consumer`] helpers for testing pending messages.
 
 use std::fmt;
 use std::time::Duration;
@@ -11,16 +11,16 @@ use crate::erased::Tx;
 
 pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
 
-/// A lease that does not end during a law.
+/// A lease duration that outlasts any test.
 pub(crate) const LONG: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// A lease that ends immediately.
+/// A lease duration of zero, for leases that expire immediately.
 pub(crate) const EXPIRED: Duration = Duration::ZERO;
 
-/// The reason for which the laws postpone messages.
+/// The reason that tests give when they postpone a message.
 pub(crate) const POSTPONED: &str = "the 'destination' is full";
 
-/// A call that returns whether it changed a message.
+/// A store call that returns whether it changed a message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Change {
     Renew(Lease),
@@ -61,7 +61,7 @@ impl Consumer {
         PendingMessage::new(self.group.clone(), Message::new(id, id.to_string()), state)
     }
 
-    /// Creates waiting messages with new ids, one for each of these ordering keys.
+    /// Creates one waiting message with a new id for each ordering key in `keys`.
     pub(crate) fn messages(&self, keys: &[Option<&str>]) -> Vec<PendingMessage> {
         let message = |key: Option<&str>| {
             let mut message = self.message(self.cx.new_id(), PendingState::Waiting);
@@ -84,7 +84,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Like [`park`](Self::park), with `park_batch`.
+    /// Claims messages and parks them with `park_batch`, committing up to 300 per transaction.
     pub(crate) async fn park_all(&self, messages: &[(&PendingMessage, Duration)]) -> Check {
         for batch in messages.chunks(self.cx.clamp_batch(300)) {
             let mut tx = self.begin().await?;
@@ -94,7 +94,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Parks a message, and checks the answer.
+    /// Parks a message in `tx` and checks that `park` returns `expected`.
     pub(crate) async fn park_in(
         &self,
         tx: &mut Tx,
@@ -119,7 +119,7 @@ impl Consumer {
         self.cx.retry(|| store.take_batch(&self.group, take)).await
     }
 
-    /// Claims messages and parks them with one call, and checks the answers.
+    /// Claims messages, parks them with one `park_batch` call, and checks its results.
     pub(crate) async fn park_batch(
         &self,
         tx: &mut Tx,
@@ -133,13 +133,13 @@ impl Consumer {
         expect_same(&self.pending()?.park_batch(tx, messages).await?, expected)
     }
 
-    /// Settles messages with one call, and checks the answers.
+    /// Settles messages with one `settle_batch` call and checks its results.
     pub(crate) async fn settle_batch(&self, tx: &mut Tx, leases: &[Lease], expected: &[Option<PendingState>]) -> Check {
         self.cx.step(format!("settled a batch of {} messages", leases.len()));
         expect_same(&self.pending()?.settle_batch(tx, &self.group, leases).await?, expected)
     }
 
-    /// Renews leases with one call, and checks the answers.
+    /// Renews leases with one `renew_batch` call and checks its results.
     pub(crate) async fn renew_batch(&self, leases: &[Lease], expected: &[bool]) -> Check {
         let store = self.pending()?;
         self.cx.step(format!("renewed a batch of {} leases", leases.len()));
@@ -149,7 +149,7 @@ impl Consumer {
         )
     }
 
-    /// Releases leases with one call, and checks the answers.
+    /// Releases leases with one `release_batch` call and checks its results.
     pub(crate) async fn release_batch(&self, leases: &[Lease], expected: &[bool]) -> Check {
         let store = self.pending()?;
         self.cx.step(format!("released a batch of {} leases", leases.len()));
@@ -159,7 +159,7 @@ impl Consumer {
         )
     }
 
-    /// Postpones messages with one call, and checks the answers.
+    /// Postpones messages with one `postpone_batch` call and checks its results.
     pub(crate) async fn postpone_batch(&self, leases: &[Lease], delay: Duration, expected: &[bool]) -> Check {
         let store = self.pending()?;
         let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
@@ -168,7 +168,7 @@ impl Consumer {
         expect_same(&self.cx.retry(call).await?, expected)
     }
 
-    /// Settles running messages in a transaction of their own.
+    /// Settles (completes) running messages in a new transaction and commits it.
     pub(crate) async fn settle_all(&self, leases: &[Lease]) -> Check {
         let mut tx = self.begin().await?;
         self.settle_batch(&mut tx, leases, &vec![Some(PendingState::Running); leases.len()])
@@ -176,7 +176,7 @@ impl Consumer {
         self.commit(tx).await
     }
 
-    /// Takes up to 10 messages, and checks that they are those in `ids`, in any order. Returns their leases in the
+    /// Dequeues up to 10 messages and checks that they are exactly `ids`, in any order. Returns their leases in the
     /// order of `ids`.
     pub(crate) async fn take_these(&self, ids: &[MessageId], lease: Duration) -> Check<Vec<Lease>> {
         self.cx
@@ -189,7 +189,7 @@ impl Consumer {
         leases.filter(|leases| leases.len() == taken.len()).ok_or_else(problem)
     }
 
-    /// Takes due messages, and checks that this is the only one.
+    /// Dequeues due messages, checks that `id` is the only one, and returns its lease.
     pub(crate) async fn take_only(&self, id: MessageId, lease: Duration) -> Check<Lease> {
         Ok(self.take_these(&[id], lease).await?[0])
     }
@@ -208,7 +208,7 @@ impl Consumer {
         }
     }
 
-    /// Settles a message, and checks the answer.
+    /// Settles (completes) a message in `tx` and checks that `settle` returns `expected`.
     pub(crate) async fn settle(&self, tx: &mut Tx, lease: Lease, expected: Option<PendingState>) -> Check {
         self.cx
             .step(format!("settled message {} under lease {}", lease.id, lease.token));
@@ -216,7 +216,7 @@ impl Consumer {
         expect(settled == expected, format!("{expected:?}"), format!("{settled:?}"))
     }
 
-    /// Changes a message, and checks the answer.
+    /// Applies `change` and checks that the store returns `expected`.
     pub(crate) async fn change(&self, change: Change, expected: bool) -> Check {
         let (store, key) = (self.pending()?, |id| self.key(id));
         self.cx.step(change.to_string());
@@ -234,7 +234,7 @@ impl Consumer {
         expect(changed == expected, expected.to_string(), changed)
     }
 
-    /// Checks that a lease is no longer valid.
+    /// Checks that the store rejects `lease` for renewing, failing, releasing and settling its message.
     pub(crate) async fn expect_lost(&self, lease: Lease) -> Check {
         for change in [Change::Renew(lease), Change::Fail(lease, None), Change::Release(lease)] {
             self.change(change, false).await?;

@@ -1,4 +1,5 @@
-//! [`Proxy`], which cuts a connection at a chosen request. It knows no protocol, so it also works with TLS.
+//! [`Proxy`], a TCP proxy that cuts a connection at a chosen request. It does not parse the protocol, so it also works
+//! with TLS.
 
 use std::collections::HashMap;
 use std::io;
@@ -10,12 +11,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
-/// How long the server can go on after its first answer, which in some protocols only confirms the receipt.
+/// How long to keep the connection open after withholding the server's first response. In some protocols, that response
+/// only acknowledges receipt, and the server is still working on the request.
 const GRACE: Duration = Duration::from_millis(50);
 
 const BUFFER: usize = 1 << 16;
 
-/// What is lost with the connection.
+/// Which data is lost when the proxy cuts the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Loss {
     Request,
@@ -23,10 +25,10 @@ pub(crate) enum Loss {
     Response,
 }
 
-/// A request is all that a client sends until the server answers.
+/// A planned connection cut. A request is everything that a client sends before the server responds.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Cut {
-    /// How many requests get through first, on any connection.
+    /// The number of requests to let through before the cut, counted across all connections.
     pub(crate) after_requests: usize,
     pub(crate) loss: Loss,
 }
@@ -35,7 +37,8 @@ pub(crate) struct Cut {
 struct Plan {
     /// The cut that has not happened yet.
     cut: Option<Cut>,
-    /// The clients that have spoken last on their connection, and what they lose.
+    /// The clients that have sent a request and are waiting for the response, each with the loss planned for that
+    /// request.
     awaiting_response: HashMap<SocketAddr, Option<Loss>>,
 }
 
@@ -60,7 +63,7 @@ fn lock(plan: &Mutex<Plan>) -> MutexGuard<'_, Plan> {
     plan.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Listens on 127.0.0.1. Dropping it closes all connections.
+/// A TCP proxy that listens on 127.0.0.1. Dropping it closes all its connections.
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
     plan: Arc<Mutex<Plan>>,
@@ -79,14 +82,15 @@ impl Proxy {
     }
 
     pub(crate) fn plan(&self, cut: Cut) {
-        // Some protocols end a call with data that gets no answer. What follows it is still a new request.
+        // Forget any open requests. Some protocols end a call with data that gets no response, and the client's next
+        // data must still count as a new request.
         *lock(&self.plan) = Plan {
             cut: Some(cut),
             awaiting_response: HashMap::new(),
         };
     }
 
-    /// Returns the planned cut if there were too few requests for it.
+    /// Cancels the planned cut. Returns it if it never happened because the client sent too few requests.
     pub(crate) fn cancel_cut(&self) -> Option<Cut> {
         std::mem::take(&mut *lock(&self.plan)).cut
     }

@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use crate::{Capability, Law, Support, Timing};
 
-/// The outcomes of all laws, the store's capabilities, and its time per message. Prints one line for each, followed by
-/// the details of each failure.
+/// The outcomes of all laws, the store's capabilities, and its per-message latency. Its `Display` output has one line
+/// for each, followed by the details of each failure.
 #[derive(Debug, Clone)]
 #[must_use = "a broken law does not panic; assert `is_conforming`, and print the report"]
 pub struct Report {
     pub(crate) laws: Vec<LawReport>,
     pub(crate) largest_batch: Option<NonZeroUsize>,
-    /// The error says why the times that the options ask for are missing.
+    /// The measured latencies, or the reason why they are missing even though the options asked for them.
     pub(crate) timings: Result<Vec<Timing>, String>,
 }
 
@@ -62,7 +62,7 @@ impl Report {
             .map(|report| &report.outcome)
     }
 
-    /// Returns the failures, in the order of the laws. Fix the first one first, because it often causes the others.
+    /// Returns the failures, in the order of the laws. Fix the earliest one first, because it often causes the others.
     pub fn failures(&self) -> impl Iterator<Item = &Failure> {
         self.laws.iter().filter_map(|report| match &report.outcome {
             Outcome::Failed(failure) => Some(failure),
@@ -91,13 +91,15 @@ impl Report {
         Capability::ALL.iter().filter_map(known)
     }
 
-    /// Returns the store's times per message. There are none if the options ask for none, if a law has failed, or if
-    /// measuring has failed or taken too long. The printed report then says why.
+    /// Returns the store's per-message latencies.
+    ///
+    /// The slice is empty if the options skip the measurement, if a law failed, or if the measurement failed or timed
+    /// out. In the last two cases, the printed report says why.
     pub fn timings(&self) -> &[Timing] {
         self.timings.as_deref().unwrap_or_default()
     }
 
-    /// Returns the names of the capability's laws that have such an outcome.
+    /// Returns a comma-separated list of the capability's laws whose outcome satisfies `predicate`.
     fn laws_of(&self, capability: Capability, predicate: fn(&Outcome) -> bool) -> String {
         let laws = capability.laws().iter();
         let laws = laws.filter(|&&law| self.outcome(law).is_some_and(predicate));
@@ -178,7 +180,7 @@ pub struct Failure {
     pub expected: String,
     /// What this store did.
     pub got: String,
-    /// The mistake that usually causes this, or a text that begins with "not known".
+    /// The bug that usually causes this failure. Begins with "not known" if the suite cannot tell.
     pub likely_cause: String,
     /// The same as `steps`.
     #[deprecated(note = "use `steps`")]

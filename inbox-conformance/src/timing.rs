@@ -1,4 +1,4 @@
-//! Measures a store's time per message, with a small and a large backlog.
+//! Measures a store's per-message latency with a small and a large backlog.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -10,19 +10,20 @@ use crate::consumer::Consumer;
 use crate::context::{Check, Context, expect};
 use crate::pending::LONG;
 
-/// The number of messages of which the median is taken.
+/// The number of messages timed per measurement. We report the median.
 const SAMPLES: usize = 21;
 
-/// The number of messages per transaction while the backlog grows.
+/// The number of messages inserted per transaction while building the backlog.
 const BATCH: usize = 100;
 
-/// What a [`Timing`] measures. Each message has a transaction of its own, without an effect.
+/// The workload that a [`Timing`] measures. Each message runs in its own transaction and writes no effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Work {
-    /// What each message from a broker needs: begin, claim and commit.
+    /// The path of every message from a broker: begin, claim and commit.
     ClaimAndCommit,
-    /// What each retry needs: take, begin, settle and commit. Only for stores with pending messages.
+    /// The path of every retry: take (dequeue), begin, settle and commit. Measured only for stores with pending
+    /// messages.
     TakeAndSettle,
 }
 
@@ -35,32 +36,33 @@ impl fmt::Display for Work {
     }
 }
 
-/// A store's time per message with both [backlogs](crate::Options::backlogs). No time makes a store fail.
+/// A store's per-message latency with the small and the large [backlog](crate::Options::backlogs). Timings are
+/// informational, and never make a store fail.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Timing {
     /// What was measured.
     pub work: Work,
-    /// The time with the small backlog.
+    /// The latency with the small backlog.
     pub small: Measurement,
-    /// The time with the large backlog.
+    /// The latency with the large backlog.
     pub large: Measurement,
 }
 
-/// One half of a [`Timing`].
+/// The latency measured at one backlog size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Measurement {
-    /// The number of due messages in the store, half of them with ordering keys. In a store without pending messages,
-    /// the number of records.
+    /// The number of due messages in the store, half of which have ordering keys. If the store does not support pending
+    /// messages, this is the number of records.
     pub backlog: usize,
-    /// The median time of one message.
+    /// The median latency per message.
     pub per_message: Duration,
 }
 
 impl Timing {
-    /// Returns the time with the large backlog, divided by that with the small one. It is near 1 if the store finds its
-    /// rows through an index.
+    /// Returns the latency with the large backlog divided by the latency with the small one. The ratio is close to 1 if
+    /// the store finds its rows through an index.
     pub fn ratio(&self) -> f64 {
         let small = self.small.per_message.max(Duration::from_nanos(1));
         self.large.per_message.div_duration_f64(small)

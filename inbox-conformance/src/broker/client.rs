@@ -1,6 +1,7 @@
-//! [`Client`]: uses a broker as a consumer would, and logs each step.
+//! [`Client`]: drives a broker as a consumer would, and logs each step for the failure report.
 //!
-//! On a slow machine, deadlines pass and requests time out. So it accepts extra deliveries and retryable errors.
+//! On a slow machine, ack deadlines expire and requests time out. The client therefore tolerates extra deliveries and
+//! retryable errors.
 
 use std::time::Duration;
 
@@ -16,9 +17,9 @@ pub(super) type Delivery<F> = Fetched<<<F as Fixture>::Broker as Broker>::Receip
 pub(super) struct Client<'c, F: Fixture> {
     cx: &'c Context<F>,
     pub(super) broker: F::Broker,
-    /// The number of messages that a fetch asks for.
+    /// The maximum number of messages to request per fetch.
     pub(super) limit: usize,
-    /// The deliveries that the law has not received yet, in the order of their arrival.
+    /// Deliveries that were fetched but that the test has not asked for yet, in arrival order.
     fetched: Vec<Delivery<F>>,
     last_error: Option<Error>,
 }
@@ -51,7 +52,7 @@ impl<'c, F: Fixture> Client<'c, F> {
         Self::connect(self.cx).await
     }
 
-    /// Fetches at least once, and until `time` has passed.
+    /// Keeps fetching until `time` has elapsed, and fetches at least once.
     pub(super) async fn fetch_for(&mut self, time: Duration) -> Checked {
         let start = Instant::now();
         loop {
@@ -143,7 +144,8 @@ impl<'c, F: Fixture> Client<'c, F> {
     }
 }
 
-/// A request whose answer is late still has its effect, and the laws judge that.
+/// Ignores retryable errors. A request that timed out may still have taken effect, and the tests check the effect
+/// instead.
 fn unless_retryable(result: Result<()>) -> Checked {
     match result {
         Err(error) if !error.is_retryable() => Err(error.into()),

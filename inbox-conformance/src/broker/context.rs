@@ -1,4 +1,4 @@
-//! [`Context`]: the fixture of a running law, and the log of its steps.
+//! [`Context`]: the fixture and step log of a running broker test.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -7,13 +7,13 @@ use inbox_core::{Error, Headers};
 
 use super::fixture::Fixture;
 
-/// How long a law waits for something that has to happen.
+/// How long a test waits for an event that must happen, such as a delivery.
 pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The pause before a call is repeated.
+/// The delay between two polls or retries.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Why a law ends early.
+/// Why a test ended early.
 pub(super) enum Stop {
     Broken(String),
     DoesNotApply(String),
@@ -27,7 +27,7 @@ impl From<Error> for Stop {
     }
 }
 
-/// Ends the law with a description of what happened, unless the condition holds.
+/// Fails the test with a description of what happened, unless the condition holds.
 macro_rules! ensure {
     ($condition:expr, $($got:tt)+) => {
         if !$condition {
@@ -64,7 +64,7 @@ impl<F: Fixture> Context<F> {
         self.log().steps.push(step.into());
     }
 
-    /// Names the mistake that would explain a failure of the next steps.
+    /// Sets the likely cause that the report shows if one of the following steps fails.
     pub(super) fn likely_cause(&self, cause: &'static str) {
         self.log().likely_cause = cause;
     }

@@ -1,4 +1,4 @@
-//! [`Fixture`], through which the suite uses a broker.
+//! [`Fixture`], which connects the suite to the broker under test.
 
 use async_trait::async_trait;
 use inbox_consumer::{Broker, Publisher};
@@ -6,10 +6,10 @@ use inbox_core::{Headers, Result};
 
 use super::law::Law;
 
-/// Gives the suite **a new, empty subscription**, such as a queue, or a topic of one partition with a consumer group.
+/// Gives the suite **a new, empty subscription**, such as a queue, or a single-partition topic with a consumer group.
 ///
 /// The suite waits for redeliveries, so set ack deadlines and session timeouts to a few seconds. If a method returns an
-/// error, the law that called it fails.
+/// error, the [`Law`] (conformance test) that called it fails.
 #[async_trait]
 pub trait Fixture: Send + Sync + 'static {
     /// The broker under test.
@@ -19,22 +19,22 @@ pub trait Fixture: Send + Sync + 'static {
     /// must be able to hold 20 unacknowledged messages.
     async fn connect(&self) -> Result<Self::Broker>;
 
-    /// Publishes a message with the broker's own client, and waits until it is stored. The id goes where the broker
-    /// looks for it by default.
+    /// Publishes a message with the broker's native client, and waits until it is stored. Put `id` wherever your
+    /// [`Broker`] implementation reads message ids from by default.
     async fn publish(&self, id: Option<&str>, headers: &Headers, payload: &[u8]) -> Result<()>;
 
-    /// Breaks the connections of the client, for example at a proxy or by restarting the server. Returns when the
-    /// client can connect again.
+    /// Breaks the client's connections, for example at a proxy or by restarting the server. Returns once the client can
+    /// reconnect.
     async fn disconnect(&self) -> Result<()>;
 
-    /// Ends a client as the crash of its process would. The default implementation drops it without
+    /// Stops a client as if its process had crashed. The default implementation drops it without calling
     /// [`close`](Broker::close).
     async fn crash(&self, broker: Self::Broker) -> Result<()> {
         drop(broker);
         Ok(())
     }
 
-    /// Returns a publisher for the subscription. By default, there is none, and the laws for publishers do not apply.
+    /// Returns a publisher that sends to the subscription. The default is `None`, which skips the publisher laws.
     async fn publisher(&self) -> Result<Option<Publishing>> {
         Ok(None)
     }
@@ -46,7 +46,7 @@ pub trait Fixture: Send + Sync + 'static {
     }
 }
 
-/// A publisher under test, and where it can publish.
+/// A publisher under test, and the subjects to publish to.
 pub struct Publishing {
     pub(super) publisher: Box<dyn Publisher>,
     pub(super) subject: String,
@@ -54,8 +54,9 @@ pub struct Publishing {
 }
 
 impl Publishing {
-    /// Describes a publisher. Messages with `subject` reach the fixture's subscription. The broker never accepts those
-    /// with `rejected_subject`, for example because it is invalid or has no route.
+    /// Describes a publisher under test. Messages sent to `subject` must reach the fixture's subscription. The broker
+    /// must always reject messages sent to `rejected_subject`, for example because that subject is invalid or has no
+    /// route.
     pub fn new(publisher: impl Publisher, subject: impl Into<String>, rejected_subject: impl Into<String>) -> Self {
         Self {
             publisher: Box::new(publisher),

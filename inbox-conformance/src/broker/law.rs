@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// The list of laws, in the same form as that for stores.
+/// Passes the list of all broker laws to another macro, as `$then! { $given.. Variant name "promise"; .. }`.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __each_broker_law {

@@ -1,4 +1,4 @@
-//! The **conformance suite for brokers and publishers**. It needs the feature `brokers`.
+//! The **conformance suite for brokers and publishers**. Requires the `brokers` feature.
 //!
 //! Implement a [`Fixture`] for your [`Broker`](inbox_consumer::Broker). Then [`broker_laws!`](crate::broker_laws)
 //! creates one test per [`Law`]:
@@ -50,10 +50,10 @@ pub use run::run_law;
 #[doc(hidden)]
 pub use run::test_law;
 
-/// Creates one test per [law for brokers](crate::broker::Law). See [`broker`](crate::broker) for an example.
+/// Generates one `#[test]` per [broker law](crate::broker::Law). See [`broker`](crate::broker) for an example.
 ///
-/// The expression returns a [fixture](crate::broker::Fixture). It runs once per test, and may contain `.await`. Each test
-/// has its own tokio runtime with two threads.
+/// The argument is an expression that returns a [fixture](crate::broker::Fixture). It runs once per test, and may
+/// contain `.await`. Each test has its own tokio runtime with two threads.
 #[macro_export]
 macro_rules! broker_laws {
     ($fixture:expr $(,)?) => {

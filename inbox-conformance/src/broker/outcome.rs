@@ -27,7 +27,7 @@ pub struct Failure {
     pub steps: Vec<String>,
     /// What the broker did wrong.
     pub got: String,
-    /// The mistake that usually causes this.
+    /// The bug that usually causes this failure.
     pub likely_cause: String,
 }
 

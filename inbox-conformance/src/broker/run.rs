@@ -1,4 +1,4 @@
-//! Runs laws.
+//! Runs the broker laws (conformance tests).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::outcome::{Failure, Outcome};
 
 const LAW_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Runs one law on a new fixture. If the broker panics, or the law takes more than five minutes, it fails.
+/// Runs one law on a new fixture. The law fails if the broker panics or the run takes more than five minutes.
 ///
 /// # Panics
 ///
@@ -21,7 +21,7 @@ pub async fn run_law(law: Law, fixture: impl Fixture) -> Outcome {
         return Outcome::DoesNotApply(reason);
     }
     let cx = Arc::new(Context::new(fixture));
-    // In its own task, so that the time limit also works if the broker blocks the thread.
+    // Run the test in its own task, so that the timeout fires even if the broker blocks the thread.
     let mut task = tokio::spawn({
         let cx = Arc::clone(&cx);
         async move { laws::check(law, &cx).await }

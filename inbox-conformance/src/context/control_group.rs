@@ -1,4 +1,5 @@
-//! [`ControlGroup`]: a second group with the ids that a law is going to use. The law must leave it untouched.
+//! [`ControlGroup`]: a second consumer group that holds the same message ids as the running test. If the test changes
+//! it, some store operation ignores the group.
 
 use std::time::Duration;
 
@@ -11,7 +12,8 @@ pub(crate) const GROUP: &str = "bystander";
 
 const MESSAGES: u64 = 48;
 
-/// Its messages are pending, so that no purge of all groups may delete their records.
+/// A consumer group that every test must leave unchanged. Its messages are parked as pending, so that even a purge of
+/// all groups must keep their records.
 pub(crate) struct ControlGroup {
     store: Store,
     batch_size: usize,
@@ -21,7 +23,8 @@ pub(crate) struct ControlGroup {
 type Snapshot = (usize, Vec<(MessageId, PendingState, u32, i64, String)>);
 
 impl ControlGroup {
-    /// Returns `None` if the store keeps no pending messages, or fails at that. The laws for parking say why.
+    /// Populates the control group and snapshots it. Returns `None` if the store has no pending messages or fails to
+    /// park them. We ignore such errors here, because the parking tests report them.
     pub(crate) async fn create(store: &Store, batch_size: usize) -> Option<Self> {
         let pending = store.pending()?;
         let group = group_named(GROUP);
@@ -52,7 +55,7 @@ impl ControlGroup {
         })
     }
 
-    /// Describes what has changed in the group since its creation.
+    /// Describes how the control group has changed since it was created, or returns `None` if it is unchanged.
     pub(crate) async fn find_change(&self) -> Result<Option<String>> {
         let (records_before, pending_before) = &self.before;
         let (records, pending) = snapshot(&self.store, self.batch_size).await?;

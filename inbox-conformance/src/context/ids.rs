@@ -1,4 +1,4 @@
-//! The ids, groups and effects that laws use.
+//! Builds the message ids, group names and effect names that tests use.
 
 use inbox_core::{ConsumerGroup, MessageId};
 

@@ -1,4 +1,4 @@
-//! [`Context`], which every law uses.
+//! [`Context`], the state of one running law (conformance test).
 
 pub(crate) mod control_group;
 mod ids;
@@ -22,20 +22,20 @@ pub(crate) use self::tasks::Tasks;
 use crate::Law;
 use crate::erased::{AnyFixture, Store};
 
-/// Longer than the time limit of any law.
+/// A wait that is longer than any test's timeout, and therefore never ends on its own.
 const ENDLESS_WAIT: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// What a law has done so far. The runner reports this if the law fails or hangs.
+/// What the running test has done so far. The runner reports this log if the test fails or hangs.
 #[derive(Debug, Default)]
 pub(crate) struct Log {
     pub(crate) case: String,
     pub(crate) likely_cause: String,
     pub(crate) steps: Vec<String>,
-    /// The last answer after which a consumer tried again.
+    /// The error or `InFlight` result that most recently made a consumer retry. Reported if the test times out.
     pub(crate) last_retry: Option<String>,
 }
 
-/// Gives a law its fixture, new message ids, and a log.
+/// Gives a running test its fixture, fresh message ids and a step log.
 #[derive(Clone)]
 pub(crate) struct Context(Arc<Shared>);
 
@@ -44,9 +44,10 @@ struct Shared {
     heavy: bool,
     log: Mutex<Log>,
     last_id: AtomicU64,
-    /// What the law's first store has stated.
+    /// The batch size limit reported by the first store that the test opened.
     largest_batch: OnceLock<Option<NonZeroUsize>>,
-    /// The first consumer of a law creates it, because some laws begin without setup.
+    /// The group that the test must leave unchanged. It is created lazily with the test's first consumer, because some
+    /// tests start with a store that is not set up.
     control_group: OnceCell<Option<ControlGroup>>,
 }
 
@@ -66,13 +67,15 @@ impl Context {
         &*self.0.fixture
     }
 
-    /// For work that is no law.
+    /// Disables the control group (the group that tests must leave unchanged), for runs that never check it, such as
+    /// benchmarks.
     pub(crate) fn without_control_group(self) -> Self {
         let _ = self.0.control_group.set(None);
         self
     }
 
-    /// Prepares the law for a store that is set up.
+    /// Records the store's batch size limit and creates the control group, unless an earlier call already did. The
+    /// store must be set up.
     pub(crate) async fn init_for_store(&self, store: &Store) {
         self.0.largest_batch.get_or_init(|| store.largest_batch());
         let create = || ControlGroup::create(store, self.clamp_batch(usize::MAX));
@@ -87,7 +90,7 @@ impl Context {
         self.0.log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a new case with an empty log. `likely_cause` explains failures of this case.
+    /// Starts a new test case and clears the step log. If the case fails, the report suggests `likely_cause`.
     pub(crate) fn case(&self, case: impl Into<String>, likely_cause: impl Into<String>) {
         *self.log() = Log {
             case: case.into(),
@@ -96,7 +99,8 @@ impl Context {
         };
     }
 
-    /// Ends the law unless the store has the optional part that it tests.
+    /// Ends the test early unless the store has the optional feature under test. The test then counts as skipped, or as
+    /// failed if the fixture promised the feature.
     pub(crate) fn needs(&self, has_part: bool, reason: impl fmt::Display) -> Check {
         if has_part {
             return Ok(());
@@ -111,8 +115,8 @@ impl Context {
         })
     }
 
-    /// Ends the law if a call of an optional method was unsupported. Make the call after setup, because a store may
-    /// support a method only if it finds a table or an index.
+    /// Ends the test early, like [`needs`](Self::needs), if `called` failed with `Unsupported`. Make that call after
+    /// setup, because a store may only support a method once its table or index exists.
     pub(crate) fn needs_method<T>(&self, called: inbox_core::Result<T>) -> Check {
         match called {
             Err(error) => self.needs(error.kind() != ErrorKind::Unsupported, error),
@@ -120,12 +124,12 @@ impl Context {
         }
     }
 
-    /// Logs what the law does next.
+    /// Logs the test's next step, for the failure report.
     pub(crate) fn step(&self, step: impl Into<String>) {
         self.log().steps.push(step.into());
     }
 
-    /// Returns `ordinary` or, in the heavy suite, `heavy`.
+    /// Picks a workload size: `heavy` in the heavy suite, and `ordinary` otherwise.
     pub(crate) fn scale(&self, ordinary: usize, heavy: usize) -> usize {
         if self.0.heavy { heavy } else { ordinary }
     }
@@ -134,7 +138,7 @@ impl Context {
         *self.0.largest_batch.get()?
     }
 
-    /// Returns how many of so many messages fit in one transaction.
+    /// Limits a message count to the store's maximum batch size per transaction.
     pub(crate) fn clamp_batch(&self, messages: usize) -> usize {
         self.largest_batch()
             .map_or(messages, |largest| messages.min(largest.get()))
@@ -145,14 +149,14 @@ impl Context {
         messages.chunks(self.clamp_batch(usize::MAX))
     }
 
-    /// Returns how long to let another consumer run while a transaction is open. If this time is too short, a law may
-    /// miss a mistake, but it never fails for a correct store.
+    /// Returns how long to let another consumer run while a transaction is open. If this is too short, a test may miss
+    /// a bug, but it never fails a correct store.
     pub(crate) fn head_start(&self) -> Duration {
         Duration::from_millis(if self.0.heavy { 200 } else { 40 })
     }
 
-    /// Returns how long to wait for something that `law` recommends. If the fixture promises it, only the law's time limit
-    /// ends the wait, so that a slow machine fails no test.
+    /// Returns how long to wait for behavior that `law` recommends but does not require. If the fixture promises that
+    /// behavior, we wait until the test itself times out, so that a slow machine does not cause a failure.
     pub(crate) fn recommendation_timeout(&self, law: Law) -> Duration {
         if self.fixture().promises(law) {
             ENDLESS_WAIT
@@ -161,7 +165,7 @@ impl Context {
         }
     }
 
-    /// Returns an id that no message had before. The ids are the same in every run.
+    /// Returns a message id that this test has not used yet. The sequence of ids is deterministic.
     pub(crate) fn new_id(&self) -> MessageId {
         nth_id(self.0.last_id.fetch_add(1, Ordering::Relaxed) + 1)
     }
@@ -173,7 +177,7 @@ impl Context {
         ids
     }
 
-    /// Repeats `call` as long as it fails with a retryable error. The time limit of the law ends this.
+    /// Retries `call` for as long as it fails with a retryable error. Only the test's timeout bounds the retries.
     pub(crate) async fn retry<T, C>(&self, mut call: impl FnMut() -> C) -> Check<T>
     where
         C: Future<Output = inbox_core::Result<T>>,
@@ -186,7 +190,7 @@ impl Context {
         }
     }
 
-    /// Logs the answer that makes another attempt necessary, and waits a moment.
+    /// Records why a retry is needed, for the timeout report, and sleeps briefly before the retry.
     pub(crate) async fn backoff_after(&self, reason: String) {
         self.log().last_retry = Some(reason);
         tokio::time::sleep(Duration::from_millis(2)).await;

@@ -1,25 +1,27 @@
-//! [`Check`], the result of a law, and the [`Problem`] with which it fails.
+//! [`Check`], the result type of tests, and [`Problem`], its error type.
 
 use std::fmt;
 
 use inbox_core::{Error, ErrorKind};
 
-/// The result of a law, or of a part of a law.
+/// The result of a test, or of one check within it.
 pub(crate) type Check<T = ()> = Result<T, Problem>;
 
-/// The likely cause if the suite has no evidence for one.
+/// The likely cause that we report when there is no evidence for a specific one.
 pub(crate) const UNKNOWN_CAUSE: &str = "not known; compare the last step with the documentation of its method";
 
-/// What a store did wrong. The law's log contains the steps that led to this.
+/// What a store did wrong. The test's step log shows how it got there.
 #[derive(Debug)]
 pub(crate) struct Problem {
     pub(crate) expected: String,
     pub(crate) got: String,
-    /// If this is `None`, the likely cause of the current case applies.
+    /// Overrides the likely cause of the current test case, if set.
     pub(crate) likely_cause: Option<String>,
-    /// Whether the cause holds for every store, and not only for one that implements the large traits.
+    /// Whether `likely_cause` applies to every store, including one built on `KeyValue`. Most causes assume that the
+    /// store implements the inbox traits directly.
     pub(crate) is_general: bool,
-    /// If the store only lacks something optional, the reason why the law does not apply.
+    /// Set if the store merely lacks an optional feature. The test is then skipped with this reason, unless the fixture
+    /// promised the feature.
     pub(crate) lack: Option<String>,
 }
 
@@ -45,7 +47,7 @@ impl Problem {
     }
 }
 
-/// Sets the likely cause of a failed check, if it differs from that of the current case.
+/// Attaches a likely cause to a failed check, overriding the default cause of the current test case.
 pub(crate) trait Because {
     fn because(self, likely_cause: &str) -> Self;
 }
@@ -56,11 +58,12 @@ impl<T> Because for Check<T> {
     }
 }
 
-/// Lets laws use `?` for calls that must succeed.
+/// Lets tests use `?` on store calls that must succeed.
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         let problem = Self::new("no error", describe(&error));
-        // The cause of a case explains a wrong answer. Of errors, only these kinds are known to follow from it.
+        // A test case's likely cause explains a wrong result, not an arbitrary error. Keep that cause only for the
+        // error kinds that are known to follow from it.
         match error.kind() {
             ErrorKind::TransactionEnded
             | ErrorKind::InvalidInput
@@ -85,7 +88,8 @@ pub(crate) fn expect(holds: bool, expected: impl Into<String>, got: impl fmt::Di
     }
 }
 
-/// Like [`expect`], for a recommendation. It ends the law, so it comes after the checks that every store must pass.
+/// Like [`expect`], for behavior that is only recommended: a failure skips the test unless the fixture promised the
+/// behavior. A failure still ends the test, so call this after the mandatory checks.
 pub(crate) fn recommend(holds: bool, expected: &str, got: impl fmt::Display) -> Check {
     expect(holds, expected, got).map_err(|problem| Problem {
         lack: Some(format!("the suite recommends {expected}, but got {}", problem.got)),

@@ -1,4 +1,4 @@
-//! [`Tasks`], with which a law lets consumers race.
+//! [`Tasks`], which tests use to run consumers concurrently.
 
 use std::time::Duration;
 
@@ -6,7 +6,8 @@ use tokio::task::{JoinError, JoinSet};
 
 use super::problem::{Check, Problem};
 
-/// Tasks that run at the same time as the law, and may have to wait for its transaction. Dropping this aborts them.
+/// Background tasks that run concurrently with a test, and may block on its open transaction. Dropping this aborts
+/// them.
 pub(crate) struct Tasks<T>(JoinSet<Check<T>>);
 
 impl<T: Send + 'static> Tasks<T> {
@@ -17,7 +18,7 @@ impl<T: Send + 'static> Tasks<T> {
         Self(tasks.into_iter().collect())
     }
 
-    /// Returns the results of the tasks that finish within this time.
+    /// Waits up to `time`, and returns the results of the tasks that finished. The other tasks keep running.
     pub(crate) async fn within(&mut self, time: Duration) -> Check<Vec<T>> {
         let mut results = Vec::new();
         let end = tokio::time::Instant::now() + time;
@@ -37,7 +38,7 @@ impl<T: Send + 'static> Tasks<T> {
     }
 }
 
-/// Returns the result of a task. If the task panicked, panics too.
+/// Returns a task's result, or resumes its panic.
 fn joined<T>(result: Result<Check<T>, JoinError>) -> Check<T> {
     result.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),

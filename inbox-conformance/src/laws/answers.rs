@@ -1,4 +1,4 @@
-//! An answer is part of its record: they are committed together and deleted together.
+//! Tests that a stored answer (a handler's saved result) is committed and deleted together with its record.
 
 use std::time::Duration;
 
@@ -66,7 +66,7 @@ async fn deleted(cx: &Context, consumer: &Consumer) -> Check {
     if cx.fixture().cannot(Law::Purge).is_some() {
         return Ok(());
     }
-    // Some stores measure time in milliseconds.
+    // Let the clock tick past the record's timestamp before purging. Some stores have only millisecond resolution.
     tokio::time::sleep(Duration::from_millis(2)).await;
     cx.step("purged all records of the group");
     let mut purge = Purge::everything().of_group(consumer.group.clone());

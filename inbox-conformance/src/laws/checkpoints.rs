@@ -1,4 +1,4 @@
-//! A row of checkpoints changes only if it is as expected, and nothing else deletes it.
+//! Tests that a checkpoint row changes only through a successful compare-and-swap, and that nothing else deletes it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -112,7 +112,8 @@ async fn one_winner(cx: &Context) -> Check {
             "the store reads the row before it writes, instead of comparing it in the write",
         );
         let read = consumers[0].read("").await?;
-        // The row is created, replaced, and then replaced or deleted.
+        // Each row lives for three rounds: the consumers race to create it, then to replace it, and finally to either
+        // replace or delete it.
         let text_of = |index: usize| (round % 3 < 2 || index % 2 == 1).then(|| format!("[{round},{index}]"));
         let name = format!("state/log/{}", round / 3);
         cx.step(format!("all swapped {name}, and expected {:?}", read.rows.get(&name)));
@@ -194,7 +195,7 @@ async fn upkeep(cx: &Context, consumer: &Consumer) -> Check {
     );
     consumer.swap(NAME, None, Some("{}"), true).await?;
     consumer.process_all(&[cx.new_id()]).await?;
-    // Some stores measure time in milliseconds.
+    // Let the clock tick past the record's timestamp before purging. Some stores have only millisecond resolution.
     tokio::time::sleep(Duration::from_millis(2)).await;
     cx.step("purged all records, and called setup");
     for mut purge in [
@@ -291,7 +292,7 @@ async fn processed_messages(cx: &Context, consumer: &Consumer) -> Check {
     found.because("`has_processed_messages` misses a record, so a change to ordered ids repeats its effect")
 }
 
-/// A store may always say that it cannot tell.
+/// Checks the result of `has_processed_messages`. `Unsupported` always passes, because a store may be unable to tell.
 async fn expect_processed(consumer: &Consumer, expected: bool) -> Check {
     let table = consumer.checkpoints()?;
     consumer.cx.step("asked whether the group has processed messages");
@@ -308,7 +309,7 @@ async fn expect_processed(consumer: &Consumer, expected: bool) -> Check {
 }
 
 async fn clock(cx: &Context, consumer: &Consumer) -> Check {
-    /// For stores that round times to seconds.
+    /// Tolerance for stores that round timestamps to whole seconds.
     const ROUNDING: Duration = Duration::from_secs(1);
     cx.case(
         "a message that is processed between two reads",
@@ -349,7 +350,8 @@ impl Consumer {
         self.cx.retry(|| table.redate_record(&key, expected, new)).await
     }
 
-    /// Reads the time of a record as consumers do.
+    /// Reads a record's timestamp the way consumers do: from the `Duplicate` result of a claim that is then rolled
+    /// back.
     async fn time_of(&self, id: MessageId) -> Check<SystemTime> {
         let lookup = || async {
             let mut tx = self.store.begin().await?;
@@ -362,7 +364,8 @@ impl Consumer {
         }
     }
 
-    /// Swaps a row in the current timeline, and checks the answer.
+    /// Runs a compare-and-swap on a row with the database's current timeline (failover epoch), and checks that it
+    /// returns `should_swap`.
     async fn swap(&self, name: &str, expected: Option<&str>, new: Option<&str>, should_swap: bool) -> Check {
         let read = self.read(name).await?;
         let mut swap = read.swap(name, new);

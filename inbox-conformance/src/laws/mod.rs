@@ -1,4 +1,5 @@
-//! The laws, with one file for each. Every store must pass those in [`required`]. The others test capabilities.
+//! The laws (conformance tests), one module each. Every store must pass those in [`required`]. The others test optional
+//! capabilities.
 
 use crate::Law;
 use crate::applicability::needs_pending;

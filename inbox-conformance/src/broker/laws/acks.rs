@@ -1,4 +1,4 @@
-//! Laws about ack, nack and extend.
+//! Tests of acks, nacks and ack deadline extension.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::broker::fixture::Fixture;
 
 const DELAY: Duration = Duration::from_secs(1);
 
-/// Above the default delivery limit of RabbitMQ's quorum queues.
+/// A delivery count above the default delivery limit of RabbitMQ's quorum queues.
 const MANY_DELIVERIES: u32 = 25;
 
 pub(super) async fn unacknowledged<F: Fixture>(cx: &Context<F>) -> Checked {
@@ -34,7 +34,8 @@ pub(super) async fn acknowledged<F: Fixture>(cx: &Context<F>) -> Checked {
     client.ack(&deliveries[2]).await?;
     client.ack_batch(&[&deliveries[1], &deliveries[0]]).await?;
     client = client.restart().await?;
-    // When the unacknowledged message is back, the others would be due too.
+    // Wait for the unacknowledged message to be redelivered. If the acks were lost, the other messages would be
+    // redelivered by now too.
     client.receive("d").await?;
     client.fetch_for(DELAY / 4).await?;
     for id in &ids[..3] {
@@ -99,7 +100,7 @@ pub(super) async fn extend<F: Fixture>(cx: &Context<F>) -> Checked {
     let Some(deadline) = client.broker.ack_deadline() else {
         return Err(Stop::DoesNotApply("the broker has no ack deadline".into()));
     };
-    // Several tries, because a slow machine can miss a deadline.
+    // Try several messages, because a slow machine can miss an ack deadline even though `extend` works.
     for id in ["a", "b", "c", "d", "e"] {
         cx.publish(&[id]).await?;
         let delivery = client.receive(id).await?;

@@ -1,4 +1,4 @@
-//! Laws about lost connections and crashes.
+//! Tests of lost connections and client crashes.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use crate::broker::fixture::Fixture;
 
 const MAX_CRASHES: u32 = 4;
 
-/// Returns whether the consumer would count the message's attempts in the store.
+/// Returns whether the consumer would suspect this delivery of crashing a process, and so count its attempts in the
+/// store.
 pub(super) const fn is_suspect<R>(delivery: &Fetched<R>) -> bool {
     delivery.is_suspect || delivery.deliveries > 2
 }
@@ -23,7 +24,7 @@ pub(super) async fn reconnect<F: Fixture>(cx: &Context<F>) -> Checked {
     cx.disconnect().await?;
     cx.publish(&["b"]).await?;
     client.receive("b").await?;
-    // Whether or not the old receipt still works, the message has to return.
+    // Nack with the receipt from the lost connection. Whether or not that works, the message must be redelivered.
     let _ = client.nack(&old, Duration::ZERO).await;
     client.receive("a").await.map(drop)
 }
@@ -31,7 +32,8 @@ pub(super) async fn reconnect<F: Fixture>(cx: &Context<F>) -> Checked {
 pub(super) async fn stale_receipts<F: Fixture>(cx: &Context<F>) -> Checked {
     cx.likely_cause("a receipt is only a number, which the next connection uses again; add the connection to it");
     let mut client = Client::connect(cx).await?;
-    // With one message gone, the next connection numbers the others differently.
+    // Ack one message first. A broker that numbers deliveries per connection will then reuse the stale receipt's number
+    // for a different message after the reconnect.
     cx.publish(&["a"]).await?;
     let first = client.receive("a").await?;
     client.ack(&first).await?;
@@ -41,7 +43,7 @@ pub(super) async fn stale_receipts<F: Fixture>(cx: &Context<F>) -> Checked {
     let later = ["c", "d"];
     cx.publish(&later).await?;
     client.receive_all(&later).await?;
-    // The broker may refuse it.
+    // The broker may reject the stale receipt. It just must not ack another message with it.
     let _ = client.ack(&stale).await;
     client.restart().await?.receive_all(&later).await.map(drop)
 }

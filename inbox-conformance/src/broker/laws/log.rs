@@ -1,4 +1,4 @@
-//! Laws about a broker's [`Log`].
+//! Tests of a broker's [`Log`] implementation.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::broker::fixture::Fixture;
 
 const ALL: FetchLimit = FetchLimit::new(100, 1 << 20);
 
-/// More positions than the messages of any law need.
+/// A span of log positions wider than the messages of any test occupy.
 const LARGE_SPAN: u64 = 1_000;
 
-/// A client with a log, and the partition of its deliveries.
+/// A client of a broker that has a log, along with the partition that its deliveries come from.
 struct Reader<'c, F: Fixture> {
     cx: &'c Context<F>,
     client: Client<'c, F>,
@@ -68,7 +68,8 @@ impl<'c, F: Fixture> Reader<'c, F> {
             .ok_or_else(|| Stop::Broken(format!("no progress of {}, but {all:?}", self.partition)))
     }
 
-    /// Waits until the floor has passed a position. It also fetches, because a broker may send its acks only then.
+    /// Waits until the broker's ack floor has moved past `position`. Keeps fetching meanwhile, because some clients
+    /// only send their acks during a fetch.
     async fn until_floor_passes(&mut self, position: u64) -> Checked<LogProgress> {
         self.cx.step(format!("wait until the floor passes {position}"));
         let start = Instant::now();
@@ -82,7 +83,7 @@ impl<'c, F: Fixture> Reader<'c, F> {
         }
     }
 
-    /// Reads one excerpt, and checks its bounds.
+    /// Reads one excerpt of the log, and checks that it stays within `positions` and the message limit.
     async fn read(&self, positions: Range<u64>, limit: FetchLimit) -> Checked<Excerpt> {
         self.cx.step(format!("read {positions:?} with {limit:?}"));
         let excerpt = with_retries(|| self.log.read(&self.partition, positions.clone(), limit)).await?;
@@ -342,7 +343,7 @@ pub(super) async fn databases<F: Fixture>(cx: &Context<F>) -> Checked {
             "the acks from {first_own:?} on count as foreign in {progress:?}"
         );
         if progress.own_since.is_none() && acked.len() == 1 {
-            // The broker stores no names.
+            // This broker does not record which database an ack belongs to, so there is nothing more to test.
             break;
         }
     }

@@ -1,4 +1,4 @@
-//! Laws about what a fetch returns.
+//! Tests of the messages that a fetch returns.
 
 use std::time::Duration;
 
@@ -89,7 +89,7 @@ pub(super) async fn missing_id<F: Fixture>(cx: &Context<F>) -> Checked {
         );
         ids.push(delivery.message.id);
         client.ack(&delivery).await?;
-        // Numbers that count per connection begin again.
+        // Reconnect, so that ids derived from a per-connection counter would collide.
         client = client.restart().await?;
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! The test of each law.
+//! Maps each broker law to its test.
 
 mod acks;
 mod failures;

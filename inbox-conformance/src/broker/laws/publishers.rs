@@ -1,4 +1,4 @@
-//! Laws about publishers.
+//! Tests of publishers.
 
 use inbox_core::{Error, ErrorKind, Message, MessageId, Result};
 use tokio::time::{Instant, sleep};
@@ -63,7 +63,7 @@ fn message(id: &str, subject: &str) -> Result<Message> {
     Ok(message)
 }
 
-/// Publishes a batch again and again, until each message is confirmed or rejected.
+/// Publishes a batch, and retries the whole batch until every message is either confirmed or rejected as invalid.
 async fn publish_with_retries<F: Fixture>(
     cx: &Context<F>,
     publishing: &Publishing,

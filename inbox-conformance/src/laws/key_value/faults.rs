@@ -1,4 +1,4 @@
-//! The engine passes on what the database reports, and survives a clock that goes back.
+//! Tests that `KeyValueInbox` propagates the database's errors and tolerates a clock that goes backward.
 
 use std::time::Duration;
 
@@ -75,14 +75,15 @@ async fn newer_version(cx: &Context, store: &Store) -> Check {
     Ok(store_all(database, &[(key, version)]).await?)
 }
 
-/// Each step has a new process, which remembers no later time.
+/// Checks that message order and fencing tokens survive a clock that goes backward. Each step opens a new store, like a
+/// new process, so that it cannot rely on remembering the later time.
 async fn clock_goes_back(cx: &Context, store: &Store) -> Check {
     cx.case("two messages of a key, between which the clock goes back", ENGINE_BUG);
     let process = || cx.consumer("clock");
     let ids = cx.new_ids(2);
     let one = process().await?;
     let mut messages = one.messages(&[Some("key"); 2]);
-    // Equal times would put the second one first.
+    // Give the second message the lower id, so that it would sort first if both got the same timestamp.
     messages[0].message.id = ids[1];
     messages[1].message.id = ids[0];
     one.try_advance_clock(SHORT).await?;

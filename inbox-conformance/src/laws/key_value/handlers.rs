@@ -1,4 +1,4 @@
-//! The engine waits for a handler's open transaction only if the database leaves it no choice.
+//! Tests that `KeyValueInbox` waits for a handler's open transaction only when the database leaves it no choice.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,8 @@ use crate::context::{Check, Context, Tasks, expect};
 use crate::laws::pending::retention::purge;
 use crate::pending::{Change, HOUR, LONG};
 
-/// After this time without a transaction of its own, the engine assumes that a handler has the only writer.
+/// Mirrors a timeout in `inbox-key-value`: if a lease renewal cannot begin a transaction within this time, it assumes
+/// that a handler holds the database's only write lock.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
@@ -91,7 +92,7 @@ async fn renewal_outlasts_rollback(cx: &Context, consumer: &Consumer) -> Check {
     consumer.settle_all(&[lease]).await
 }
 
-/// Returns whether `try_lock` notices the lock of another transaction.
+/// Returns whether the database's `try_lock` detects a lock held by another transaction.
 async fn detects_locks(cx: &Context, store: &Store) -> Check<bool> {
     let other = open(cx).await?;
     let key = rules::key(&[6]);

@@ -1,4 +1,5 @@
-//! A database for the small trait keeps its rules, and the engine does on it what the other laws cannot demand of every store.
+//! Tests that a `KeyValue` database follows the trait's rules. Also tests behavior of `KeyValueInbox` on that database
+//! which the general laws cannot require of every store.
 
 mod faults;
 mod handlers;

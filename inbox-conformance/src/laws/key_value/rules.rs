@@ -1,4 +1,4 @@
-//! A database for the small trait orders its keys as bytes, and its locks take turns.
+//! Tests the rules of the `KeyValue` trait, such as bytewise key order and the isolation that `lock` provides.
 
 use inbox_core::{ErrorKind, Result};
 use inbox_key_value::{Entry, KeyValue, Scan};
@@ -27,7 +27,8 @@ fn embedded_flag(cx: &Context, database: &AnyDatabase) -> Check {
     expect(!is_wrong, "`is_embedded` returns false", true)
 }
 
-/// With one writer, the two cannot overlap.
+/// Checks that a conflict is detected even if many other commits happen between the two conflicting ones. Passes
+/// trivially if the database keeps the two transactions from overlapping, as a single writer does.
 async fn long_transaction(cx: &Context, [one, other]: [&Store; 2]) -> Check {
     cx.case(
         "two transactions that begin together and add one to a key, of which the second commits after 300 other commits",
@@ -167,7 +168,8 @@ async fn own_writes(cx: &Context, database: &AnyDatabase) -> Check {
     expect(found.is_none(), "None", format!("{found:?}")).because("dropping a transaction does not roll it back")
 }
 
-/// Locks one key, and writes its number plus one to another key, which may be the same.
+/// Begins a transaction that locks `from` and writes its value plus one to `to`, which may be the same key. Returns the
+/// transaction uncommitted.
 async fn copy(database: &AnyDatabase, from: &[u8], to: &[u8]) -> Result<Tx> {
     let mut tx = database.begin().await?;
     let value = database.lock(&mut tx, from).await?;
@@ -187,7 +189,8 @@ async fn finish_copy(
     database.write(&mut tx, writes).await.map(|()| tx)
 }
 
-/// Copies in one direction, while another transaction copies in the other. Returns how many have committed.
+/// Runs two overlapping transactions: one writes `a + 1` to key `b`, and the other writes `b + 1` to key `a`. Returns
+/// how many of them committed.
 async fn overlap(cx: &Context, [one, other]: [&Store; 2], [a, b]: &[Vec<u8>; 2], exists: bool) -> Check<u8> {
     if exists {
         for key in [a, b] {

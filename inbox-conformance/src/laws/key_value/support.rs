@@ -1,4 +1,4 @@
-//! What the parts of this law share.
+//! Helpers shared by the `key_value` tests.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::laws::pending::settle::park_and_take;
 
 pub(super) type Store = KeyValueInbox<AnyDatabase>;
 
-/// A lease that ends only when a law advances the clock.
+/// A lease duration that expires only when a test advances the clock.
 pub(super) const SHORT: Duration = Duration::from_secs(10 * 60);
 
-/// The likely cause of each failure after the rules have passed.
+/// The likely cause of any failure that occurs after the database has passed the tests of the `KeyValue` rules.
 pub(super) const ENGINE_BUG: &str = "a mistake in `inbox-key-value`, unless the database breaks a rule of `KeyValue`";
 
 pub(super) async fn open(cx: &Context) -> Check<Store> {
@@ -26,12 +26,12 @@ pub(super) async fn open(cx: &Context) -> Check<Store> {
     Ok(store)
 }
 
-/// Parks a new message and takes it. No other one may be due.
+/// Parks a new message, dequeues it and returns its lease. No other message may be due.
 pub(super) async fn running(consumer: &Consumer, lease: Duration) -> Check<Lease> {
     park_and_take(consumer, consumer.cx.new_id(), lease).await
 }
 
-/// Returns the calls that reach the database during `work`.
+/// Runs `work` and returns the number of database calls that it made, by method.
 pub(super) async fn calls_of<T>(store: &Store, work: impl Future<Output = Check<T>>) -> Check<Calls> {
     store.database().controls().calls = Calls::default();
     work.await?;

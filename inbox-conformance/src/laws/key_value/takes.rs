@@ -1,4 +1,5 @@
-//! The engine's takes fill their batches, return nothing twice, and do no needless work.
+//! Tests that dequeues in `KeyValueInbox` fill their batches, return no message twice, and make no unnecessary database
+//! calls.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use crate::consumer::Consumer;
 use crate::context::{Check, Context, expect};
 use crate::pending::{Change, EXPIRED, LONG, expect_same, ids_of};
 
-/// More messages than a take may lock for one.
+/// The backlog size in these tests. A dequeue of one or two messages must take fewer locks than this.
 const MANY: usize = 12;
 
 pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
@@ -79,7 +80,8 @@ async fn released_meanwhile(cx: &Context, store: &Store, consumer: &Consumer) ->
     let holder = consumer.clone();
     let same_store = store.clone();
     store.database().controls().after_next_scan = Some(Box::pin(async move {
-        // The take has read the clock already, and scans only what was due by then.
+        // Rewind the clock during the release. The dequeue has already read the clock, and its next scan only finds
+        // messages that were due by then.
         same_store.database().controls().clock_ahead -= SHORT;
         let _ = holder.change(Change::Release(lease), true).await;
         same_store.database().controls().clock_ahead += SHORT;

@@ -1,4 +1,4 @@
-//! The engine leaves nothing behind, and its lists and counts are right.
+//! Tests that purges in `KeyValueInbox` leave no entries behind, and that its listings and counts are correct.
 
 use std::time::Duration;
 

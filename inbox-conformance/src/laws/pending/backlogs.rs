@@ -1,4 +1,4 @@
-//! No method stops at a round number of messages.
+//! Tests large backlogs and batches, to catch methods that silently stop at a page or chunk size such as 100 or 1,024.
 
 use std::time::{Duration, SystemTime};
 
@@ -18,10 +18,10 @@ use crate::pending::{HOUR, LONG, POSTPONED, ids_of, leases_of};
 
 const NOW: Duration = Duration::ZERO;
 
-/// Where a store may end a page or split a batch.
+/// Sizes at which a store is likely to end a page or split a batch.
 const ROUND_NUMBERS: [usize; 11] = [32, 50, 64, 100, 128, 200, 256, 500, 512, 1_000, 1_024];
 
-/// More than each of them.
+/// A message count larger than every size in `ROUND_NUMBERS`.
 const MANY: usize = 1_030;
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -33,7 +33,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     Ok(())
 }
 
-/// Checks a result that is too long to print.
+/// Checks that `got` equals `expected`. The lists are too long to print, so a failure reports only their lengths and
+/// how many leading items match.
 fn expect_all<T: PartialEq>(consumer: &Consumer, method: &str, got: &[T], expected: &[T]) -> Check {
     consumer.cx.step(format!("called `{method}`"));
     let right = got
@@ -84,10 +85,10 @@ async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
     let mut messages = consumer.messages(&vec![Some("busy"); length]);
     messages.extend(consumer.messages(&[Some("free")]));
     consumer.park(&messages[..1], HOUR).await?;
-    // Some stores measure time in milliseconds.
+    // Let the clock tick, so that the other messages sort after the first one even with millisecond timestamps.
     tokio::time::sleep(Duration::from_millis(2)).await;
     consumer.park_all(&due(&messages[1..])).await?;
-    // Those steps would fill the report.
+    // Restart the test case to clear the step log. The parking steps would otherwise flood a failure report.
     start_case();
 
     let ids = ids_of(&messages);
@@ -169,7 +170,8 @@ async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
     expect_all(consumer, "visit_pending", &sorted(visited), ids)
 }
 
-/// Counts and purges many records behind those of the `pending` messages.
+/// Tests counting and purging of many processed records that come after the records of the `pending` messages, which a
+/// purge must keep.
 async fn records(consumer: &Consumer, pending: &[MessageId]) -> Check {
     let Consumer { cx, store, group, .. } = consumer;
     let done = cx.new_ids(MANY);
@@ -200,12 +202,13 @@ async fn records(consumer: &Consumer, pending: &[MessageId]) -> Check {
         .await
 }
 
-/// The places on both sides of each round number.
+/// Returns the indexes on both sides of each likely page or chunk boundary.
 fn boundary_indexes() -> impl Iterator<Item = usize> {
     ROUND_NUMBERS.into_iter().flat_map(|number| [number - 1, number])
 }
 
-/// Puts `real` items at the [`boundary_indexes`] of a long batch. The others stand for messages that do not exist, which is cheap.
+/// Builds a long batch with the `real` items at the [`boundary_indexes`]. The remaining items refer to messages that do
+/// not exist, which keeps the test cheap.
 fn spread<T: Copy>(real: &[T], absent: impl FnMut() -> T) -> Vec<T> {
     let mut batch: Vec<T> = std::iter::repeat_with(absent).take(MANY).collect();
     for (index, &item) in boundary_indexes().zip(real) {
@@ -257,7 +260,7 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
     let settled = store.settle_batch(&mut tx, group, &leases[..fitting]).await;
     consumer.rollback(tx).await?;
     let settled: Vec<bool> = match settled {
-        // The database limits the size of a transaction.
+        // A store may reject the batch if it exceeds the database's transaction size limit.
         Err(error) if error.kind() == ErrorKind::InvalidInput => return Ok(()),
         settled => settled?.iter().map(Option::is_some).collect(),
     };
@@ -270,7 +273,7 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
     )
 }
 
-/// Takes the messages that `method` has made due, and [spreads](spread) their leases.
+/// Dequeues the messages that `method` has just made due, and returns their leases [spread] across a long batch.
 async fn take_all(consumer: &Consumer, method: &str) -> Check<Vec<Lease>> {
     let mut leases = Vec::new();
     for _ in boundary_indexes() {

@@ -1,4 +1,5 @@
-//! A message that gets in front of a running one with its ordering key waits for it.
+//! Tests that two messages with one ordering key never run at once. If a message moves ahead of a running one, as a
+//! retried dead letter does, it must wait for the running message.
 
 use std::time::Duration;
 
@@ -100,7 +101,7 @@ async fn committed_late(cx: &Context, one: &Consumer, other: &Consumer) -> Check
         enqueue(&other, &keyed(&other, second, PendingState::Waiting)).await?;
         take_one(&other).await
     }]);
-    // With a single writer, it has to wait.
+    // Wait only briefly. In a single-writer database, the other consumer is blocked until our transaction ends.
     let mut taken = overtaker.within(10 * cx.head_start()).await?;
     if !one.try_commit(tx).await? {
         enqueue(one, &keyed(one, first, PendingState::Waiting)).await?;
@@ -143,7 +144,7 @@ async fn take_one(consumer: &Consumer) -> Check<Option<Lease>> {
     Ok(consumer.take(1, LONG).await?.pop().map(|taken| taken.message.lease()))
 }
 
-/// Checks that at most one of two messages is running, and that both can be processed.
+/// Checks that at most one of the two messages in `ids` is running, and then that both can be processed.
 async fn finish(consumer: &Consumer, mut running: Vec<Lease>, ids: [MessageId; 2]) -> Check {
     expect(running.len() <= 1, "one running message", format!("{running:?}"))?;
     for _ in ids {

@@ -1,4 +1,5 @@
-//! An operator changes only messages that are still as they were shown.
+//! Tests that an operator's retry or discard applies only to messages that have not changed since the operator saw
+//! them.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Each delay and lease counts from its call, and lasts as long as it was asked to.
+//! Tests that every delay and lease starts at the call that sets it, and lasts for the requested duration.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,23 +14,25 @@ use crate::pending::{EXPIRED, HOUR, LONG};
 
 const PARK: Operation = Park(Waiting, false);
 
-/// Just below a second, just above 32 bits of microseconds, and above a year and so above 32 bits of milliseconds.
+/// Durations that expose rounding and overflow: just under a second, just over 2^32 microseconds, and over a year
+/// (which also exceeds 2^32 milliseconds).
 const DURATIONS: [Duration; 3] = [
     Duration::from_millis(999),
     Duration::from_millis(4_295_900),
     Duration::from_secs(367 * 24 * 60 * 60),
 ];
 
-/// For the nodes of a cluster, whose clocks differ a little.
+/// How much too early a delay or lease may end. This allows for clock skew between the nodes of a cluster.
 const EARLY_TOLERANCE: Duration = Duration::from_millis(250);
 
-/// A store may also round up to a second.
+/// How much too late a delay or lease may end. This allows for clock skew, and for rounding up to a whole second.
 const LATE_TOLERANCE: Duration = Duration::from_millis(1_250);
 
-/// More than a law takes, and far less than the duration whose end it looks at.
+/// How far before and after a deadline we check a message. This is longer than the test runs, and much shorter than the
+/// duration under test.
 const MARGIN: Duration = Duration::from_secs(2 * 60 * 60);
 
-/// Each operation that has a duration, after those that it needs.
+/// Returns each operation that takes a duration, paired with the operations that must precede it.
 fn histories(duration: Duration) -> [(Vec<Operation>, Operation); 14] {
     [
         (vec![], Delay(duration)),
@@ -73,7 +75,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
             }
         }
     }
-    // So that a duration which counts from an earlier step is too short.
+    // Advance the clock first. A store that counts the duration from an earlier step will then set a deadline that is
+    // too early.
     consumer.try_advance_clock(HOUR / 6).await?;
     let mut now = consumer.now().await?;
     for case in &cases {
@@ -114,7 +117,8 @@ impl Case {
         );
     }
 
-    /// Gets the store's time before the operation, and returns that after it.
+    /// Performs the operation and checks the deadline that it sets. `before` is the store's time before the call.
+    /// Returns the store's time after the call.
     async fn begin(&self, before: SystemTime) -> Check<SystemTime> {
         self.start_case();
         let consumer = &self.consumer;

@@ -1,4 +1,5 @@
-//! An id is enqueued once, together with its transaction, and is never dropped silently.
+//! Tests that a message id is enqueued at most once, atomically with the caller's transaction, and is never dropped
+//! silently.
 
 use std::time::{Duration, SystemTime};
 
@@ -129,7 +130,7 @@ pub(crate) async fn enqueue_in(
     expect_enqueued(consumer.store.enqueue(tx, message, delay).await?, expected)
 }
 
-/// Enqueues a message in a transaction of its own, which runs again after a retryable error.
+/// Enqueues a message in its own transaction, and retries that transaction after retryable errors.
 pub(crate) async fn enqueue(consumer: &Consumer, message: &PendingMessage) -> Check<Enqueued> {
     let store = &consumer.store;
     let attempt = || async {

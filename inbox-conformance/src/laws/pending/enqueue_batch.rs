@@ -1,4 +1,4 @@
-//! Enqueuing a batch does the same as one call per message. Large and overlapping batches work.
+//! Tests that `enqueue_batch` behaves like one `enqueue` per message, including for large and overlapping batches.
 
 use std::time::{Duration, SystemTime};
 
@@ -173,7 +173,7 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let rounds = cx.scale(3, 100);
     let shared = cx.clamp_batch(10) / 2;
     for _ in 0..rounds {
-        // Ascending, because the default implementation locks in the order of the batch.
+        // Use ascending ids to avoid deadlocks, because the default `enqueue_batch` takes locks in batch order.
         let ids = cx.new_ids(3 * shared);
         let messages: Vec<_> = ids.iter().map(|id| one.message(*id, PendingState::Waiting)).collect();
         let tasks = [(one, &messages[..2 * shared]), (other, &messages[shared..])].map(|(consumer, batch)| {
@@ -204,7 +204,7 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
     let mut tx = consumer.begin().await?;
     cx.step("enqueued the batch");
     let results = match consumer.store.enqueue_batch(&mut tx, &batch).await {
-        // The database limits the size of a transaction.
+        // A store may reject the batch if it exceeds the database's transaction size limit.
         Err(error) if error.kind() == ErrorKind::InvalidInput => return consumer.rollback(tx).await,
         results => results.map_err(|error| Problem::new("no error", describe(&error)))?,
     };
@@ -249,7 +249,7 @@ async fn enqueue_batch(
     expect_same(&kinds(consumer.store.enqueue_batch(tx, batch).await?), expected)
 }
 
-/// Makes one attempt to enqueue due messages in a transaction of their own.
+/// Enqueues messages without a delay in a new transaction and commits it. Does not retry.
 pub(crate) async fn try_enqueue_batch(consumer: &Consumer, messages: &[PendingMessage]) -> Result<Vec<EnqueueResult>> {
     let store = &consumer.store;
     let mut tx = store.begin().await?;

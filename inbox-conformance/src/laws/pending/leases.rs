@@ -1,4 +1,5 @@
-//! A message that the broker still has is leased to one consumer at a time, until its record is committed.
+//! Tests `acquire`: a message that is still at the broker is leased to one consumer at a time, until its record is
+//! committed.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Long keys, similar ids, long texts and long queues work like short ones.
+//! Tests edge cases: long ordering keys, nearly identical ids, long text fields and long queues.
 
 use std::time::{Duration, SystemTime};
 
@@ -20,7 +20,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     Ok(())
 }
 
-/// Takes until nothing is due, and checks that it gets these messages.
+/// Dequeues until nothing is due, and checks that exactly the `expected` messages were returned.
 async fn take_all(consumer: &Consumer, expected: &[PendingMessage]) -> Check {
     let mut taken = Vec::new();
     let mut expected = ids_of(expected);

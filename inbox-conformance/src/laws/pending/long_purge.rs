@@ -1,4 +1,4 @@
-//! A purge gets past any number of records that it must keep, and skips none that it must delete.
+//! Tests that a purge makes progress past any number of records that it must keep, and misses none that it must delete.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
@@ -34,7 +34,7 @@ async fn with_cursors(cx: &Context, consumer: &Consumer) -> Check {
     for &id in discarded {
         consumer.change(Change::Discard(id), true).await?;
     }
-    // Some stores measure time in milliseconds.
+    // Let the clock tick past the records' timestamps before purging. Some stores have only millisecond resolution.
     tokio::time::sleep(Duration::from_millis(2)).await;
 
     let removed = purge(consumer).await?;
@@ -87,7 +87,8 @@ async fn without_cursors(cx: &Context, consumer: &Consumer) -> Check {
     Err(Problem::new("the purge ends", "`more` is still true"))
 }
 
-/// Claims messages in one transaction if they fit, so that many stores give them the same time. Some become dead letters.
+/// Claims `ids` and parks those in `dead` as dead letters. Uses one transaction if they fit, because many stores then
+/// give all the records the same timestamp.
 async fn commit_together(consumer: &Consumer, ids: &[MessageId], dead: &[MessageId]) -> Check {
     for batch in consumer.cx.batches(ids) {
         let mut tx = consumer.begin().await?;
@@ -102,7 +103,8 @@ async fn commit_together(consumer: &Consumer, ids: &[MessageId], dead: &[Message
     Ok(())
 }
 
-/// Purges as [`Inbox`](inbox_core::Inbox) does, which stops after a step without progress.
+/// Runs a purge the way [`Inbox`](inbox_core::Inbox) does, stopping after a step that makes no progress. Returns the
+/// number of deleted records.
 async fn purge(consumer: &Consumer) -> Check<u64> {
     let mut purge = Purge::everything().of_group(consumer.group.clone()).in_steps_of(STEP);
     let mut removed = 0;

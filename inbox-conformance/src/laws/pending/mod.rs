@@ -1,4 +1,4 @@
-//! The laws that every store with pending messages must pass.
+//! The conformance tests that every store with pending messages must pass.
 
 pub(super) mod backlogs;
 pub(super) mod busy_keys;

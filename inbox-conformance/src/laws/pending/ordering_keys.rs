@@ -1,5 +1,5 @@
-//! Of the messages with the same ordering key, only the first is returned. Dead letters and discarded messages do not
-//! block the others.
+//! Tests that a dequeue returns only the first message of each ordering key, and that dead letters and discarded
+//! messages do not block later ones.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! A parked message is committed with its claim and returned unchanged. It does not replace the lease of another
-//! consumer.
+//! Tests that a parked (pending) message is committed with its claim and read back unchanged, and that parking does not
+//! override another consumer's lease.
 
 use std::time::{Duration, SystemTime};
 
@@ -82,7 +82,8 @@ async fn content(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     expect_same(&taken[0], &full)
 }
 
-/// Compares the fields that a store must not change. It may replace or omit NUL characters in texts.
+/// Checks that the store has preserved a parked message's fields. A store may replace or drop NUL characters in text
+/// fields.
 fn expect_same(got: &PendingMessage, parked: &PendingMessage) -> Check {
     let text = |text: &str| text.replace(['\0', '\u{fffd}'], "");
     let texts = |pending: &PendingMessage| {

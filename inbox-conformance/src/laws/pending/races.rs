@@ -1,4 +1,5 @@
-//! Two operations that overlap on one message have the result of one after the other.
+//! Tests that two concurrent operations on one message are serializable: the outcome matches running them one after the
+//! other.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -16,7 +17,7 @@ use crate::operation::Operation::{
 use crate::operation::{Stored, model, no_lease};
 use crate::pending::{EXPIRED, HOUR, LONG};
 
-/// How a message gets into each state, and the operations that change it there.
+/// For each message state: the operations that lead to that state, and the operations to race against each other in it.
 const STATES: [(&[Operation], &[Operation]); 6] = [
     (&[], &[Park(Waiting, true), Acquire(LONG)]),
     (&[Park(Waiting, true)], &[Cancel, Take, Retry, Discard, Repair]),
@@ -53,7 +54,7 @@ const STATES: [(&[Operation], &[Operation]); 6] = [
     ),
 ];
 
-/// Whether each of the two has worked, and what is stored.
+/// The outcome of a race: whether each of the two operations succeeded, and the message's final stored state.
 type Outcome = ([bool; 2], Stored);
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -103,7 +104,7 @@ async fn race(
         "one of the two reads the message and writes it in two steps, without a lock and without a condition",
     );
     let lease = one.apply_history(history, no_lease(id)).await?;
-    // The first one's transaction, if it has one, is open while the second runs.
+    // If the first operation uses a transaction, delay the second so that it runs while that transaction is open.
     let has_transaction = matches!(pair[0], Settle | Cancel | Park(..));
     let tasks = consumers.into_iter().enumerate().map(|(index, consumer)| {
         let outages = Arc::clone(outages);
@@ -137,11 +138,13 @@ async fn race(
     results.sort_unstable();
     let outcome = comparable(pair, [results[0].1, results[1].1], one.stored(id).await?);
     let mut allowed = Vec::new();
-    // One of them may also step aside, because the other has a lock.
+    // Accept the outcome of either order, and also of only one operation taking effect, because the other may skip a
+    // locked message.
     for indexes in [&[0, 1][..], &[1, 0], &[0], &[1]] {
         allowed.push(in_order(history, pair, indexes, id).await?);
     }
-    // A park may replace a failed lease before it is due, as if it had failed without a delay.
+    // A store may let `park` replace a failed lease before its retry delay has passed. Model that as a failure without
+    // a delay.
     if let [park @ Park(..), Fail(Some(_))] = pair {
         allowed.push(in_order(history, [park, Fail(Some(Duration::ZERO))], &[1, 0], id).await?);
     }
@@ -162,7 +165,8 @@ async fn in_order(history: &[Operation], pair: [Operation; 2], indexes: &[usize]
     Ok(comparable(pair, results, model.stored(id).await?))
 }
 
-/// A renewal does not wait to see who has a lock, and a purge has no answer for one message.
+/// Builds a race outcome, ignoring the results of renewals and purges. A renewal does not wait for a competing lock,
+/// and a purge returns no per-message result.
 fn comparable(pair: [Operation; 2], results: [bool; 2], stored: Stored) -> Outcome {
     (
         [0, 1].map(|index| results[index] && !matches!(pair[index], Renew(_) | Purge)),

@@ -1,4 +1,5 @@
-//! A replace deletes or overwrites a pending message with its transaction, and leaves records and leased messages alone.
+//! Tests that `replace` deletes or overwrites a pending message atomically with the caller's transaction, and leaves
+//! records and messages in the `Leased` state alone.
 
 use std::time::{Duration, SystemTime};
 
@@ -23,7 +24,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     untouchable(&consumer.of_group("replace nothing")).await
 }
 
-/// Ends the law unless the store can replace.
+/// Returns a new consumer, or ends the test early if the store does not support `replace`.
 pub(super) async fn consumer_with_replace(cx: &Context, group: &str) -> Check<Consumer> {
     let consumer = cx.consumer(group).await?;
     cx.needs(
@@ -163,7 +164,7 @@ async fn untouchable(consumer: &Consumer) -> Check {
     consumer.expect_pending(leased, Leased, 1).await.map(drop)
 }
 
-/// Replaces a message, and checks the state of the previous one.
+/// Replaces a message in `tx`, and checks that the replaced message was in the `expected` state.
 async fn replace(
     consumer: &Consumer,
     tx: &mut Tx,

@@ -1,4 +1,4 @@
-//! The record of a pending message is neither purged nor forgotten, unless the message was discarded.
+//! Tests that neither a purge nor `forget` deletes the record of a pending message, unless the message was discarded.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ async fn pending(cx: &Context, consumer: &Consumer) -> Check {
     consumer.change(Change::Discard(discarded), true).await?;
     consumer.process_all(&[done]).await?;
     consumer.lease(leased, EXPIRED).await?;
-    // Some stores measure time in milliseconds.
+    // Let the clock tick past the records' timestamps before purging. Some stores have only millisecond resolution.
     tokio::time::sleep(Duration::from_millis(2)).await;
 
     purge(consumer, Purge::everything()).await?;

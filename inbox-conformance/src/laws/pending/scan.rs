@@ -1,4 +1,5 @@
-//! A scan returns each pending message once, and a queue names the message that blocks its key.
+//! Tests that `scan_pending` returns each pending message once, and that `queues` reports the message at the head of
+//! each ordering key.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::pending::{HOUR, expect_same};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("scan").await?;
-    // Ascending, because a store may order messages with the same time by their ids.
+    // Park the messages in ascending id order, because a store may break timestamp ties by id.
     let mut ids: Vec<MessageId> = (0..8).map(|_| cx.new_id()).collect();
     ids.sort_unstable();
     let kinds = [

@@ -1,4 +1,5 @@
-//! Only the holder of a message can settle it, in the transaction of its effects.
+//! Tests that only the lease holder can settle (complete) a pending message, and that settling is atomic with the
+//! handler's effects.
 
 use std::time::{Duration, SystemTime};
 
@@ -20,7 +21,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     renewed_in_time(cx, &one.of_group("renewed")).await
 }
 
-/// Parks a message that is due, and takes it.
+/// Parks a message without a delay, dequeues it and returns its lease.
 pub(crate) async fn park_and_take(consumer: &Consumer, id: MessageId, lease: Duration) -> Check<Lease> {
     consumer
         .park(&[consumer.message(id, PendingState::Waiting)], Duration::ZERO)
@@ -28,7 +29,7 @@ pub(crate) async fn park_and_take(consumer: &Consumer, id: MessageId, lease: Dur
     consumer.take_only(id, lease).await
 }
 
-/// Returns the time in the message's record.
+/// Returns the timestamp of the message's record.
 async fn processed_at(consumer: &Consumer, id: MessageId) -> Check<Option<SystemTime>> {
     Ok(consumer.find(id).await?.and_then(|record| record.processed_at))
 }
@@ -41,7 +42,7 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
     );
     let lease = park_and_take(consumer, id, LONG).await?;
     let parked_at = processed_at(consumer, id).await?;
-    // Some stores measure time in milliseconds.
+    // Let the clock tick, so that settling gives the record a later timestamp even with millisecond resolution.
     tokio::time::sleep(Duration::from_millis(2)).await;
     for commit in [false, true] {
         let mut tx = consumer.begin().await?;

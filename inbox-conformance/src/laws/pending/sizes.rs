@@ -1,4 +1,4 @@
-//! Each method stores long texts and large payloads whole.
+//! Tests that no method truncates long error messages, headers or payloads.
 
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
             }
         }
     }
-    // These are just above the usual limits of 1, 4 and 16 MiB.
+    // These payload sizes are just above the common database limits of 1, 4 and 16 MiB.
     for bytes in [1_100_001, 5_000_001, 17_000_001] {
         if !is_stored_whole(&single, bytes).await? {
             break;
@@ -50,7 +50,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     Ok(())
 }
 
-/// Returns `false` if the store refuses a payload of this size. Any error will do, because some servers only hang up.
+/// Checks that a payload of this size is either stored in full or rejected, and returns `false` if it is rejected. Any
+/// error counts as a rejection, because some servers just close the connection.
 async fn is_stored_whole(consumer: &Consumer, bytes: usize) -> Check<bool> {
     let cx = &consumer.cx;
     let store = &consumer.store;

@@ -1,5 +1,5 @@
-//! A due message is leased to one consumer at a time, and each run counts as an attempt. After an interrupted run, the
-//! message is returned alone.
+//! Tests `take` (dequeue): a due message is leased to one consumer at a time, and each run counts as an attempt. A
+//! message whose last run was interrupted is returned on its own.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
-//! Messages of one ordering key are taken from its first one, in order and without a gap.
+//! Tests that a batch dequeue returns the messages of an ordering key in order, starting with the first and without
+//! gaps.
 //!
-//! A store may return fewer messages of a key than it is asked for, as the default implementation does.
+//! A store may return fewer messages per key than requested, as the default implementation does.
 
 use std::time::Duration;
 
@@ -155,7 +156,8 @@ fn all(lease: Duration) -> Take {
     Take::new(100, lease).per_key(100)
 }
 
-/// Parks one message per delay. Returns their ids, which are not sorted.
+/// Parks one message per delay, all with the ordering key `key`. Returns their ids in queue order, which differs from
+/// id order.
 async fn park(consumer: &Consumer, key: &str, delays: &[Duration]) -> Check<Vec<MessageId>> {
     let message = |_| {
         let mut message = consumer.message(consumer.cx.new_id(), PendingState::Waiting);
@@ -168,7 +170,7 @@ async fn park(consumer: &Consumer, key: &str, delays: &[Duration]) -> Check<Vec<
     Ok(messages.iter().map(|parked| parked.message.id).collect())
 }
 
-/// Takes a batch, and checks that `ids` starts with it. It may only be empty if `ids` is.
+/// Dequeues a batch and checks that it is a prefix of `ids`. The batch may be empty only if `ids` is empty.
 async fn take_start_of(consumer: &Consumer, ids: &[MessageId], take: Take) -> Check<Vec<Lease>> {
     consumer.cx.step(format!("took a batch with {take:?}"));
     let taken = consumer.take_batch(take).await?;
@@ -181,7 +183,7 @@ async fn take_start_of(consumer: &Consumer, ids: &[MessageId], take: Take) -> Ch
     Ok(taken.iter().map(|taken| taken.message.lease()).collect())
 }
 
-/// Takes and settles messages until none is due, and checks that they are `ids`.
+/// Dequeues and settles messages until none is due, and checks that they are exactly `ids`, in order.
 pub(crate) async fn drain(consumer: &Consumer, mut ids: &[MessageId]) -> Check {
     loop {
         let leases = take_start_of(consumer, ids, all(LONG)).await?;

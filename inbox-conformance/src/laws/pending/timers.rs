@@ -1,4 +1,5 @@
-//! Whatever races with a cancel or a move, a timer fires once, or not at all after a committed cancel.
+//! Races cancelling and rescheduling a timer against each stage of firing it. The timer must fire exactly once, or not
+//! at all if a cancellation committed.
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::pending::{HOUR, LONG, expect_same};
 
 const NAME: &str = "timer";
 
-/// How far the timer has got when the race begins.
+/// The timer's stage when the race begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     NotSet,
@@ -22,13 +23,14 @@ enum Stage {
     Running,
 }
 
-/// What an application or a consumer does. Only a take has no transaction.
+/// One side of a race: an application's change to the timer, or a consumer's step. Every action except `Take` runs in a
+/// transaction.
 #[derive(Clone)]
 enum Action {
-    /// With the id of the timer's message.
+    /// Sets the timer to deliver a message with this id.
     Set(MessageId),
     Cancel,
-    /// With the slot that was taken.
+    /// Fires the timer, given its dequeued slot (the pending row that stores the timer).
     Fire(Box<PendingMessage>),
     Take,
     Run(Lease),
@@ -36,7 +38,7 @@ enum Action {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ActionResult {
-    /// What became of the previous setting.
+    /// The result of a set or cancel: what happened to the timer that was set before.
     Previous(Cancellation),
     Taken(Lease),
     Worked,
@@ -50,7 +52,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     ];
     let mut groups = (1..).map(|number| format!("timers {number}"));
     for stage in [Stage::NotSet, Stage::Due, Stage::Fired, Stage::Running] {
-        // The places of a set, a cancel and the consumer's next step.
+        // Each pair selects the two racing actions: 0 sets the timer, 1 cancels it, and 2 is the consumer's next step.
         for (first, second) in [(0, 0), (0, 1), (1, 0), (1, 1), (0, 2), (2, 0), (1, 2), (2, 1)] {
             let group = groups.next().unwrap_or_default();
             let [one, other] = consumers.each_ref().map(|consumer| consumer.of_group(&group));
@@ -93,7 +95,7 @@ async fn race(one: &Consumer, other: Consumer, stage: Stage, indexes: [usize; 2]
     verify(cx, (stage != Stage::NotSet).then_some(old), &actions, &results).await
 }
 
-/// Returns the consumer's next step.
+/// Advances a new timer to `stage`, and returns the step that a consumer would take next.
 async fn prepare(consumer: &Consumer, stage: Stage, id: MessageId) -> Check<Action> {
     if stage == Stage::NotSet {
         return Ok(Action::Take);
@@ -112,7 +114,7 @@ async fn prepare(consumer: &Consumer, stage: Stage, id: MessageId) -> Check<Acti
     })
 }
 
-/// Does what consumers would do from now on, and checks that nothing is left.
+/// Fires and processes whatever remains after the race, as consumers would, and checks that no pending rows are left.
 async fn finish(consumer: &Consumer, results: &[ActionResult], step: &Action) -> Check {
     let slots = slots(consumer)?;
     if !matches!(step, Action::Take) {
@@ -139,7 +141,8 @@ async fn finish(consumer: &Consumer, results: &[ActionResult], step: &Action) ->
     Ok(())
 }
 
-/// Each setting has an effect, or else exactly one answer says that it was cancelled.
+/// Checks the outcome of a race. Each time the timer was set, either its message had exactly one effect, or exactly one
+/// result reported it as cancelled.
 async fn verify(cx: &Context, old: Option<MessageId>, actions: &[Action], results: &[ActionResult]) -> Check {
     let new = actions.iter().filter_map(|action| match action {
         Action::Set(id) => Some(*id),
@@ -193,7 +196,7 @@ async fn act(consumer: &Consumer, action: &Action) -> Check<ActionResult> {
     }
 }
 
-/// Does all but the commit.
+/// Performs an action without committing it. Returns the open transaction, if there is one, and the action's result.
 async fn begin(consumer: &Consumer, action: &Action) -> Result<(Option<Tx>, ActionResult)> {
     let store = consumer.try_pending()?;
     if matches!(action, Action::Take) {
@@ -209,7 +212,7 @@ async fn begin(consumer: &Consumer, action: &Action) -> Result<(Option<Tx>, Acti
     match write(consumer, store, &mut tx, action).await {
         Ok(result) if result != ActionResult::TooLate => Ok((Some(tx), result)),
         result => {
-            // The database may have ended the transaction already.
+            // Ignore rollback errors: the database may already have aborted the transaction.
             let _ = consumer.store.rollback(tx).await;
             Ok((None, result?))
         }
@@ -248,7 +251,8 @@ async fn write(
     }))
 }
 
-/// As a consumer does it.
+/// Fires a timer the way the real consumer does: replaces its row with a pointer to the message, and enqueues that
+/// message. Returns `TooLate` if the row has changed since it was dequeued.
 async fn fire(
     consumer: &Consumer,
     store: &dyn Pending<Tx = Tx>,

@@ -1,4 +1,4 @@
-//! No method accepts a token that is out of date, however it has become so.
+//! Tests that every method rejects a stale fencing token, however the token became stale.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use crate::pending::{EXPIRED, HOUR, LONG};
 const PARK: Operation = Park(Waiting, true);
 const NOW: Duration = Duration::ZERO;
 
-/// How a message gets a lease, and how it loses it.
+/// Pairs of operation sequences: the first obtains a lease on a message, and the second invalidates that lease.
 const LEASE_LOSSES: &[(&[Operation], &[Operation])] = &[
     (&[PARK, TakeFor(EXPIRED)], &[Take]),
     (&[PARK, TakeFor(EXPIRED)], &[TakeFor(EXPIRED)]),
@@ -82,7 +82,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     Ok(())
 }
 
-/// Tries each method that needs a lease.
+/// Checks that every method that takes a lease rejects `lease` and changes nothing.
 async fn expect_rejected(consumer: &Consumer, lease: Lease, excluded: &ExcludedOperations, mistake: &str) -> Check {
     let cx = &consumer.cx;
     let store = consumer.pending()?;
@@ -111,7 +111,8 @@ async fn expect_rejected(consumer: &Consumer, lease: Lease, excluded: &ExcludedO
     Ok(())
 }
 
-/// An operator sees a message, which then runs and gets into the same state again.
+/// Checks that an operator's change based on an outdated view is rejected, even if the message has since run again and
+/// returned to the same state.
 async fn revisions(consumer: &Consumer, round: &[Operation], excluded: &ExcludedOperations) -> Check {
     let cx = &consumer.cx;
     let lease = no_lease(consumer.cx.new_id());

@@ -1,6 +1,7 @@
-//! A dead letter that blocks its key holds later messages back until it is retried or discarded.
+//! Tests that a blocking dead letter holds up later messages with its ordering key until it is retried or discarded.
 //!
-//! A store may keep it as a waiting message that is never due, so the law reads and changes it in every way.
+//! A store may represent such a dead letter as a waiting message that is never due. We therefore exercise every method
+//! that reads or changes it, to check that this representation does not leak.
 
 use std::time::Duration;
 
@@ -43,7 +44,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
         (false, Decision::Batch(PendingChange::Discard)),
         (false, Decision::Repair),
     ];
-    // Stores that released tools can open keep the second kind in another way.
+    // Also test an error that marks the message as possibly having effects. The SQL stores represent such a dead letter
+    // differently, so that the tools of older releases cannot retry it.
     let errors = ["it failed", PendingMessage::CHECK_EFFECTS];
     let cases = decisions.into_iter().flat_map(|case| errors.map(|error| (case, error)));
     for (number, ((is_parked, decision), error)) in cases.enumerate() {
@@ -63,7 +65,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     nothing_to_block(cx, &one).await
 }
 
-/// Returns the ids of a dead letter, and of two messages that came before and after it began to block their key.
+/// Creates a blocking dead letter and two later messages with its ordering key: one stored with it, and one enqueued
+/// after it began to block. Returns all three ids, dead letter first.
 async fn block(consumer: &Consumer, is_parked: bool, error: &str) -> Check<Vec<MessageId>> {
     let mut messages = consumer.messages(&[Some("a"); 3]);
     if is_parked {
@@ -142,7 +145,7 @@ async fn expect_listed(consumer: &Consumer, ids: &[MessageId], error: &str) -> C
     Ok(())
 }
 
-/// Checks that nothing but a decision about the dead letter removes it.
+/// Checks that the dead letter survives a purge, `forget`, and a discard that is meant for a waiting message.
 async fn expect_kept(consumer: &Consumer, id: MessageId) -> Check {
     let cx = &consumer.cx;
     let store = consumer.pending()?;
@@ -230,7 +233,8 @@ async fn nothing_to_block(cx: &Context, consumer: &Consumer) -> Check {
     consumer.rollback(tx).await
 }
 
-/// Looks up a message, and checks its state, whether it blocks its key, and that only a dead letter has no time.
+/// Looks up a pending message and checks its state and `blocks_key`. Also checks that it has an `available_at` unless
+/// it is a dead letter.
 async fn find(consumer: &Consumer, id: MessageId, state: PendingState, blocks_key: bool) -> Check<PendingMessage> {
     let mut found: Vec<PendingMessage> = consumer.find_pending(id).await?.into_iter().collect();
     let is_right = |found: &PendingMessage| {

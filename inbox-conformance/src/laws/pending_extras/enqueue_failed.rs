@@ -1,4 +1,5 @@
-//! A commit after a failed enqueue should fail, or store no record without its message.
+//! Tests the recommended behavior after a failed enqueue: the commit either fails or stores no record without its
+//! message.
 
 use std::time::Duration;
 

@@ -39,7 +39,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     results.push(match second {
         Ok(_) => one.store.commit(tx).await,
         Err(error) => {
-            // The database may have ended the transaction already.
+            // Ignore rollback errors: the database may already have aborted the transaction.
             let _ = one.store.rollback(tx).await;
             Err(error)
         }

@@ -1,4 +1,5 @@
-//! The id of a running message is not enqueued again. The answer should not wait for its handler.
+//! Tests that enqueuing the id of a running message returns `Duplicate`, preferably without waiting for that message's
+//! handler.
 
 use inbox_core::{Enqueued, PendingState};
 

@@ -1,6 +1,6 @@
-//! A listener should be woken when another process has enqueued a message.
+//! Tests that a listener is notified when another process enqueues a message.
 //!
-//! A store may leave calls out, so the law enqueues messages until there is one.
+//! A store may drop notifications, so the test keeps enqueuing messages until one notification arrives.
 
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -40,7 +40,7 @@ async fn enqueue_until_woken(listener: &Consumer, sender: &Consumer, calls: &Not
     calls.notified().await;
     cx.step("got the first call; another consumer enqueued messages until the next one");
     loop {
-        // A store may save its notifications until the consumer has found nothing to do.
+        // Drain the queue first. A store may withhold notifications until a dequeue has come back empty.
         while !listener.take(10, LONG).await?.is_empty() {}
         enqueue(sender, &sender.messages(&[None])[0]).await?;
         if timeout(5 * cx.head_start(), calls.notified()).await.is_ok() {

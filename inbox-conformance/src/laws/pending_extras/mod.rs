@@ -1,4 +1,4 @@
-//! The capabilities that build on pending messages. Each has one law, and a store may lack any of them.
+//! Tests of the optional capabilities that build on pending messages. Each capability has one test.
 
 pub(super) mod blocking;
 pub(super) mod enqueue_failed;

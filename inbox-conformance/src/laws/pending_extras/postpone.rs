@@ -1,4 +1,5 @@
-//! A postponed message waits, and holds its key. Its attempt should not count, and it can be brought forward.
+//! Tests that a postponed message waits and keeps blocking its ordering key. Postponing should not count as an attempt,
+//! and `bring_forward` should be able to make the message due early.
 
 use std::time::{Duration, SystemTime};
 
@@ -43,7 +44,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
         "that a postponed attempt does not count",
         format!("{attempts} attempt(s)"),
     )?;
-    // The default implementation needs the clock of the checkpoints, and cannot keep attempts.
+    // Expect only what the default `bring_forward` can do. It reads the time through `Checkpoints`, so it needs a store
+    // that has them, and it skips the one postponed message that has used attempts.
     let min_expected = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
     recommend(
         brought >= min_expected,
@@ -52,8 +54,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     )
 }
 
-/// A store may pass over messages, so this demands only that it changes no others, and nothing else about them. Returns how
-/// many it has brought forward.
+/// Tests `bring_forward`, and returns how many messages it made due. A store may skip eligible messages, so we only
+/// require that it touches no other messages and changes nothing but the due time.
 async fn bring_forward(cx: &Context) -> Check<usize> {
     let consumer = cx.consumer("bring forward").await?;
     cx.case(
@@ -99,7 +101,8 @@ async fn bring_forward(cx: &Context) -> Check<usize> {
         let parked = parked.ok_or_else(|| Problem::new("only postponed messages", pending.message.id.to_string()))?;
         expect_same(&[pending.message.attempt], &[parked.message.attempt + 1])?;
     }
-    // The running messages still have the reason as their error, and a time in the future.
+    // The running messages still have the postponement reason as their error, and a future `available_at` (their lease
+    // expiry). `bring_forward` must not mistake them for postponed messages.
     bring(&consumer.group, SystemTime::UNIX_EPOCH, 9).await?;
     let again = ids_of(&consumer.take(9, LONG).await?);
     let is_taken_twice = ids_of(&taken).iter().any(|id| again.contains(id));

@@ -1,4 +1,4 @@
-//! A repair replaces the content of a message that nobody holds, and keeps its record.
+//! Tests that `repair` replaces the headers and payload of a message that is not leased, and keeps its record.
 
 use std::time::Duration;
 

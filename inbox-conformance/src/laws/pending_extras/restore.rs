@@ -1,4 +1,4 @@
-//! A discarded message that is restored is a dead letter as before.
+//! Tests that restoring a discarded message turns it back into the dead letter that it was.
 
 use inbox_core::PendingChange::{Discard, Restore};
 use inbox_core::PendingState::{Dead, Discarded};

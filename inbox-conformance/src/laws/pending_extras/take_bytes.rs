@@ -1,4 +1,5 @@
-//! A take should end when its payloads have enough bytes, and leases only what it returns.
+//! Tests that a dequeue leases only the messages that it returns, and preferably stops once their payloads reach the
+//! byte limit.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Interrupted messages should be returned together if the caller needs no isolation.
+//! Tests the recommendation that messages with expired leases are dequeued in one batch when the caller does not need
+//! them isolated.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! An invalid table name is never executed as SQL. The error message shows the name.
+//! Tests that an invalid table name is never executed as SQL, and that the error message shows the name.
 
 use inbox_core::{Error, ErrorKind};
 

@@ -1,4 +1,4 @@
-//! The answers to a batch are in the right order. Large and overlapping batches work.
+//! Tests that a batch claim returns its results in input order, and that large and overlapping batches work.
 
 use inbox_core::{Claim, Delivery, Error, ErrorKind, MessageId};
 
@@ -58,7 +58,7 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
         let mut tx = consumer.begin().await?;
         cx.step("claimed the batch");
         let claims = match consumer.store.try_claim_batch(&mut tx, &consumer.group, &batch).await {
-            // `Inbox::process_batch` then splits the batch.
+            // A store may reject an oversized batch. `Inbox::process_batch` responds by splitting it.
             Err(error) if error.kind() == ErrorKind::InvalidInput => return consumer.rollback(tx).await,
             claims => claims.map_err(|error| Problem::new("no error", describe(&error)))?,
         };
@@ -95,7 +95,7 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     Ok(())
 }
 
-/// Processes a batch, and tries again with the messages that are in flight. Returns how many messages were new.
+/// Processes a batch, retrying the messages that are in flight elsewhere. Returns how many messages were new.
 async fn process_batch(consumer: Consumer, mut ids: Vec<MessageId>) -> Check<usize> {
     let mut committed = 0;
     while !ids.is_empty() {
@@ -105,7 +105,8 @@ async fn process_batch(consumer: Consumer, mut ids: Vec<MessageId>) -> Check<usi
                 let mut claims = claims.iter();
                 ids.retain(|_| claims.next().is_some_and(Claim::is_in_flight));
             }
-            // Databases resolve deadlocks, but only after about a second, so a deadlock counts as a mistake.
+            // A deadlock fails the test even though it is retryable, because databases take about a second to resolve
+            // one.
             Err(error) if !error.is_retryable() || is_deadlock(&consumer.cx, &error) => {
                 return Err(Problem::new(
                     "answers or a retryable error, and no deadlock",

@@ -1,5 +1,4 @@
-//! A record contains the time of its claim, by the store's clock. This clock also decides which records a purge
-//! deletes.
+//! Tests that a record's timestamp is the time of its claim on the store's clock, and that purges use that clock too.
 
 use std::time::{Duration, SystemTime};
 
@@ -27,7 +26,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     consumer.store.fixture.advance_clock(2 * HOUR).await?;
     consumer.commit(tx).await?;
     consumer.process_all(&[after]).await?;
-    // The law `time` compares the clocks of the database and of this process. This one checks how the difference changes.
+    // Check only how the offset between the database's clock and ours has changed. The `time` law checks the offset
+    // itself.
     for (id, hours) in [(during, 0.0), (after, 2.0)] {
         let advanced = hours_ahead(&consumer, id).await? - first;
         expect(

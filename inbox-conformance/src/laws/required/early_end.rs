@@ -1,4 +1,5 @@
-//! What a store reports of a transaction that its handler has ended is what is stored. Consumers acknowledge on that.
+//! Tests that when a handler ends its own transaction, the outcome that the store reports matches what was stored.
+//! Consumers rely on that report to decide whether to ack.
 
 use inbox_core::EarlyEnd;
 
@@ -35,7 +36,7 @@ async fn ended(cx: &Context, consumer: &Consumer, other: &Consumer, commits: boo
     }
     let mut written = 1;
     if writes_afterwards {
-        // The store may refuse it.
+        // The store may reject a write after the transaction has ended, so count the effect only if it succeeds.
         written += u64::from(consumer.write_effect(&mut tx, id).await.is_ok());
     }
     let ended = if commits {
@@ -48,7 +49,7 @@ async fn ended(cx: &Context, consumer: &Consumer, other: &Consumer, commits: boo
     let Err(error) = ended else {
         return Err(Problem::new("an error", "Ok"));
     };
-    // A store need not know.
+    // A store is not required to know whether the handler committed or rolled back.
     let Some(end) = error.early_end() else { return Ok(()) };
 
     cx.step(format!(

@@ -1,4 +1,4 @@
-//! The fingerprint of a claim is stored, and every Duplicate reports it.
+//! Tests that a claim's payload fingerprint is stored, and that every `Duplicate` reports it.
 
 use inbox_core::{Claim, Delivery, Fingerprint};
 

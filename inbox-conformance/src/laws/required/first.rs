@@ -1,5 +1,5 @@
-//! The first claim of a message is New. Once that claim is committed, every later claim is Duplicate and reports the
-//! same time.
+//! Tests that the first claim of a message is `New`, and that once it commits, every later claim is `Duplicate` with
+//! the same timestamp.
 
 use std::time::Duration;
 

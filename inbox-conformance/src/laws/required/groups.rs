@@ -5,7 +5,7 @@ use inbox_core::MessageId;
 use crate::consumer::{Consumer, claim_name};
 use crate::context::{Check, Context, Problem, expect, id_of};
 
-/// Names that a store may confuse because of collations, patterns or escaping.
+/// Group names that a store might confuse with each other because of collations, pattern matching or escaping.
 const GROUPS: &[&str] = &[
     "billing",
     "Billing",
@@ -52,7 +52,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
         // These two names differ only in their last byte.
         groups.extend(["a", "b"].map(|end| format!("{}{end}", "n".repeat(length - 1))));
     }
-    // 255 bytes, but fewer characters.
+    // A name of 255 bytes but only 85 characters.
     groups.push("\u{20ac}".repeat(85));
 
     let base = 0x6ba7_b810_9dad_11d1_80b4_00c0_4fd4_30c8_u128;
@@ -77,7 +77,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     Ok(())
 }
 
-/// Claims all keys in one transaction if they fit. Checks that each is new, and has its own record after the commit.
+/// Claims all keys, in one transaction if they fit. Checks that each key is new, and that each has its own record after
+/// the commit.
 async fn distinct(cx: &Context, case: String, keys: Vec<(Consumer, MessageId)>) -> Check {
     cx.case(
         case,

@@ -1,4 +1,4 @@
-//! While a claim may still roll back, no other claim of the message is answered with Duplicate.
+//! Tests that while a claim can still roll back, no other claim of that message returns `Duplicate`.
 
 use inbox_core::Claim;
 
@@ -31,7 +31,8 @@ async fn hand_over(cx: &Context, one: &Consumer, other: &Consumer, ending: &str)
         async move { other.process(id).await }
     }));
     let mut claims = others.within(cx.head_start()).await?;
-    // If the store lets both continue, one of the others may have committed already.
+    // A store that detects conflicts at commit lets another consumer claim and commit the message first. `Duplicate` is
+    // wrong only if nobody has done so.
     let early_duplicate = claims.iter().any(Claim::is_duplicate) && !claims.iter().any(Claim::is_new);
     expect(!early_duplicate, "they wait, or get InFlight", "Duplicate")?;
 

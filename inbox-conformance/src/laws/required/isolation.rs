@@ -1,4 +1,4 @@
-//! At every isolation level, a claim returns the right answer or a retryable error.
+//! Tests that at every isolation level, a claim returns the correct result or a retryable error.
 
 use inbox_core::Delivery;
 
@@ -26,7 +26,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     Ok(())
 }
 
-/// Another consumer processes a message after a transaction has taken its snapshot and before it claims the message.
+/// Tests a claim from a stale snapshot: another consumer processes the message after our transaction has taken its
+/// snapshot, but before our transaction claims the message.
 async fn after_its_snapshot(cx: &Context, one: &Consumer, other: &Consumer, level: &str) -> Check {
     let seen = cx.new_id();
     let id = cx.new_id();
@@ -44,7 +45,7 @@ async fn after_its_snapshot(cx: &Context, one: &Consumer, other: &Consumer, leve
         let other = other.clone();
         Tasks::start([async move { other.process(id).await }])
     };
-    // If the database allows only one writer, the other consumer has to wait.
+    // Wait only briefly. In a single-writer database, the other consumer is blocked until our transaction ends.
     others.within(3 * cx.head_start()).await?;
     cx.step("claimed the message in the open transaction");
     match one.process_in(tx, Delivery::new(id)).await {

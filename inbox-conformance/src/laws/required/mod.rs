@@ -1,4 +1,4 @@
-//! The laws that every store must pass.
+//! The conformance tests that every store must pass.
 
 pub(super) mod bad_input;
 pub(super) mod batches;

@@ -1,4 +1,5 @@
-//! If a connection breaks, all or nothing of its transaction is stored, and the result of the commit is true.
+//! Tests that when a connection breaks, its transaction is stored completely or not at all, and `commit` does not
+//! misreport the outcome.
 
 use inbox_core::{Claim, Error, ErrorKind, MessageId, Result};
 
@@ -10,17 +11,17 @@ use crate::proxy::{Cut, Loss, Proxy};
 const NO_ADDRESS: &str = "the fixture names no server, so cut connections were not tested; if there is one, use \
                           `Fixture::server_address` or `KeyValueFixture::on_server`";
 
-/// Each effect is a round trip.
+/// The maximum number of effects per transaction. We limit it because each effect costs a round trip.
 const MAX_EFFECTS: usize = 130;
 
-/// A transaction, and the part of it in which the connection is cut.
+/// The size of a test transaction, and the part of it during which the connection is cut.
 #[derive(Clone, Copy)]
 struct Shape {
     messages: usize,
     early_effects: usize,
-    /// The connection is cut during these, or during the commit.
+    /// Effects written after the cut is armed. The connection is cut during these writes or during the commit.
     late_effects: usize,
-    /// How many of the requests are cut, one in each transaction.
+    /// How many successive requests to try as the cut point. Each cut point gets its own transaction.
     max_requests: usize,
 }
 
@@ -60,7 +61,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 }
 
 impl Network {
-    /// Goes beyond a stated limit as far as the store accepts that, because it must not commit such a transaction in parts.
+    /// Finds a large transaction that the store accepts, by halving the size until a commit succeeds. This ignores the
+    /// store's stated batch limit, because a store that accepts a larger transaction must still commit it atomically.
     async fn largest(&self) -> Check<Shape> {
         let cx = &self.direct.cx;
         let mut messages = cx.scale(520, 5_200);
@@ -123,7 +125,8 @@ impl Network {
         Ok(())
     }
 
-    /// All effects of a transaction have the name of its first message.
+    /// Begins a transaction through the proxy, claims `ids` and writes the early effects. All effects are named after
+    /// the first message, so that one count covers them.
     async fn begin(&self, shape: Shape, ids: &[MessageId]) -> Result<Tx> {
         let (mut tx, _) = claim(&self.behind_proxy, ids).await?;
         for _ in 0..shape.early_effects {
@@ -140,7 +143,7 @@ impl Network {
         let store = &self.behind_proxy.store;
         for _ in 0..shape.late_effects {
             if let Err(error) = store.fixture.write_effect(&mut tx, &effect_of(first)).await {
-                // The connection is gone, so this may fail too.
+                // Ignore rollback errors, because the connection is already gone.
                 let _ = store.rollback(tx).await;
                 return Err(Error::new(ErrorKind::Unavailable, "an effect has failed").with_source(error));
             }
@@ -177,7 +180,8 @@ impl Network {
         }
     }
 
-    /// Commits its claims, so that a commit which is still on its way cannot succeed after the count.
+    /// Counts the messages that have a record, by claiming them over a direct connection. We commit these claims so
+    /// that a delayed commit from the cut connection cannot succeed after the count.
     async fn count_duplicates(&self, ids: &[MessageId]) -> Result<usize> {
         let (tx, claims) = claim(&self.direct, ids).await?;
         self.direct.store.commit(tx).await?;
@@ -185,7 +189,8 @@ impl Network {
     }
 }
 
-/// Fails with a retryable error while one of the messages is in flight.
+/// Begins a transaction and claims `ids`. Returns a retryable error if any of them is still in flight in another
+/// transaction.
 async fn claim(consumer: &Consumer, ids: &[MessageId]) -> Result<(Tx, Vec<Claim>)> {
     let mut tx = consumer.store.begin().await?;
     let claims = consumer.try_claim_batch(&mut tx, ids).await?;

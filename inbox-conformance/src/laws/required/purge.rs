@@ -14,7 +14,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("purge").await?;
     forget(cx, &consumer.of_group("forget")).await?;
 
-    // A purge of the group `purge` must not delete records of groups with similar names.
+    // Purging the `purge` group must not delete the records of groups with similar names.
     let groups = ["purge", "Purge", "purge2", "purg%", "purg_"].map(|name| consumer.of_group(name));
     let old = cx.new_ids(7);
     cx.case(
@@ -29,8 +29,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
     let (age, fresh) = match consumer.store.fixture.advance_clock(2 * HOUR).await {
         Ok(()) => (HOUR, cx.new_ids(5)),
-        // The fixture cannot advance the clock, so wait two seconds instead. New records would then be too old as well,
-        // so there are none.
+        // The fixture cannot skip hours, so wait two seconds and purge with a one-second cutoff. Add no fresh records
+        // in this case, because they could age past that cutoff too.
         Err(error) if error.kind() == ErrorKind::Unsupported => {
             consumer.store.fixture.advance_clock(Duration::from_secs(2)).await?;
             (Duration::from_secs(1), Vec::new())

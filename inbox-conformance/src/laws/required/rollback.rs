@@ -9,7 +9,7 @@ use inbox_core::{Delivery, ErrorKind};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Problem, describe};
 
-/// The future of every store's call finishes after fewer polls than this.
+/// An upper bound on the number of polls that any store call needs to finish.
 const MAX_POLLS: usize = 40;
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -45,7 +45,7 @@ async fn ended(cx: &Context, consumer: &Consumer, ending: &str) -> Check {
     consumer.expect_new(id).await
 }
 
-/// Drops the future of a claim after one poll, after two polls, and so on.
+/// Tests cancel safety by dropping a claim's future after one poll, then after two polls, and so on.
 async fn cancelled_claim(cx: &Context, consumer: &Consumer) -> Check {
     for polls in 1..=MAX_POLLS {
         let id = cx.new_id();
@@ -67,7 +67,7 @@ async fn cancelled_claim(cx: &Context, consumer: &Consumer) -> Check {
     Ok(())
 }
 
-/// Drops a claim that may be waiting for another transaction.
+/// Tests cancel safety by dropping a claim while it may be waiting for another transaction's lock.
 async fn cancelled_while_waiting(cx: &Context, consumer: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
@@ -118,7 +118,8 @@ async fn dropped_after_its_store(cx: &Context, consumer: &Consumer) -> Check {
     consumer.expect_new(id).await
 }
 
-/// The handler ends the transaction with its own COMMIT, if the database allows this.
+/// Checks that `commit` and `rollback` return `TransactionEnded` if the handler has already run its own `COMMIT`.
+/// Passes trivially if handlers cannot do that.
 async fn ended_by_the_handler(cx: &Context, consumer: &Consumer) -> Check {
     for commit in [true, false] {
         let id = cx.new_id();

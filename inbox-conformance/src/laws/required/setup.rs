@@ -1,4 +1,5 @@
-//! Setup can run repeatedly and concurrently. Without setup, errors say to call it.
+//! Tests that setup can run repeatedly and concurrently, and that a store that is not set up tells users to call
+//! `setup`.
 
 use inbox_core::{Error, ErrorKind};
 
@@ -38,7 +39,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     expect(health.is_healthy(), "a healthy store after setup", &health)
 }
 
-/// If the store needs setup, its errors must say so.
+/// Uses a store before setup. It must either work, or fail with a schema error that mentions `setup`.
 async fn without_setup(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "a store without setup",

@@ -1,6 +1,7 @@
-//! The store's clock shows UTC, and runs as fast as this machine's.
+//! Tests that the store's clock is in UTC and runs at the same speed as this machine's.
 //!
-//! The store reads its clock at some moment during a call. Each check allows for all of these, so no slow call fails it.
+//! The store may read its clock at any moment during a call. Each check accepts that whole interval, so a slow call
+//! cannot fail the test.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,7 +13,8 @@ use crate::context::{Because, Check, Context, UNKNOWN_CAUSE, expect};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// Less than any time zone differs from UTC.
+/// The allowed difference between the store's clock and ours. It is smaller than any nonzero time zone offset, so a
+/// clock in local time fails.
 const MAX_OFFSET: Duration = Duration::from_secs(10 * 60);
 
 pub(crate) const COARSE_CLOCK: &str =
@@ -27,7 +29,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     offset(&consumer).await?;
     let is_coarse = is_coarse(&consumer).await?;
     let tick = if is_coarse { SECOND } else { SECOND / 50 };
-    // Twice, because somebody may just have set a clock.
+    // Retry once, because one of the two clocks may have been adjusted during the measurement.
     if speed(&consumer, tick).await.is_err() {
         speed(&consumer, tick).await?;
     }

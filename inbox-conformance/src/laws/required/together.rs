@@ -35,7 +35,8 @@ async fn committed(cx: &Context, consumer: &Consumer, other: &Consumer) -> Check
             Ok((record.is_some(), effects))
         }
     };
-    // If the database makes readers wait for the writer, there is nothing to check.
+    // Wait only briefly for the lookup. If the database blocks readers until the writer commits, there is no result to
+    // check.
     let mut lookup = Tasks::start([lookup]);
     for (record, effects) in lookup.within(5 * cx.head_start()).await? {
         expect(!record, "no record", "a record")?;
@@ -77,7 +78,8 @@ async fn expect_both(cx: &Context, other: &Consumer, id: inbox_core::MessageId, 
     cx.expect_effects(id, u64::from(both)).await
 }
 
-/// A cancelled commit may succeed or fail, but only as a whole.
+/// Cancels a commit at each await point. The transaction may or may not be stored, but the record and the effect must
+/// stay atomic.
 async fn cancelled_commit(cx: &Context, consumer: &Consumer) -> Check {
     for polls in 1..=40 {
         let id = cx.new_id();

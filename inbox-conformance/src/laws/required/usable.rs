@@ -1,4 +1,4 @@
-//! After any answer except an error, the transaction can still be used.
+//! Tests that a transaction remains usable after any claim result other than an error.
 
 use inbox_core::{Delivery, MessageId, Result};
 
@@ -53,7 +53,7 @@ async fn after_in_flight(cx: &Context, one: &Consumer, other: Consumer) -> Check
             }
         }
     };
-    // A store that makes the claim wait has no answer to test.
+    // If the store makes the second claim wait instead of returning `InFlight`, there is nothing to check.
     let mut in_flight = Tasks::start([claim]).within(3 * cx.head_start()).await?;
     if let Some(Some(mut tx)) = in_flight.pop() {
         claim_and_write(&other, &mut tx, after).await?;
@@ -64,7 +64,7 @@ async fn after_in_flight(cx: &Context, one: &Consumer, other: Consumer) -> Check
     one.expect_new(held).await
 }
 
-/// Claims a message, and returns the transaction if the store answers `InFlight`.
+/// Claims a message in a new transaction, and returns that transaction if the result is `InFlight`.
 async fn claim_in_flight(consumer: &Consumer, id: MessageId) -> Result<Option<Tx>> {
     let mut tx = consumer.store.begin().await?;
     let claim = consumer.try_claim(&mut tx, Delivery::new(id)).await?;

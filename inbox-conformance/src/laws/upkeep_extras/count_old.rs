@@ -1,4 +1,4 @@
-//! A store counts the records that a purge would delete, and deletes none.
+//! Tests that `count_old` counts the records that a purge would delete, without deleting any.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn expect_old(consumer: &Consumer, older_than: Duration, count: u64) -> Check {
     let cx = &consumer.cx;
     let group = &consumer.group;
-    // Some stores measure time in milliseconds.
+    // Let the clock tick past the records' timestamps. Some stores have only millisecond resolution.
     tokio::time::sleep(Duration::from_millis(2)).await;
     cx.step(format!("counted the records that are older than {older_than:?}"));
     let counted = cx.retry(|| consumer.store.count_old(group, older_than)).await?;

@@ -1,4 +1,4 @@
-//! The capabilities that count records and tell their ages. Each has one law, and a store may lack any of them.
+//! Tests of the optional capabilities that count records and report their ages. Each capability has one test.
 
 pub(super) mod count_old;
 pub(super) mod record_ages;

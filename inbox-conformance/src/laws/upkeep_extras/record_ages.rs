@@ -1,4 +1,4 @@
-//! The ages of a group's oldest and newest record are right, by the store's clock.
+//! Tests that the store reports the ages of a group's oldest and newest records correctly, using its own clock.
 
 use std::time::Duration;
 

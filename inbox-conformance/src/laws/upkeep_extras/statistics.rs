@@ -1,4 +1,4 @@
-//! Operators see all groups, and the numbers of their records.
+//! Tests that the store lists all consumer groups and counts their records correctly.
 
 use std::time::Duration;
 
@@ -68,7 +68,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     count(&consumer, &[3, 7]).await.map(drop)
 }
 
-/// Counts the records, and expects these numbers for the last minutes, newest first.
+/// Counts the group's records and checks the total and the per-minute counts. `per_minute` has the expected counts for
+/// the most recent minutes, newest first.
 async fn count(consumer: &Consumer, per_minute: &[u64]) -> Check<RecordCounts> {
     let cx = &consumer.cx;
     let group = &consumer.group;

@@ -1,4 +1,5 @@
-//! Sequences of all operations give the same answers, and store the same, as in `MemoryInbox`.
+//! Model-based test: any sequence of operations must return the same results and store the same state as in
+//! `MemoryInbox`.
 
 mod steps;
 mod view;
@@ -36,11 +37,11 @@ pub(crate) async fn law(cx: &Context) -> Check {
     Ok(())
 }
 
-/// A group in the store or in the model.
+/// One side of the comparison: a consumer group in either the store under test or the reference model.
 struct Side {
     consumer: Consumer,
     reader: Reader,
-    /// What could be read after the last step.
+    /// The group's observable state after the last step.
     view: View,
     /// The leases of each message, oldest first.
     leases: HashMap<MessageId, Vec<Lease>>,
@@ -56,7 +57,8 @@ impl Side {
         })
     }
 
-    /// Uses the lease after which the message has had `age` others. Returns the answer as a text without tokens.
+    /// Performs an operation with one of the message's leases: `age` 0 is the latest, 1 the one before, and so on.
+    /// Returns the result as text, without fencing tokens.
     async fn perform(&mut self, operation: Operation, id: MessageId, age: usize) -> Check<String> {
         let lease = self.leases.get(&id).and_then(|leases| leases.iter().nth_back(age));
         let result = self
@@ -69,7 +71,7 @@ impl Side {
         Ok(format!("{:?}", result.comparable()))
     }
 
-    /// Returns the previous view.
+    /// Reads the group's current state into `self.view`, and returns the previous view.
     async fn read(&mut self) -> Check<View> {
         Ok(std::mem::replace(&mut self.view, self.reader.read().await?))
     }
@@ -88,13 +90,14 @@ impl Group {
         })
     }
 
-    /// Returns the previous views of the store and of the model.
+    /// Refreshes the views of the store and the model, and returns their previous views.
     async fn read(&mut self) -> Check<[View; 2]> {
         Ok([self.store.read().await?, self.model.read().await?])
     }
 }
 
-/// The first group uses the methods for one message, and the second those for batches.
+/// One operation sequence, run on two groups with the same message ids. The first group uses the single-message
+/// methods, and the second uses the batch methods.
 struct Run<'r> {
     cx: &'r Context,
     groups: [Group; 2],
@@ -152,7 +155,7 @@ impl<'r> Run<'r> {
             "{operation:?} with `{method}` for {}{stale}",
             store.consumer.key(id)
         ));
-        // Some stores measure time in milliseconds.
+        // Let the clock tick between steps, so that they get distinct timestamps even with millisecond resolution.
         tokio::time::sleep(Duration::from_millis(1)).await;
         let expected = model.perform(operation, id, age).await?;
         let got = store.perform(operation, id, age).await?;

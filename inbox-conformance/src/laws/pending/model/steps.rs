@@ -1,4 +1,4 @@
-//! The operations that the law tries.
+//! The operation sequences for the model-based test.
 
 use std::time::Duration;
 
@@ -15,10 +15,11 @@ use crate::pending::{EXPIRED, HOUR, LONG};
 
 const NOW: Duration = Duration::ZERO;
 
-/// They lead a message through each change of its state, which chance would not. The number says which message is meant.
+/// Scripted sequences that cover every state transition, which random sequences are unlikely to do. Each step pairs a
+/// message's index with the operation to apply to it.
 #[rustfmt::skip]
 pub(super) const SCRIPTS: [&[(usize, Operation)]; 4] = [
-    // The first of two messages with one key.
+    // The first of two messages that share an ordering key.
     &[
         (1, Park(Waiting, true)), (0, Enqueue(NOW)),
         (1, Take), (1, Fail(Some(HOUR))), (1, Retry),
@@ -27,25 +28,26 @@ pub(super) const SCRIPTS: [&[(usize, Operation)]; 4] = [
         (1, Take), (1, Block), (1, Discard), (1, Retry),
         (1, Take), (1, Settle), (0, Take), (0, Finish), (0, Forget),
     ],
-    // What operators can do with a message that has used attempts, and what they cannot.
+    // Operator actions, both allowed and rejected, on a message that has already used attempts.
     &[
         (0, Park(Waiting, false)), (0, TakeFor(EXPIRED)), (0, Retry), (0, Discard), (0, Purge),
         (0, TakeFor(HOUR)), (0, Renew(LONG)), (0, Release), (0, Acquire(LONG)),
         (0, Take), (0, Postpone(NOW)), (0, Take), (0, Fail(None)), (0, Enqueue(NOW)),
         (0, Discard), (0, Restore), (0, Repair), (0, Discard), (0, Repair), (0, Cancel), (0, Purge),
     ],
-    // A message that the broker still has.
+    // A message that is leased with `acquire` while it is still at the broker.
     &[
         (0, Acquire(EXPIRED)), (0, Acquire(HOUR)), (0, Renew(LONG)), (0, Retry), (0, Discard), (0, Forget), (0, Purge),
         (0, Release), (0, Take), (0, Acquire(LONG)), (0, Settle), (0, Forget),
         (0, Acquire(LONG)), (0, Fail(Some(NOW))), (0, Park(Dead, true)), (0, Discard), (0, Forget),
         (0, Park(Dead, false)), (0, Discard), (0, Purge),
     ],
-    // A timer, and a record with an answer.
+    // A timer, and then a record with a stored answer.
     &[(0, Set(NOW)), (0, Take), (0, Fail(None)), (0, Set(HOUR)), (0, Cancel), (0, Process), (0, Forget)],
 ];
 
-/// Takes and parks are more frequent, because most others need them.
+/// The operations that random sequences draw from. `Take` and `Park` appear several times, because most other
+/// operations need a parked or leased message.
 #[rustfmt::skip]
 pub(super) const RANDOM: &[Operation] = &[
     Process, Park(Waiting, false), Park(Waiting, true), Park(Waiting, true), Park(Dead, true), Enqueue(NOW),
@@ -54,7 +56,8 @@ pub(super) const RANDOM: &[Operation] = &[
     Retry, Discard, Restore, Repair, Cancel, Forget, Purge,
 ];
 
-/// Leaves out what the contract lets stores do in different ways.
+/// Returns whether the store contract fully specifies the outcome of `operation` in the model's current state. We skip
+/// operations on which correct stores may differ.
 pub(super) async fn is_specified(operation: Operation, id: MessageId, model: &Consumer) -> Check<bool> {
     let rows = model.pending()?.list_pending(&model.group, None, None, 10).await?;
     let now = model.now().await?;
@@ -63,12 +66,13 @@ pub(super) async fn is_specified(operation: Operation, id: MessageId, model: &Co
     let active = rows.iter().filter(|row| matches!(row.state, Waiting | Running));
     Ok(match operation {
         TakeFor(_) => active.count() == 1,
-        // A message that loses its lease to an earlier one with its key may be called waiting or running.
+        // When a message loses its expired lease to an earlier message with the same ordering key, a store may report
+        // it as either waiting or running.
         Take => {
             let mut followers = active.filter(|row| row.ordering_key.is_some()).skip(1);
             !followers.any(|row| row.state == Running && is_due(row))
         }
-        // A failed lease may keep a park out until it is due.
+        // After a leased message has failed, a store may reject parking it until its retry delay has passed.
         Park(..) => leased.is_none_or(|row| row.error.is_empty() || is_due(row)),
         Process | Enqueue(_) | Finish | Fail(None) | Block | Postpone(_) => leased.is_none(),
         _ => true,

@@ -1,4 +1,4 @@
-//! [`View`]: all that the contract lets a caller read of a group.
+//! [`View`]: a snapshot of everything that a caller can read about a consumer group.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -12,13 +12,15 @@ use crate::consumer::Consumer;
 use crate::context::{Check, Problem};
 use crate::operation::KEY;
 
-/// The model runs a little earlier than the store. All delays and leases are zero, or far longer than this.
+/// How far timestamps may differ between the store and the model, which runs each step slightly earlier. All delays and
+/// leases in this test are either zero or far longer than this.
 const TOLERANCE_MILLIS: u64 = 20 * 60 * 1_000;
 
-/// One thing that a method returns.
+/// Identifies one field in the result of a store method.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct FieldId {
-    /// What concerns one message comes first, because the rest follows from it.
+    /// Sorts per-message fields before group-level ones. We report the first mismatch, and a wrong group total usually
+    /// just follows from a wrong message.
     is_group_level: bool,
     method: &'static str,
     message: Option<MessageId>,
@@ -28,7 +30,7 @@ struct FieldId {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Value {
     Text(String),
-    /// In milliseconds since the start of the sequence.
+    /// A timestamp, in milliseconds since the start of the operation sequence.
     Time(i64),
 }
 
@@ -45,8 +47,8 @@ impl Value {
 pub(super) struct View(BTreeMap<FieldId, Value>);
 
 impl View {
-    /// Compares what both have, because a store may lack optional methods. `before` has the views of the store and of the
-    /// model before the call of `last_method`.
+    /// Compares this view of the store with the model's view, skipping fields that either lacks because some methods
+    /// are optional. `before` holds the store's and the model's views from before `last_method` was called.
     pub(super) fn compare(&self, model: &Self, before: &[Self; 2], last_method: &str) -> Check {
         for (name, got) in &self.0 {
             let Some(modelled) = model.0.get(name) else { continue };
@@ -110,7 +112,8 @@ impl Fields<'_> {
         self.text("state", Some(pending.state));
         self.text("group", &pending.group);
         self.text("attempts", message.attempt);
-        // A store may give a due message a later turn, so that other keys come first.
+        // Treat all due times of already due messages as equal. A store may move such a message back to give other
+        // ordering keys a turn.
         let soon = self.start + Duration::from_millis(TOLERANCE_MILLIS);
         let is_due = pending.state == PendingState::Waiting && pending.available_at.is_some_and(|at| at < soon);
         self.time(
@@ -140,7 +143,7 @@ impl Fields<'_> {
 pub(super) struct Reader {
     consumer: Consumer,
     ids: Vec<MessageId>,
-    /// By the store's clock.
+    /// When the operation sequence started, on the store's clock.
     start: SystemTime,
 }
 
@@ -175,7 +178,8 @@ impl Reader {
         }
     }
 
-    /// Returns `None` if the store or its fixture lacks what `law` tests.
+    /// Awaits a call to an optional method. Returns `None` if the fixture opts out of `law` or the store returns
+    /// `Unsupported`.
     async fn optional<T>(&self, law: Law, call: impl Future<Output = Result<T>>) -> Result<Option<T>> {
         if !can_test(law, &self.consumer.cx) {
             return Ok(None);
@@ -213,7 +217,7 @@ impl Reader {
         let store = self.consumer.try_pending()?;
         let group = &self.consumer.group;
         let mut listed = Vec::new();
-        // A page may be short.
+        // Keep reading pages, because a store may return fewer messages than requested.
         while listed.len() < self.ids.len() {
             let page = store.list_pending(group, None, listed.last(), 10).await?;
             if page.is_empty() {
@@ -266,7 +270,8 @@ impl Reader {
         if let Some(queues) = self.optional(Law::Scan, pending.queues(group, None, 10)).await? {
             self.fields(view, "queues", None).text("queues", queues);
         }
-        // A store whose records expire may have to read its whole server for this.
+        // Skip `count_records` for stores whose records expire automatically, because they may have to scan the whole
+        // server to count.
         if store.retention().is_none() {
             if let Some(counts) = self.optional(Law::Statistics, store.count_records(group)).await? {
                 self.fields(view, "count_records", None)

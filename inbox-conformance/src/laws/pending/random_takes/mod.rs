@@ -1,6 +1,7 @@
-//! In any sequence of calls, a key has one holder, nothing overtakes, and every due message is returned.
+//! Randomized test of ordering keys. In any sequence of calls, each key is leased to at most one consumer, no message
+//! overtakes an earlier one, and every due message is eventually dequeued.
 //!
-//! No step depends on time: a delay or a lease is either zero, or longer than the law.
+//! No step depends on timing: every delay and lease is either zero or longer than the test.
 
 mod model;
 
@@ -16,7 +17,7 @@ use crate::pending::{Change, EXPIRED, HOUR, LONG, ids_of, leases_of, list};
 
 const STEPS: usize = 80;
 
-/// With few messages, most steps change a key that others have changed.
+/// Keep few messages pending, so that most steps touch an ordering key that earlier steps have changed.
 const MAX_MESSAGES: usize = 9;
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -46,7 +47,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 struct Run {
     one: Consumer,
-    /// Another process, which makes half of the takes.
+    /// A second simulated process, which performs about half of the dequeues.
     other: Consumer,
     can_block: bool,
     model: Model,
@@ -62,7 +63,7 @@ impl Run {
         choices[(self.random >> 33) as usize % choices.len()]
     }
 
-    /// Returns the place of a random message among those that are wanted.
+    /// Returns the index of a random model row that satisfies `is_wanted`.
     fn pick_row(&mut self, is_wanted: fn(&Row) -> bool) -> Option<usize> {
         let rows = &self.model.rows;
         let indexes: Vec<usize> = (0..rows.len()).filter(|&index| is_wanted(&rows[index])).collect();
@@ -150,7 +151,8 @@ impl Run {
         Ok(taken)
     }
 
-    /// Does what a holder can do. With an invalid lease, that must change nothing.
+    /// Applies a random lease operation, such as fail, release, renew or settle, to a random message. If the lease is
+    /// no longer valid, the operation must change nothing.
     async fn use_lease(&mut self, is_wanted: fn(&Row) -> bool) -> Check {
         let Some(index) = self.pick_row(is_wanted) else {
             return Ok(());
@@ -194,7 +196,7 @@ impl Run {
         Ok(())
     }
 
-    /// Retries or discards a message.
+    /// Retries or discards a random message, as an operator would.
     async fn operate(&mut self) -> Check {
         let Some(index) = self.pick_row(|row| row.state != State::Revoked) else {
             return Ok(());

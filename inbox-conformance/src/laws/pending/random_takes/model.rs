@@ -1,4 +1,4 @@
-//! What a store must contain after the steps so far, and which answers of a take that allows.
+//! The reference model for the randomized test: the expected pending messages, and which dequeue results they allow.
 
 use std::fmt;
 
@@ -11,11 +11,12 @@ use crate::pending::{ids_of, list};
 pub(super) enum State {
     Due,
     Delayed,
-    /// Its lease lasts.
+    /// The message has an unexpired lease.
     Held,
-    /// Its lease has expired, but is valid.
+    /// The message's lease has expired, but its token is still valid because nobody has taken it over.
     Expired,
-    /// Its lease is invalid, because another message of its key was taken. A store may call it waiting or running.
+    /// The message's expired lease became invalid when another message with its ordering key was dequeued. A store may
+    /// report it as either waiting or running.
     Revoked,
     Dead,
     Blocking,
@@ -37,7 +38,7 @@ pub(super) struct Row {
     pub(super) id: MessageId,
     pub(super) key: Option<&'static str>,
     pub(super) state: State,
-    /// The last lease, which may be invalid.
+    /// The message's most recent lease, which may no longer be valid.
     pub(super) lease: Option<Lease>,
 }
 
@@ -54,7 +55,8 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// Returns the messages that wait for each other, of which `row` is one.
+    /// Returns the queue of `row`'s ordering key, in order, without non-blocking dead letters and discarded messages. A
+    /// message without a key forms its own queue.
     fn queue(&self, row: &Row) -> Vec<Row> {
         let is_queued = |other: &Row| !matches!(other.state, State::Dead | State::Discarded);
         let rows = self.rows.iter().copied();
@@ -62,7 +64,8 @@ impl Model {
             .collect()
     }
 
-    /// Returns what a take may return the start of: the due messages at the front of the queue, if that is free.
+    /// Returns the due messages at the front of `row`'s queue, or nothing if a message in that queue has an unexpired
+    /// lease. A dequeue may return any prefix of this list.
     fn available(&self, row: &Row) -> Vec<MessageId> {
         let queue = self.queue(row);
         let is_free = queue.iter().all(|row| row.state != State::Held);
@@ -70,7 +73,8 @@ impl Model {
         due.map(|row| row.id).collect()
     }
 
-    /// Checks the answer of a take. It may choose among the keys, and return fewer messages than it could.
+    /// Checks the result of a dequeue against the model. A store may choose any ordering keys, and may return fewer
+    /// messages than are available.
     pub(super) fn check(&self, take: Take, taken: &[PendingMessage]) -> Check {
         let ids = ids_of(taken);
         let require = |holds: bool, rule: &str, cause: &str| {
@@ -111,7 +115,8 @@ impl Model {
         )
     }
 
-    /// Notes new leases. Returns the expired ones of their keys, which are now invalid.
+    /// Records the leases of newly dequeued messages. Returns the expired leases of other messages with the same
+    /// ordering keys, which are now invalid.
     pub(super) fn lease(&mut self, taken: &[PendingMessage], state: State) -> Vec<Lease> {
         let mut revoked = Vec::new();
         let lease_of = |row: &Row| Some(taken.iter().find(|taken| taken.message.id == row.id)?.message.lease());
