@@ -23,10 +23,10 @@ pub type Write = (Vec<u8>, Option<Vec<u8>>);
 ///    or at most one of them commits. This also applies to a key without a value, and to a transaction that writes only
 ///    other keys, so snapshot isolation is not enough. Comparing the version of each locked key at commit time is
 ///    enough.
-/// 2. **Commit means stored.** A commit returns `Ok` only if all writes, including the handler's, are durable. If it
-///    does not store all of them, none may ever become visible. Other transactions must not see a write before it is
-///    durable, because a duplicate is acknowledged without a commit. A database that recovers its log after a crash
-///    must therefore sync that log before it serves requests.
+/// 2. **Commit means stored.** A commit returns `Ok` only if all writes, including the handler's, are durable.
+///    Otherwise, none of them is ever visible. No other transaction or scan may see a write before it is durable,
+///    because a duplicate is acknowledged without a commit. A database that recovers its log after being killed must
+///    therefore sync that log before it serves requests.
 /// 3. **Scans are fresh, and never wait.** A [scan](Self::scan) reads a consistent snapshot that includes every commit
 ///    that has already returned.
 /// 4. **Keys are bytes**, sorted lexicographically as unsigned bytes.
@@ -72,8 +72,8 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Commits a transaction.
     async fn commit(&self, tx: Self::Tx) -> Result<()>;
 
-    /// Reads a range of committed entries. This is called while transactions are open, so it must not wait for their
-    /// locks or connections.
+    /// Reads a range of committed entries. This is called while transactions are open, so it must not need their locks
+    /// or connections.
     async fn scan(&self, scan: Scan) -> Result<Vec<Entry>>;
 
     /// Returns `true` if no other process can open the database. Leases are then renewed in memory, without waiting for

@@ -72,7 +72,7 @@ struct LeaseBatch {
 /// The result of checking a candidate message or an ordering key's queue for work.
 enum Inspection {
     Due(Box<LeaseBatch>),
-    /// Nothing can run until the queue changes (which writes a new hint) or a lease expires.
+    /// Nothing can run until a lease expires, or another hint (a due-index reminder to check the queue) becomes due.
     Nothing,
     /// Another transaction is changing the queue. It may roll back, so we must keep the queue's hints and check again
     /// later.
