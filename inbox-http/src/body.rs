@@ -4,44 +4,44 @@ use axum::body::{Body, Bytes, HttpBody};
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 
-/// The result of [`read`]. `whole` behaves like the body before it was read.
-pub(crate) enum Read {
-    Whole(Bytes),
+/// The result of [`read`]. `full_body` behaves like the body before it was read.
+pub(crate) enum ReadOutcome {
+    Complete(Bytes),
     /// The body is too large or too slow.
-    Partly {
-        start: Bytes,
-        whole: Body,
+    Partial {
+        prefix: Bytes,
+        full_body: Body,
     },
     Failed {
         error: String,
-        whole: Body,
+        full_body: Body,
     },
 }
 
 /// Reads a body if it has at most `limit` bytes, and ends before the deadline.
-pub(crate) async fn read(body: Body, limit: usize, deadline: Option<Instant>) -> Read {
-    let mut start = Vec::with_capacity(usize::try_from(body.size_hint().lower()).unwrap_or(limit).min(limit));
+pub(crate) async fn read(body: Body, limit: usize, deadline: Option<Instant>) -> ReadOutcome {
+    let mut prefix = Vec::with_capacity(usize::try_from(body.size_hint().lower()).unwrap_or(limit).min(limit));
     let mut rest = body.into_data_stream();
-    while start.len() <= limit {
+    while prefix.len() <= limit {
         let next = match deadline {
             Some(deadline) => timeout_at(deadline, rest.next()).await,
             None => Ok(rest.next().await),
         };
         match next {
-            Ok(Some(Ok(data))) => start.extend_from_slice(&data),
-            Ok(None) => return Read::Whole(start.into()),
+            Ok(Some(Ok(data))) => prefix.extend_from_slice(&data),
+            Ok(None) => return ReadOutcome::Complete(prefix.into()),
             Ok(Some(Err(error))) => {
-                return Read::Failed {
+                return ReadOutcome::Failed {
                     error: error.to_string(),
-                    whole: Body::from_stream(stream::iter([Ok(start), Err(error)])),
+                    full_body: Body::from_stream(stream::iter([Ok(prefix), Err(error)])),
                 };
             }
-            Err(_late) => break,
+            Err(_elapsed) => break,
         }
     }
-    let start = Bytes::from(start);
-    Read::Partly {
-        start: start.slice(..limit.min(start.len())),
-        whole: Body::from_stream(stream::iter([Ok(start)]).chain(rest)),
+    let prefix = Bytes::from(prefix);
+    ReadOutcome::Partial {
+        prefix: prefix.slice(..limit.min(prefix.len())),
+        full_body: Body::from_stream(stream::iter([Ok(prefix)]).chain(rest)),
     }
 }

@@ -1,4 +1,4 @@
-//! [`Handler`], the service that the layer wraps, and [`Stop`].
+//! [`Handler`], the service that the layer wraps, and [`EarlyExit`].
 
 use std::future::poll_fn;
 
@@ -38,7 +38,7 @@ where
 }
 
 /// Why the layer does not return the handler's response.
-pub(crate) enum Stop<E> {
+pub(crate) enum EarlyExit<E> {
     /// The layer has its own response.
     Respond(Response),
     /// Another request with the same key is running.
@@ -47,14 +47,14 @@ pub(crate) enum Stop<E> {
     Fail(E),
 }
 
-impl<E> From<Response> for Stop<E> {
+impl<E> From<Response> for EarlyExit<E> {
     fn from(response: Response) -> Self {
         Self::Respond(response)
     }
 }
 
-impl<E> From<Error> for Stop<E> {
+impl<E> From<Error> for EarlyExit<E> {
     fn from(error: Error) -> Self {
-        Self::Respond(problem::of(&error))
+        Self::Respond(problem::from_error(&error))
     }
 }

@@ -21,8 +21,8 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Returns a response if the caller or the key is missing. `is_cut` means that this is only the start of the body.
-    pub(crate) fn of(request: &Request<Bytes>, is_cut: bool, options: &Options) -> Result<Self, Response> {
+    /// Returns a response if the caller or the key is missing. `is_truncated` means that this is only the start of the body.
+    pub(crate) fn of(request: &Request<Bytes>, is_truncated: bool, options: &Options) -> Result<Self, Response> {
         let caller = match &options.caller {
             Some(caller) => Some(caller(request).ok_or_else(problem::unknown_caller)?),
             None => None,
@@ -40,17 +40,17 @@ impl Identity {
         let canonical_query = Fingerprint::of(content::form(query.as_bytes()));
         let body = Fingerprint::of(request.body());
         // Of two uploads that differ after the cut, the boundary is the only visible difference.
-        let canonical_body = if is_cut { None } else { content::body(request) };
+        let canonical_body = if is_truncated { None } else { content::body(request) };
         // Bytes that merely look like a canonical form must not get its fingerprint.
-        let canonical_body = canonical_body.map_or_else(|| both(body, body), Fingerprint::of);
-        let recorded = if options.compares_events || key::is_of_client(request.headers(), options) {
-            both(Fingerprint::of(query), body)
+        let canonical_body = canonical_body.map_or_else(|| combine(body, body), Fingerprint::of);
+        let recorded = if options.compares_bodies || key::is_client_generated(request.headers(), options) {
+            combine(Fingerprint::of(query), body)
         } else {
             canonical_query // providers can change the body of an event
         };
         Ok(Self {
             delivery: Delivery::new(id).with_fingerprint(recorded),
-            content: both(canonical_query, canonical_body),
+            content: combine(canonical_query, canonical_body),
         })
     }
 
@@ -59,6 +59,6 @@ impl Identity {
     }
 }
 
-fn both(first: Fingerprint, second: Fingerprint) -> Fingerprint {
+fn combine(first: Fingerprint, second: Fingerprint) -> Fingerprint {
     Fingerprint::of([*first.as_bytes(), *second.as_bytes()].as_flattened())
 }

@@ -23,7 +23,7 @@ pub(crate) fn find(request: &Request<Bytes>, options: &Options) -> Result<String
 /// Returns whether a client has chosen the key for one request. Otherwise, it is the id of an event.
 ///
 /// The value of the header does not matter, because a function may add a tenant to it, or change its case.
-pub(crate) fn is_of_client(headers: &HeaderMap, options: &Options) -> bool {
+pub(crate) fn is_client_generated(headers: &HeaderMap, options: &Options) -> bool {
     matches!(options.key, KeySource::Header(_)) || headers.keys().any(|name| name.as_str().contains("idempotency"))
 }
 

@@ -98,7 +98,7 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// Refuses a request with a used key and another body (status 422), also if the key comes from a
     /// [function](Self::key).
     pub fn compare_bodies(mut self) -> Self {
-        self.options.compares_events = true;
+        self.options.compares_bodies = true;
         self
     }
 
@@ -163,8 +163,8 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     ///
     /// If another process is handling the first request, the store's own settings apply first. For example, PostgreSQL
     /// waits for the other transaction by default; see [`WaitPolicy`](inbox_core::WaitPolicy).
-    pub fn wait(mut self, longest: Duration) -> Self {
-        self.options.wait = longest;
+    pub fn wait(mut self, max_wait: Duration) -> Self {
+        self.options.wait = max_wait;
         self
     }
 

@@ -19,7 +19,7 @@ use inbox_core::{
 pub(crate) struct MovableStore<S>(pub(crate) Inbox<S>);
 
 /// Returns the error for a handler that did not give the transaction back.
-fn kept() -> Error {
+fn tx_still_in_use() -> Error {
     let message = "the transaction was still in use after the response, so it was rolled back; drop `Tx` before the \
                    handler returns, and do not move it into a task or a stream";
     Error::new(ErrorKind::TransactionEnded, message).with_early_end(EarlyEnd::RolledBack)
@@ -30,7 +30,7 @@ impl<S: Transactions> InboxStore for MovableStore<S> {
     type Tx = Option<S::Tx>;
 
     async fn try_claim(&self, tx: &mut Self::Tx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        let tx = tx.as_mut().ok_or_else(kept)?;
+        let tx = tx.as_mut().ok_or_else(tx_still_in_use)?;
         self.0.store().try_claim(tx, group, delivery).await
     }
 
@@ -40,12 +40,12 @@ impl<S: Transactions> InboxStore for MovableStore<S> {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        let tx = tx.as_mut().ok_or_else(kept)?;
+        let tx = tx.as_mut().ok_or_else(tx_still_in_use)?;
         self.0.store().try_claim_batch(tx, group, deliveries).await
     }
 
     async fn write_answer(&self, tx: &mut Self::Tx, key: &Key, answer: &[u8]) -> Result<()> {
-        let tx = tx.as_mut().ok_or_else(kept)?;
+        let tx = tx.as_mut().ok_or_else(tx_still_in_use)?;
         self.0.store().write_answer(tx, key, answer).await
     }
 
@@ -85,25 +85,25 @@ impl<S: Transactions> Transactions for MovableStore<S> {
     }
 
     async fn keep_open(&self, tx: &mut Self::Tx) -> Result<()> {
-        self.0.store().keep_open(tx.as_mut().ok_or_else(kept)?).await
+        self.0.store().keep_open(tx.as_mut().ok_or_else(tx_still_in_use)?).await
     }
 
     async fn commit(&self, tx: Self::Tx) -> Result<()> {
-        self.0.store().commit(tx.ok_or_else(kept)?).await
+        self.0.store().commit(tx.ok_or_else(tx_still_in_use)?).await
     }
 
     async fn commit_and_chain(&self, tx: Self::Tx, idle_limit: Duration) -> Result<Option<Self::Tx>> {
-        let tx = tx.ok_or_else(kept)?;
+        let tx = tx.ok_or_else(tx_still_in_use)?;
         let next = self.0.store().commit_and_chain(tx, idle_limit).await?;
         Ok(next.map(Some))
     }
 
     async fn rollback(&self, tx: Self::Tx) -> Result<()> {
-        self.0.store().rollback(tx.ok_or_else(kept)?).await
+        self.0.store().rollback(tx.ok_or_else(tx_still_in_use)?).await
     }
 
     async fn enqueue(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
-        let tx = tx.as_mut().ok_or_else(kept)?;
+        let tx = tx.as_mut().ok_or_else(tx_still_in_use)?;
         self.0.store().enqueue(tx, message, delay).await
     }
 
@@ -112,7 +112,7 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         tx: &mut Self::Tx,
         messages: &[(&PendingMessage, Duration)],
     ) -> Result<Vec<Result<Enqueued>>> {
-        let tx = tx.as_mut().ok_or_else(kept)?;
+        let tx = tx.as_mut().ok_or_else(tx_still_in_use)?;
         self.0.store().enqueue_batch(tx, messages).await
     }
 

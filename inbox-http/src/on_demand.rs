@@ -14,50 +14,53 @@ use tokio::sync::Notify;
 
 use crate::handler::Handler;
 use crate::problem;
-use crate::shared::Shared;
+use crate::shared::TakeCell;
 
 /// The extension with which the extractor [`Tx`](crate::Tx) asks for a transaction.
 #[derive(Clone, Default)]
-pub(crate) struct Demand(Arc<Notify>);
+pub(crate) struct TxSignal(Arc<Notify>);
 
-impl Demand {
+impl TxSignal {
     /// Never returns, so the handler does not start. The layer cancels this call, and sends the request again.
-    pub(crate) async fn ask<T>(&self) -> T {
+    pub(crate) async fn request_tx<T>(&self) -> T {
         self.0.notify_one();
         std::future::pending().await
     }
 }
 
-pub(crate) enum Passed {
-    Answered(Response),
+pub(crate) enum ProbeOutcome {
+    Responded(Response),
     WantsTransaction(Request),
 }
 
 /// Passes a request on, and takes it back if an extractor asks for a transaction.
-pub(crate) async fn pass<H: Handler>(request: Request, handler: &H) -> Result<Passed, H::Failure> {
+pub(crate) async fn probe<H: Handler>(request: Request, handler: &H) -> Result<ProbeOutcome, H::Failure> {
     let (parts, body) = request.into_parts();
-    let (size, unread) = (body.size_hint(), Arc::new(Shared::new(Some(body))));
+    let (size, unread) = (body.size_hint(), Arc::new(TakeCell::new(Some(body))));
     let is_empty = size.exact() == Some(0);
-    let mut request = Request::from_parts(parts.clone(), Body::new(Lent::Unread(Arc::clone(&unread), size)));
-    let demand = Demand::default();
-    request.extensions_mut().insert(demand.clone());
+    let mut request = Request::from_parts(
+        parts.clone(),
+        Body::new(ReclaimableBody::Unread(Arc::clone(&unread), size)),
+    );
+    let signal = TxSignal::default();
+    request.extensions_mut().insert(signal.clone());
     tokio::select! {
-        response = handler.send(request) => return response.map(Passed::Answered),
-        () = demand.0.notified() => {}
+        response = handler.send(request) => return response.map(ProbeOutcome::Responded),
+        () = signal.0.notified() => {}
     }
     Ok(match unread.take().or_else(|| is_empty.then(Body::empty)) {
-        Some(body) => Passed::WantsTransaction(Request::from_parts(parts, body)),
-        None => Passed::Answered(problem::body_was_read(&parts)),
+        Some(body) => ProbeOutcome::WantsTransaction(Request::from_parts(parts, body)),
+        None => ProbeOutcome::Responded(problem::body_was_read(&parts)),
     })
 }
 
 /// A body that can be taken back until somebody reads it.
-enum Lent {
-    Unread(Arc<Shared<Body>>, SizeHint),
+enum ReclaimableBody {
+    Unread(Arc<TakeCell<Body>>, SizeHint),
     Reading(Body),
 }
 
-impl HttpBody for Lent {
+impl HttpBody for ReclaimableBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -7,60 +7,63 @@ use axum::extract::Request;
 use axum::response::Response;
 use inbox_core::{BoxError, Error, ErrorKind, InFlight, Lease, Outcome, RetryPolicy, Transactions};
 
-use crate::handler::{Handler, Stop};
+use crate::handler::{EarlyExit, Handler};
 use crate::identity::Identity;
 use crate::layer::IdempotencyLayer;
 use crate::movable::MovableStore;
 use crate::reply::{Reply, Undone};
-use crate::request::Repeatable;
-use crate::running::{Run, Stage, Work};
-use crate::tx::Slot;
+use crate::request::BufferedRequest;
+use crate::running::{DetachOnDrop, RunGuard, Stage};
+use crate::tx::TxSlot;
 use crate::{problem, shared_keys};
 
 /// Marks a request that has passed an [`IdempotencyLayer`].
 #[derive(Clone)]
-struct Layered;
+struct LayerMarker;
 
 impl<S: Transactions> IdempotencyLayer<S> {
     /// Answers a request. While another request with the same key is running, waits as long as the options allow.
-    pub(crate) async fn answer<H: Handler>(
+    pub(crate) async fn respond<H: Handler>(
         self: Arc<Self>,
         mut request: Request,
         handler: H,
-    ) -> Result<Response, Stop<H::Failure>> {
-        if request.extensions_mut().insert(Layered).is_some() {
+    ) -> Result<Response, EarlyExit<H::Failure>> {
+        if request.extensions_mut().insert(LayerMarker).is_some() {
             return Err(problem::two_layers().into());
         }
         shared_keys::warn_once(request.headers(), &self.options, self.inbox.group());
-        let request = Arc::new(Repeatable::read(request, handler, &self.options).await?);
-        let (start, mut pause) = (Instant::now(), Duration::from_millis(10));
+        let request = Arc::new(BufferedRequest::read(request, handler, &self.options).await?);
+        let (start, mut backoff) = (Instant::now(), Duration::from_millis(10));
         loop {
-            let left = self.options.wait.saturating_sub(start.elapsed());
-            let response = match self.options.running.begin(request.identity.id(), left).await {
-                None => Err(Stop::InFlight(InFlight::new())),
-                Some(run) => Work::new(Arc::clone(&self).attempt(Arc::clone(&request), run)).await,
+            let remaining = self.options.wait.saturating_sub(start.elapsed());
+            let response = match self.options.running.begin(request.identity.id(), remaining).await {
+                None => Err(EarlyExit::InFlight(InFlight::new())),
+                Some(run) => DetachOnDrop::new(Arc::clone(&self).attempt(Arc::clone(&request), run)).await,
             };
-            let may_wait = start.elapsed() < self.options.wait && !request.is_spent();
-            if !may_wait || !matches!(response, Err(Stop::InFlight(_))) {
+            let may_wait = start.elapsed() < self.options.wait && !request.is_body_consumed();
+            if !may_wait || !matches!(response, Err(EarlyExit::InFlight(_))) {
                 return response;
             }
-            tokio::time::sleep(pause).await;
-            pause = (2 * pause).min(Duration::from_millis(500));
+            tokio::time::sleep(backoff).await;
+            backoff = (2 * backoff).min(Duration::from_millis(500));
         }
     }
 
     async fn attempt<H: Handler>(
         self: Arc<Self>,
-        request: Arc<Repeatable<H>>,
-        run: Run,
-    ) -> Result<Response, Stop<H::Failure>> {
+        request: Arc<BufferedRequest<H>>,
+        run: RunGuard,
+    ) -> Result<Response, EarlyExit<H::Failure>> {
         let response = match self.options.lease {
             None => self.in_transaction(&request, &run).await,
             // Boxed, because every request would otherwise allocate and copy room for this large future.
             Some(lease) => Box::pin(self.under_lease(&request, lease, &run)).await,
         };
-        if response.as_ref().is_ok_and(|response| self.options.stores(response)) {
-            run.reach(Stage::Answered);
+        if response
+            .as_ref()
+            .is_ok_and(|response| self.options.should_store(response))
+        {
+            run.set_stage(Stage::Stored);
         }
         response
     }
@@ -69,36 +72,36 @@ impl<S: Transactions> IdempotencyLayer<S> {
     /// together.
     async fn in_transaction<H: Handler>(
         &self,
-        request: &Repeatable<H>,
-        run: &Run,
-    ) -> Result<Response, Stop<H::Failure>> {
+        request: &BufferedRequest<H>,
+        run: &RunGuard,
+    ) -> Result<Response, EarlyExit<H::Failure>> {
         let identity = &request.identity;
         let mut inbox = self.inbox.with_store(MovableStore(self.inbox.clone()));
         if request.is_large {
             inbox = inbox.with_retry(RetryPolicy::never()); // the body can be sent only once
         }
         // Boxed, because each time limit around a future doubles the room that it takes.
-        let handle = async |tx: &mut Option<S::Tx>| Box::pin(self.handle(tx, request, run)).await;
-        let outcome = inbox.process_uncounted(identity.delivery, handle).await;
-        match self.conclude(outcome, identity).await {
+        let run_handler = async |tx: &mut Option<S::Tx>| Box::pin(self.run_handler(tx, request, run)).await;
+        let outcome = inbox.process_uncounted(identity.delivery, run_handler).await;
+        match self.resolve_outcome(outcome, identity).await {
             Ok(Outcome::Processed(response)) => Ok(response),
             Ok(Outcome::Duplicate(_)) => self.stored_response(identity).await,
-            Ok(Outcome::InFlight(in_flight)) => Err(Stop::InFlight(in_flight)),
+            Ok(Outcome::InFlight(in_flight)) => Err(EarlyExit::InFlight(in_flight)),
             Err(error) => Box::pin(self.after_rollback(error, identity)).await,
         }
     }
 
     /// Lends the transaction to the handler, and writes the response in it.
-    async fn handle<H: Handler>(
+    async fn run_handler<H: Handler>(
         &self,
         tx: &mut Option<S::Tx>,
-        request: &Repeatable<H>,
-        run: &Run,
+        request: &BufferedRequest<H>,
+        run: &RunGuard,
     ) -> Result<Response, BoxError> {
-        run.reach(Stage::Handling);
-        let slot = Slot::<S>::new(tx.take());
+        run.set_stage(Stage::Handling);
+        let slot = TxSlot::<S>::new(tx.take());
         let response = request.send(slot.clone()).await;
-        let reply = self.read(response, request.identity.content).await;
+        let reply = self.read_reply(response, request.identity.content).await;
         *tx = slot.take();
         match reply {
             Ok(reply) if !reply.is_error() => {
@@ -108,22 +111,22 @@ impl<S: Transactions> IdempotencyLayer<S> {
                 }
                 Ok(reply.response)
             }
-            reply => Err(Undone::because(reply)),
+            reply => Err(Undone::boxed(reply)),
         }
     }
 
     /// Runs the handler under a lease. Then stores the response in a transaction.
     async fn under_lease<H: Handler>(
         &self,
-        request: &Repeatable<H>,
+        request: &BufferedRequest<H>,
         lease: Duration,
-        run: &Run,
-    ) -> Result<Response, Stop<H::Failure>> {
+        run: &RunGuard,
+    ) -> Result<Response, EarlyExit<H::Failure>> {
         let identity = &request.identity;
         let mut response = None;
         let work = async |lease: Lease| {
-            run.reach(Stage::Handling);
-            match self.read(request.send(lease).await, identity.content).await {
+            run.set_stage(Stage::Handling);
+            match self.read_reply(request.send(lease).await, identity.content).await {
                 Ok(Reply {
                     response: first,
                     answer: Some(answer),
@@ -131,7 +134,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
                     response = Some(first);
                     Ok(answer)
                 }
-                reply => Err(Undone::because(reply)),
+                reply => Err(Undone::boxed(reply)),
             }
         };
         let store = async |tx: &mut S::Tx, answer: &Vec<u8>| self.inbox.write_answer(tx, identity.id(), answer).await;
@@ -139,7 +142,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
             .inbox
             .process_leased_uncounted(identity.delivery, lease, work, store)
             .await;
-        let outcome = self.conclude(outcome, identity).await;
+        let outcome = self.resolve_outcome(outcome, identity).await;
         if let Some(response) = response {
             // Return the response even if it could not be stored. After an error, the client would repeat the request,
             // and the handler would run again.
@@ -155,14 +158,18 @@ impl<S: Transactions> IdempotencyLayer<S> {
             return Ok(response);
         }
         match outcome {
-            Ok(Outcome::InFlight(in_flight)) => Err(Stop::InFlight(in_flight)),
+            Ok(Outcome::InFlight(in_flight)) => Err(EarlyExit::InFlight(in_flight)),
             Ok(_) => self.stored_response(identity).await,
             Err(error) => Box::pin(self.after_rollback(error, identity)).await,
         }
     }
 
     /// Returns the handler's error response, and stores it if necessary. Its changes were rolled back.
-    async fn after_rollback<E: Send + 'static>(&self, error: Error, identity: &Identity) -> Result<Response, Stop<E>> {
+    async fn after_rollback<E: Send + 'static>(
+        &self,
+        error: Error,
+        identity: &Identity,
+    ) -> Result<Response, EarlyExit<E>> {
         let reply = match error.downcast_ref::<Undone<E>>() {
             Some(undone) if !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded => {
                 if undone.cause.is_some() {
@@ -176,18 +183,18 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let Some(reply) = reply else {
             return Err(error.into());
         };
-        let Reply { response, answer } = reply.map_err(Stop::Fail)?;
+        let Reply { response, answer } = reply.map_err(EarlyExit::Fail)?;
         let Some(answer) = answer else {
             return Ok(response);
         };
         let store =
             async |tx: &mut S::Tx| Ok::<_, BoxError>(self.inbox.write_answer(tx, identity.id(), &answer).await?);
         let outcome = self.inbox.process_uncounted(identity.delivery, store).await;
-        match self.conclude(outcome, identity).await? {
+        match self.resolve_outcome(outcome, identity).await? {
             Outcome::Processed(()) => Ok(response),
             // In the meantime, another request with this key has succeeded.
             Outcome::Duplicate(_) => self.stored_response(identity).await,
-            Outcome::InFlight(in_flight) => Err(Stop::InFlight(in_flight)),
+            Outcome::InFlight(in_flight) => Err(EarlyExit::InFlight(in_flight)),
         }
     }
 }

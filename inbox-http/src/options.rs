@@ -8,11 +8,11 @@ use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderName, Method, Request, StatusCode};
 use axum::response::Response;
 
-use crate::running::Running;
+use crate::running::RunningRequests;
 
 /// The client errors after which the same query and body can succeed: later, with other credentials, or with other
 /// headers.
-const INVITE_A_RETRY: [u16; 16] = [
+const RETRYABLE_CLIENT_ERRORS: [u16; 16] = [
     401, 403, 406, 407, 408, 411, 412, 415, 417, 421, 423, 425, 426, 428, 429, 431,
 ];
 
@@ -22,16 +22,16 @@ pub(crate) struct Options {
     pub(crate) methods: Vec<Method>,
     pub(crate) lease: Option<Duration>,
     pub(crate) key: KeySource,
-    pub(crate) caller: Option<TextOf>,
+    pub(crate) caller: Option<ExtractFn>,
     pub(crate) requires_key: bool,
-    pub(crate) compares_events: bool,
+    pub(crate) compares_bodies: bool,
     pub(crate) ignores_query: bool,
     pub(crate) stores_error: Option<fn(StatusCode) -> bool>,
     pub(crate) wait: Duration,
     pub(crate) time_limit: Duration,
     pub(crate) max_request_body: usize,
     pub(crate) passes_large_bodies: bool,
-    pub(crate) running: Arc<Running>,
+    pub(crate) running: Arc<RunningRequests>,
     /// Shared by clones, because axum clones the layer for each route.
     pub(crate) missing_caller_warning: Arc<Once>,
 }
@@ -39,11 +39,11 @@ pub(crate) struct Options {
 #[derive(Clone)]
 pub(crate) enum KeySource {
     Header(HeaderName),
-    Function(TextOf),
+    Function(ExtractFn),
 }
 
 /// Returns text from a request, such as its key.
-pub(crate) type TextOf = Arc<dyn Fn(&Request<Bytes>) -> Option<String> + Send + Sync>;
+pub(crate) type ExtractFn = Arc<dyn Fn(&Request<Bytes>) -> Option<String> + Send + Sync>;
 
 impl Default for Options {
     fn default() -> Self {
@@ -53,7 +53,7 @@ impl Default for Options {
             key: KeySource::Header(HeaderName::from_static("idempotency-key")),
             caller: None,
             requires_key: true,
-            compares_events: false,
+            compares_bodies: false,
             ignores_query: false,
             stores_error: None,
             wait: Duration::ZERO,
@@ -68,7 +68,7 @@ impl Default for Options {
 
 impl Options {
     /// Returns whether repeated requests get this response.
-    pub(crate) fn stores(&self, response: &Response) -> bool {
+    pub(crate) fn should_store(&self, response: &Response) -> bool {
         let status = response.status();
         if !is_error(status) {
             return true;
@@ -76,8 +76,9 @@ impl Options {
         if let Some(stores) = self.stores_error {
             return stores(status);
         }
-        let invites_a_retry = INVITE_A_RETRY.contains(&status.as_u16()) || response.headers().contains_key(RETRY_AFTER);
-        status.is_client_error() && !invites_a_retry
+        let is_retryable =
+            RETRYABLE_CLIENT_ERRORS.contains(&status.as_u16()) || response.headers().contains_key(RETRY_AFTER);
+        status.is_client_error() && !is_retryable
     }
 }
 

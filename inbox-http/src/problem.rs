@@ -24,9 +24,9 @@ fn problem(status: StatusCode, name: &str, title: &str, detail: &str) -> Respons
     response
 }
 
-fn retry_after(mut response: Response, pause: Option<Duration>) -> Response {
-    let pause = pause.unwrap_or_default();
-    let seconds = pause.as_secs() + u64::from(pause.subsec_nanos() > 0);
+fn retry_after(mut response: Response, delay: Option<Duration>) -> Response {
+    let delay = delay.unwrap_or_default();
+    let seconds = delay.as_secs() + u64::from(delay.subsec_nanos() > 0);
     let headers = response.headers_mut();
     headers.insert(RETRY_AFTER, HeaderValue::from(seconds.max(1)));
     response
@@ -144,7 +144,7 @@ pub(crate) fn internal() -> Response {
 }
 
 /// Converts an error of the inbox.
-pub(crate) fn of(error: &Error) -> Response {
+pub(crate) fn from_error(error: &Error) -> Response {
     if error.kind() == ErrorKind::PayloadMismatch {
         return problem(
             StatusCode::UNPROCESSABLE_ENTITY,

@@ -4,14 +4,18 @@ use axum::response::Response;
 use inbox_core::for_consumers::meter;
 use inbox_core::{Error, ErrorKind, Outcome, Processed, Result, Transactions};
 
-use crate::handler::Stop;
+use crate::handler::EarlyExit;
 use crate::identity::Identity;
 use crate::layer::IdempotencyLayer;
 use crate::{problem, response};
 
 impl<S: Transactions> IdempotencyLayer<S> {
     /// Returns and counts the final outcome: a request with other bytes but the same content is a duplicate.
-    pub(crate) async fn conclude<T>(&self, outcome: Result<Outcome<T>>, identity: &Identity) -> Result<Outcome<T>> {
+    pub(crate) async fn resolve_outcome<T>(
+        &self,
+        outcome: Result<Outcome<T>>,
+        identity: &Identity,
+    ) -> Result<Outcome<T>> {
         let outcome = match outcome {
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
                 Box::pin(self.compare_content(identity, error)).await
@@ -24,7 +28,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
 
     async fn compare_content<T>(&self, identity: &Identity, mismatch: Error) -> Result<Outcome<T>> {
         match self.inbox.find_answer(identity.id()).await? {
-            Some(answer) if response::content(&answer) == Some(identity.content) => {
+            Some(answer) if response::content_fingerprint(&answer) == Some(identity.content) => {
                 Ok(Outcome::Duplicate(Processed::new(None, None)))
             }
             _ => Err(mismatch),
@@ -32,9 +36,9 @@ impl<S: Transactions> IdempotencyLayer<S> {
     }
 
     /// Returns the response to the first request.
-    pub(crate) async fn stored_response<E>(&self, identity: &Identity) -> Result<Response, Stop<E>> {
+    pub(crate) async fn stored_response<E>(&self, identity: &Identity) -> Result<Response, EarlyExit<E>> {
         let answer = self.inbox.find_answer(identity.id()).await?.unwrap_or_default();
-        if response::content(&answer).is_some_and(|first| first != identity.content) {
+        if response::content_fingerprint(&answer).is_some_and(|first| first != identity.content) {
             tracing::warn!(
                 group = %self.inbox.group(),
                 message_id = %identity.id(),

@@ -10,11 +10,11 @@ use axum::response::Response;
 use inbox_core::{BoxError, Fingerprint, Inbox, Transactions};
 use tokio::time::Instant;
 
-use crate::body::{self, Read};
+use crate::body::{self, ReadOutcome};
 use crate::failure::Cause;
 use crate::layer::IdempotencyLayer;
 use crate::options::is_error;
-use crate::shared::Shared;
+use crate::shared::TakeCell;
 use crate::{problem, response};
 
 /// A handler's response.
@@ -40,18 +40,18 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if !self.options.passes_large_bodies || response.body().size_hint().exact().is_some() {
             return None;
         }
-        let patience = match response.headers().get(CONTENT_TYPE) {
+        let timeout = match response.headers().get(CONTENT_TYPE) {
             // The client wants each event at once.
-            Some(format) if format.as_bytes().starts_with(b"text/event-stream") => Duration::ZERO,
+            Some(content_type) if content_type.as_bytes().starts_with(b"text/event-stream") => Duration::ZERO,
             _ => Duration::from_secs(1).min(self.options.time_limit / 10),
         };
-        Some(Instant::now() + patience)
+        Some(Instant::now() + timeout)
     }
 
     /// Reads the handler's response if it must be stored. `content` is the fingerprint of the request's content.
-    pub(crate) async fn read<E>(&self, response: Result<Response, E>, content: Fingerprint) -> Result<Reply, E> {
+    pub(crate) async fn read_reply<E>(&self, response: Result<Response, E>, content: Fingerprint) -> Result<Reply, E> {
         let response = response?;
-        if !self.options.stores(&response) {
+        if !self.options.should_store(&response) {
             return Ok(Reply::unstored(response));
         }
         let deadline = self.deadline(&response);
@@ -61,23 +61,23 @@ impl<S: Transactions> IdempotencyLayer<S> {
         // The effects under a lease cannot be undone, so the request must count as processed.
         let must_pass = self.options.passes_large_bodies || self.options.lease.is_some();
         let problem = match body::read(body, limit, deadline).await {
-            Read::Whole(body) => {
+            ReadOutcome::Complete(body) => {
                 answer.extend_from_slice(&body);
                 return Ok(Reply {
                     response: Response::from_parts(parts, body.into()),
                     answer: Some(answer),
                 });
             }
-            Read::Partly { whole, .. } | Read::Failed { whole, .. } if must_pass => {
+            ReadOutcome::Partial { full_body, .. } | ReadOutcome::Failed { full_body, .. } if must_pass => {
                 return Ok(Reply {
-                    answer: (!is_error(parts.status)).then(|| response::encode_missing(content)),
-                    response: Response::from_parts(parts, whole),
+                    answer: (!is_error(parts.status)).then(|| response::encode_placeholder(content)),
+                    response: Response::from_parts(parts, full_body),
                 });
             }
-            Read::Partly { .. } => {
+            ReadOutcome::Partial { .. } => {
                 "it is too large to be stored; return a smaller one, or call `pass_large_bodies`".into()
             }
-            Read::Failed { error, .. } => format!("its body failed: {error}"),
+            ReadOutcome::Failed { error, .. } => format!("its body failed: {error}"),
         };
         tracing::error!(
             "a response with the status {} was replaced, because {problem}",
@@ -90,17 +90,17 @@ impl<S: Transactions> IdempotencyLayer<S> {
 /// The error with which the layer rolls back a transaction or ends a lease: the service has failed, or has returned an
 /// error response.
 pub(crate) struct Undone<E> {
-    pub(crate) reply: Shared<Result<Reply, E>>,
+    pub(crate) reply: TakeCell<Result<Reply, E>>,
     /// Why the handler has failed, if it has returned a [`Failure`](crate::Failure).
     pub(crate) cause: Option<Cause>,
 }
 
 impl<E: Send + 'static> Undone<E> {
-    pub(crate) fn because(reply: Result<Reply, E>) -> BoxError {
+    pub(crate) fn boxed(reply: Result<Reply, E>) -> BoxError {
         let cause = reply.as_ref().ok().and_then(|reply| reply.response.extensions().get());
         Self {
             cause: cause.cloned(),
-            reply: Shared::new(Some(reply)),
+            reply: TakeCell::new(Some(reply)),
         }
         .into()
     }

@@ -11,7 +11,7 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use inbox_core::Fingerprint;
 
-const REQUEST: &str = "; request=";
+const FINGERPRINT_PREFIX: &str = "; request=";
 
 /// The headers that are not stored: those of the connection, those that the server sets for each response, and cookies,
 /// because they may be secret.
@@ -32,7 +32,7 @@ pub(crate) fn encode_head(parts: &Parts, content: Fingerprint) -> Vec<u8> {
     let mut head = Vec::with_capacity(256);
     let _ = write!(
         head,
-        "HTTP/1.1 {}{REQUEST}{:032x}\r\n",
+        "HTTP/1.1 {}{FINGERPRINT_PREFIX}{:032x}\r\n",
         parts.status,
         u128::from_be_bytes(content.into())
     );
@@ -48,14 +48,14 @@ pub(crate) fn encode_head(parts: &Parts, content: Fingerprint) -> Vec<u8> {
 }
 
 /// Returns what is stored instead of a response that is too large.
-pub(crate) fn encode_missing(content: Fingerprint) -> Vec<u8> {
-    format!("not stored{REQUEST}{content}").into_bytes()
+pub(crate) fn encode_placeholder(content: Fingerprint) -> Vec<u8> {
+    format!("not stored{FINGERPRINT_PREFIX}{content}").into_bytes()
 }
 
 /// Returns the fingerprint of the content of the request that got this answer, if it is stored.
-pub(crate) fn content(answer: &[u8]) -> Option<Fingerprint> {
+pub(crate) fn content_fingerprint(answer: &[u8]) -> Option<Fingerprint> {
     let line = answer.split(|&byte| byte == b'\r').next()?;
-    let (_, digits) = std::str::from_utf8(line).ok()?.split_once(REQUEST)?;
+    let (_, digits) = std::str::from_utf8(line).ok()?.split_once(FINGERPRINT_PREFIX)?;
     Some(Fingerprint::from_bytes(
         u128::from_str_radix(digits, 16).ok()?.to_be_bytes(),
     ))
@@ -94,7 +94,7 @@ mod tests {
             .header("keep-alive", "timeout=5");
         let (parts, ()) = response.body(()).unwrap().into_parts();
         let answer = [encode_head(&parts, Fingerprint::of("request")), b"a\r\n\r\nb".to_vec()].concat();
-        assert_eq!(content(&answer), Some(Fingerprint::of("request")));
+        assert_eq!(content_fingerprint(&answer), Some(Fingerprint::of("request")));
         let (stored, _) = decode(answer).unwrap().into_parts();
         assert_eq!(stored.status, parts.status);
         let mut headers = parts.headers;

@@ -1,4 +1,4 @@
-//! [`Running`], the requests that this process is handling.
+//! [`RunningRequests`], the requests that this process is handling.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -15,36 +15,36 @@ use tracing::Instrument;
 /// The requests that this process is handling. A repeated request waits here for the first one, so that it does not
 /// occupy a connection to the database.
 #[derive(Debug, Default)]
-pub(crate) struct Running(Mutex<HashMap<MessageId, watch::Receiver<Stage>>>);
+pub(crate) struct RunningRequests(Mutex<HashMap<MessageId, watch::Receiver<Stage>>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
     /// The store is looking for an earlier request with the same id.
-    Looking,
+    Claiming,
     /// The handler is running.
     Handling,
     /// The response is stored, so repeated requests no longer need to wait for each other.
-    Answered,
+    Stored,
 }
 
-impl Running {
+impl RunningRequests {
     /// Begins a request. If another one with this id is running, waits until its response is stored, but not longer
-    /// than `longest` for its handler. Returns `None` if it is then still running, or has failed.
-    pub(crate) async fn begin(self: &Arc<Self>, id: MessageId, longest: Duration) -> Option<Run> {
-        let (stage, first) = watch::channel(Stage::Looking);
+    /// than `max_wait` for its handler. Returns `None` if it is then still running, or has failed.
+    pub(crate) async fn begin(self: &Arc<Self>, id: MessageId, max_wait: Duration) -> Option<RunGuard> {
+        let (stage, first) = watch::channel(Stage::Claiming);
         let mut first = match self.lock().entry(id) {
             Entry::Occupied(first) => first.get().clone(),
             Entry::Vacant(entry) => {
                 entry.insert(first);
                 let running = Some((Arc::clone(self), id));
-                return Some(Run { running, stage });
+                return Some(RunGuard { running, stage });
             }
         };
         // Until then, the response may already be stored. This usually takes a moment, and at most the time limit.
         let _ = first.wait_for(|stage| *stage >= Stage::Handling).await;
-        let answered = first.wait_for(|stage| *stage == Stage::Answered);
-        let is_answered = matches!(tokio::time::timeout(longest, answered).await, Ok(Ok(_)));
-        is_answered.then_some(Run { running: None, stage })
+        let stored = first.wait_for(|stage| *stage == Stage::Stored);
+        let is_stored = matches!(tokio::time::timeout(max_wait, stored).await, Ok(Ok(_)));
+        is_stored.then_some(RunGuard { running: None, stage })
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<MessageId, watch::Receiver<Stage>>> {
@@ -53,19 +53,19 @@ impl Running {
 }
 
 /// A running request. It ends when this is dropped.
-pub(crate) struct Run {
+pub(crate) struct RunGuard {
     /// `None` if the response is known to be stored, so that others need not wait for this request.
-    running: Option<(Arc<Running>, MessageId)>,
+    running: Option<(Arc<RunningRequests>, MessageId)>,
     stage: watch::Sender<Stage>,
 }
 
-impl Run {
-    pub(crate) fn reach(&self, stage: Stage) {
+impl RunGuard {
+    pub(crate) fn set_stage(&self, stage: Stage) {
         self.stage.send_replace(stage);
     }
 }
 
-impl Drop for Run {
+impl Drop for RunGuard {
     fn drop(&mut self) {
         if let Some((running, id)) = &self.running {
             running.lock().remove(id);
@@ -77,19 +77,19 @@ impl Drop for Run {
 ///
 /// Otherwise, PostgreSQL and MySQL would still run the last statement, while the pool opens another connection. Clients
 /// that do not wait for their responses could then use up all connections of the server.
-pub(crate) struct Work<T: Send + 'static> {
+pub(crate) struct DetachOnDrop<T: Send + 'static> {
     /// `None` while it is polled, so that it does not continue after a panic.
     future: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
 }
 
-impl<T: Send + 'static> Work<T> {
+impl<T: Send + 'static> DetachOnDrop<T> {
     pub(crate) fn new(future: impl Future<Output = T> + Send + 'static) -> Self {
         let future = Some(Box::pin(future) as _);
         Self { future }
     }
 }
 
-impl<T: Send + 'static> Future for Work<T> {
+impl<T: Send + 'static> Future for DetachOnDrop<T> {
     type Output = T;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
@@ -104,7 +104,7 @@ impl<T: Send + 'static> Future for Work<T> {
     }
 }
 
-impl<T: Send + 'static> Drop for Work<T> {
+impl<T: Send + 'static> Drop for DetachOnDrop<T> {
     fn drop(&mut self) {
         if let (Some(future), Ok(runtime)) = (self.future.take(), Handle::try_current()) {
             runtime.spawn(future.in_current_span());

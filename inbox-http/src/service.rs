@@ -11,9 +11,9 @@ use inbox_core::{BoxError, Transactions};
 use tower_service::Service;
 use tracing::Instrument;
 
-use crate::handler::{Handler, Stop};
+use crate::handler::{EarlyExit, Handler};
 use crate::layer::Idempotent;
-use crate::on_demand::{self, Passed};
+use crate::on_demand::{self, ProbeOutcome};
 use crate::problem;
 use crate::uri::path;
 
@@ -45,18 +45,18 @@ where
                 if !matches!(*request.method(), Method::PUT | Method::DELETE) || layer.options.lease.is_some() {
                     return service.send(request).await;
                 }
-                request = match Box::pin(on_demand::pass(request, &service)).await? {
-                    Passed::Answered(response) => return Ok(response),
-                    Passed::WantsTransaction(request) => request,
+                request = match Box::pin(on_demand::probe(request, &service)).await? {
+                    ProbeOutcome::Responded(response) => return Ok(response),
+                    ProbeOutcome::WantsTransaction(request) => request,
                 };
             }
             let path = path(request.extensions(), request.uri());
             // Adds the method and the path to everything that is logged.
             let span = tracing::error_span!("request", method = %request.method(), path);
-            match layer.answer(request, service).instrument(span).await {
-                Ok(response) | Err(Stop::Respond(response)) => Ok(response),
-                Err(Stop::InFlight(in_flight)) => Ok(problem::in_progress(in_flight)),
-                Err(Stop::Fail(error)) => Err(error),
+            match layer.respond(request, service).instrument(span).await {
+                Ok(response) | Err(EarlyExit::Respond(response)) => Ok(response),
+                Err(EarlyExit::InFlight(in_flight)) => Ok(problem::in_progress(in_flight)),
+                Err(EarlyExit::Fail(error)) => Err(error),
             }
         })
     }

@@ -1,10 +1,10 @@
-//! [`Shared`], a value that is passed between the layer and the handler.
+//! [`TakeCell`], a value that is passed between the layer and the handler.
 
 use std::sync::{Mutex, PoisonError};
 
-pub(crate) struct Shared<T>(Mutex<Option<T>>);
+pub(crate) struct TakeCell<T>(Mutex<Option<T>>);
 
-impl<T> Shared<T> {
+impl<T> TakeCell<T> {
     pub(crate) fn new(value: Option<T>) -> Self {
         Self(Mutex::new(value))
     }

@@ -27,6 +27,6 @@ pub(crate) fn warn_once(headers: &HeaderMap, options: &Options, group: &Consumer
 fn is_webhook(headers: &HeaderMap, options: &Options) -> bool {
     match &options.key {
         KeySource::Header(name) => WEBHOOK_WORDS.iter().any(|word| name.as_str().contains(word)),
-        KeySource::Function(_) => !key::is_of_client(headers, options),
+        KeySource::Function(_) => !key::is_client_generated(headers, options),
     }
 }

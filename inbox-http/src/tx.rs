@@ -10,9 +10,9 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use inbox_core::{InboxStore, Result};
 
-use crate::on_demand::Demand;
+use crate::on_demand::TxSignal;
 use crate::problem;
-use crate::shared::Shared;
+use crate::shared::TakeCell;
 
 /// The open transaction of a request, as an extractor for axum's handlers.
 ///
@@ -29,7 +29,7 @@ use crate::shared::Shared;
 pub struct Tx<S: InboxStore> {
     /// `None` only while this value is dropped.
     tx: Option<S::Tx>,
-    slot: Slot<S>,
+    slot: TxSlot<S>,
 }
 
 impl<S: InboxStore> Tx<S> {
@@ -38,7 +38,7 @@ impl<S: InboxStore> Tx<S> {
     ///
     /// Returns `None` if there is no transaction, or if it was already taken.
     pub fn take(extensions: &Extensions) -> Option<Self> {
-        let slot = extensions.get::<Slot<S>>()?.clone();
+        let slot = extensions.get::<TxSlot<S>>()?.clone();
         Some(Self {
             tx: Some(slot.take()?),
             slot,
@@ -53,8 +53,8 @@ impl<S: InboxStore, State: Sync> FromRequestParts<State> for Tx<S> {
         if let Some(tx) = Self::take(&parts.extensions) {
             return Ok(tx);
         }
-        match parts.extensions.get::<Demand>() {
-            Some(demand) => demand.ask().await,
+        match parts.extensions.get::<TxSignal>() {
+            Some(signal) => signal.request_tx().await,
             None => Err(problem::no_transaction(parts)),
         }
     }
@@ -94,11 +94,11 @@ impl<S: InboxStore> fmt::Debug for Tx<S> {
 
 /// Passes a transaction from the layer to the handler and back. If the handler is cancelled, the transaction is dropped
 /// with the last clone of the slot, and so rolled back.
-pub(crate) struct Slot<S: InboxStore>(Arc<Shared<S::Tx>>);
+pub(crate) struct TxSlot<S: InboxStore>(Arc<TakeCell<S::Tx>>);
 
-impl<S: InboxStore> Slot<S> {
+impl<S: InboxStore> TxSlot<S> {
     pub(crate) fn new(tx: Option<S::Tx>) -> Self {
-        Self(Arc::new(Shared::new(tx)))
+        Self(Arc::new(TakeCell::new(tx)))
     }
 
     pub(crate) fn take(&self) -> Option<S::Tx> {
@@ -106,7 +106,7 @@ impl<S: InboxStore> Slot<S> {
     }
 }
 
-impl<S: InboxStore> Clone for Slot<S> {
+impl<S: InboxStore> Clone for TxSlot<S> {
     fn clone(&self) -> Self {
         Self(Arc::clone(&self.0))
     }

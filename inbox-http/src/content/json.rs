@@ -19,25 +19,27 @@ pub(super) fn canonical(body: &[u8]) -> Option<Vec<u8>> {
     Some(canonical)
 }
 
-fn write(canonical: &mut Vec<u8>, json: &str, levels: usize) -> Option<()> {
+fn write(canonical: &mut Vec<u8>, json: &str, remaining_depth: usize) -> Option<()> {
     match json.as_bytes().first()? {
         b'{' => {
-            let levels = levels.checked_sub(1)?;
-            let mut fields = serde_json::Deserializer::from_str(json).deserialize_map(Fields).ok()?;
+            let remaining_depth = remaining_depth.checked_sub(1)?;
+            let mut fields = serde_json::Deserializer::from_str(json)
+                .deserialize_map(FieldsVisitor)
+                .ok()?;
             // Repeated fields keep their order.
             fields.sort_by(|(a, _), (b, _)| a.cmp(b));
             canonical.push(b'{');
             for (name, value) in fields {
                 serde_json::to_writer(&mut *canonical, &name).ok()?;
-                write(canonical, value.get(), levels)?;
+                write(canonical, value.get(), remaining_depth)?;
             }
             canonical.push(b'}');
         }
         b'[' => {
-            let levels = levels.checked_sub(1)?;
+            let remaining_depth = remaining_depth.checked_sub(1)?;
             canonical.push(b'[');
             for element in serde_json::from_str::<Vec<&RawValue>>(json).ok()? {
-                write(canonical, element.get(), levels)?;
+                write(canonical, element.get(), remaining_depth)?;
             }
             canonical.push(b']');
         }
@@ -52,9 +54,9 @@ fn write(canonical: &mut Vec<u8>, json: &str, levels: usize) -> Option<()> {
 }
 
 /// Reads all fields of an object.
-struct Fields;
+struct FieldsVisitor;
 
-impl<'j> Visitor<'j> for Fields {
+impl<'j> Visitor<'j> for FieldsVisitor {
     type Value = Vec<(String, &'j RawValue)>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

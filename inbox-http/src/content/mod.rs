@@ -17,16 +17,16 @@ const MAX_FIELDS: usize = 1_000;
 /// Returns the canonical form of the request's body, or `None` if only its bytes can be compared.
 pub(crate) fn body(request: &Request<Bytes>) -> Option<Vec<u8>> {
     let body = request.body();
-    let format = match request.headers().get(CONTENT_TYPE) {
-        Some(format) if format != "application/json" => format,
+    let content_type = match request.headers().get(CONTENT_TYPE) {
+        Some(content_type) if content_type != "application/json" => content_type,
         _ => return json::canonical(body),
     };
-    let format: Mime = format.to_str().ok()?.parse().ok()?;
-    match (format.type_(), format.subtype(), format.suffix()) {
-        (mime::MULTIPART, _, _) => multipart(body, format.get_param(mime::BOUNDARY)?.as_str()),
+    let content_type: Mime = content_type.to_str().ok()?.parse().ok()?;
+    match (content_type.type_(), content_type.subtype(), content_type.suffix()) {
+        (mime::MULTIPART, _, _) => multipart(body, content_type.get_param(mime::BOUNDARY)?.as_str()),
         (_, mime::JSON, _) | (_, _, Some(mime::JSON)) => json::canonical(body),
         // `curl -d` sends everything with this type.
-        (_, mime::WWW_FORM_URLENCODED, _) => json::canonical(body).or_else(|| form_unlike_json(body)),
+        (_, mime::WWW_FORM_URLENCODED, _) => json::canonical(body).or_else(|| unambiguous_form(body)),
         _ => None,
     }
 }
@@ -43,7 +43,7 @@ pub(crate) fn form(text: &[u8]) -> Vec<u8> {
 }
 
 /// Returns `None` for a form such as `10,`, which could be the canonical form of JSON.
-fn form_unlike_json(body: &[u8]) -> Option<Vec<u8>> {
+fn unambiguous_form(body: &[u8]) -> Option<Vec<u8>> {
     let form = form(body);
     let resembles_json = match form[..] {
         [b'{' | b'[' | b'"', .., b','] => true,

@@ -17,7 +17,7 @@ use memchr::memmem;
 use mime::Mime;
 use serde_json::Value;
 
-use self::body::Read;
+use self::body::ReadOutcome;
 
 libfuzzer_sys::fuzz_target!(|input: &[u8]| {
     let [format, first, second] = parts(input);
@@ -92,11 +92,11 @@ fn check_reading(sent: &[u8], chunk_size: usize, limit: usize) {
     let chunks: Vec<Result<_, Infallible>> = sent.chunks(chunk_size).map(|chunk| Ok(chunk.to_vec())).collect();
     let read = body::read(Body::from_stream(stream::iter(chunks)), limit, None);
     match read.now_or_never().unwrap() {
-        Read::Whole(whole) => assert!(whole == sent && sent.len() <= limit),
-        Read::Partly { start, whole } => {
-            assert!(sent.len() > limit && start == sent[..limit]);
-            assert_eq!(to_bytes(whole, usize::MAX).now_or_never().unwrap().unwrap(), sent);
+        ReadOutcome::Complete(full_body) => assert!(full_body == sent && sent.len() <= limit),
+        ReadOutcome::Partial { prefix, full_body } => {
+            assert!(sent.len() > limit && prefix == sent[..limit]);
+            assert_eq!(to_bytes(full_body, usize::MAX).now_or_never().unwrap().unwrap(), sent);
         }
-        Read::Failed { error, .. } => panic!("{error}"),
+        ReadOutcome::Failed { error, .. } => panic!("{error}"),
     }
 }
