@@ -1,13 +1,14 @@
-//! Reads the bodies of requests and responses, up to a limit.
+//! Buffers request and response bodies, up to a size limit.
 
 use axum::body::{Body, Bytes, HttpBody};
 use futures_util::{StreamExt, stream};
 use tokio::time::{Instant, timeout_at};
 
-/// The result of [`read`]. `full_body` behaves like the body before it was read.
+/// The result of [`read`]. After an incomplete read, `full_body` yields the buffered bytes followed by the rest of the
+/// stream (or its error), so the caller can still forward the original body.
 pub(crate) enum ReadOutcome {
     Complete(Bytes),
-    /// The body is too large or too slow.
+    /// The body exceeded the size limit or missed the deadline. `prefix` holds at most `limit` bytes.
     Partial {
         prefix: Bytes,
         full_body: Body,
@@ -18,7 +19,7 @@ pub(crate) enum ReadOutcome {
     },
 }
 
-/// Reads a body if it has at most `limit` bytes, and ends before the deadline.
+/// Buffers a body in memory, stopping early if it exceeds `limit` bytes or `deadline` passes.
 pub(crate) async fn read(body: Body, limit: usize, deadline: Option<Instant>) -> ReadOutcome {
     let mut prefix = Vec::with_capacity(usize::try_from(body.size_hint().lower()).unwrap_or(limit).min(limit));
     let mut rest = body.into_data_stream();

@@ -9,11 +9,11 @@ use inbox_core::{BoxError, boxed};
 
 use crate::problem;
 
-/// Any error of a handler. The client gets a response with the status 500 and no details, and the changes are rolled
+/// A catch-all error type for handlers. The client gets a 500 response with no details, and the transaction is rolled
 /// back.
 ///
-/// `?` converts all errors to this type. If the error is temporary, such as a deadlock, the layer runs the handler
-/// again. It cannot do this for other responses with the status 500, because it does not know their cause.
+/// `?` converts any error to `Failure`. If the error is transient, such as a deadlock, the layer reruns the handler.
+/// The layer cannot retry other 500 responses, because it does not know their cause.
 ///
 /// ```
 /// use inbox_http::{Failure, Tx};
@@ -41,7 +41,8 @@ impl IntoResponse for Failure {
     }
 }
 
-/// The cause of a response, which the layer finds in the response's extensions.
+/// The error behind a [`Failure`]. It travels in the response's extensions so that the layer can log it and decide
+/// whether to retry.
 #[derive(Clone)]
 pub(crate) struct Cause(Arc<dyn StdError + Send + Sync>);
 

@@ -1,4 +1,4 @@
-//! [`Handler`], the service that the layer wraps, and [`EarlyExit`].
+//! [`Handler`], the service that the layer wraps, and [`EarlyExit`], the ways a request can end without its response.
 
 use std::future::poll_fn;
 
@@ -37,13 +37,13 @@ where
     }
 }
 
-/// Why the layer does not return the handler's response.
+/// The reason a request ends without a response from the handler.
 pub(crate) enum EarlyExit<E> {
-    /// The layer has its own response.
+    /// The layer responds itself, for example because the idempotency key is missing.
     Respond(Response),
     /// Another request with the same key is running.
     InFlight(InFlight),
-    /// The service has failed without a response.
+    /// The inner service returned an error instead of a response.
     Fail(E),
 }
 

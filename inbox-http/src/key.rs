@@ -7,7 +7,8 @@ use axum::response::Response;
 use crate::options::{KeySource, Options};
 use crate::problem;
 
-/// Returns the request's key, or a response if it is invalid or missing.
+/// Returns the request's idempotency key, or a 400 response if the key is invalid, or required but missing. If an
+/// optional key is missing, generates a random key.
 pub(crate) fn find(request: &Request<Bytes>, options: &Options) -> Result<String, Response> {
     let (key, header) = match &options.key {
         KeySource::Header(name) => (header_key(request.headers(), name)?, Some(name)),
@@ -20,16 +21,17 @@ pub(crate) fn find(request: &Request<Bytes>, options: &Options) -> Result<String
     }
 }
 
-/// Returns whether a client has chosen the key for one request. Otherwise, it is the id of an event.
+/// Returns whether the key is a client-generated idempotency key, as opposed to a webhook's event id.
 ///
-/// The value of the header does not matter, because a function may add a tenant to it, or change its case.
+/// With a custom key function, any header with `idempotency` in its name counts as evidence. We don't compare that
+/// header's value with the key, because the function may have added a tenant or changed the case.
 pub(crate) fn is_client_generated(headers: &HeaderMap, options: &Options) -> bool {
     matches!(options.key, KeySource::Header(_)) || headers.keys().any(|name| name.as_str().contains("idempotency"))
 }
 
-/// Returns the value of the header with the key, or a response if it is invalid.
+/// Parses the idempotency key header. Returns a 400 response if the header is malformed or appears more than once.
 ///
-/// The value should be a string of a structured field (RFC 8941), but many clients leave out the quotes.
+/// The value should be an RFC 8941 structured field string, but many clients omit the quotes, so we accept both forms.
 fn header_key(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Response> {
     let mut values = headers.get_all(name).iter();
     let Some(value) = values.next() else {
@@ -57,7 +59,7 @@ fn unquoted(text: &str) -> Option<String> {
             other => key.push(other),
         }
     }
-    // Parameters can follow the string. They have no meaning here.
+    // RFC 8941 allows parameters (`;name=value`) after the string. We ignore them.
     let rest = rest.as_str().trim_start();
     (rest.is_empty() || rest.starts_with(';')).then_some(key)
 }

@@ -11,8 +11,8 @@ use tower_layer::Layer;
 
 use crate::options::{KeySource, Options};
 
-/// A layer that makes the handler's changes once for each idempotency key, and answers repeated requests with the first
-/// response. See the [crate's page](crate).
+/// A tower layer that applies a handler's changes once per idempotency key, and replays the first response to retries.
+/// See the [crate documentation](crate).
 ///
 /// This example has one layer for an API, and one for a provider's webhook:
 ///
@@ -38,8 +38,8 @@ use crate::options::{KeySource, Options};
 ///
 /// # Closed connections
 ///
-/// If the client closes the connection after it has sent the whole request, the layer still processes the request in the
-/// background. The client gets the response when it repeats the request.
+/// If the client disconnects after sending the whole request, the layer finishes processing it in the background. The
+/// client gets the response when it retries.
 #[must_use = "add the layer to a router"]
 pub struct IdempotencyLayer<S> {
     pub(crate) inbox: Inbox<S>,
@@ -47,10 +47,11 @@ pub struct IdempotencyLayer<S> {
 }
 
 impl<S: InboxStore> IdempotencyLayer<S> {
-    /// Creates a layer that opens a transaction for each request. Handlers get it with the extractor [`Tx`](crate::Tx).
+    /// Creates a layer that opens a transaction for each request. Handlers access the transaction through the
+    /// [`Tx`](crate::Tx) extractor.
     ///
-    /// If the transaction conflicts with another one, for example because of a deadlock, the handler runs again. The
-    /// inbox's [retry policy](Inbox::with_retry) applies, but not its time limit; see [`time_limit`](Self::time_limit).
+    /// After a transaction conflict, such as a deadlock, the layer reruns the handler according to the inbox's [retry
+    /// policy](Inbox::with_retry). The inbox's timeout does not apply; use [`time_limit`](Self::time_limit) instead.
     pub fn new(inbox: Inbox<S>) -> Self {
         let options = Options::default();
         Self {
@@ -62,52 +63,54 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// Runs handlers under a [lease](Inbox::process_leased) instead of in a transaction. Use this for handlers that
     /// call other services.
     ///
-    /// Only one request at a time runs the handler for a key. The response is stored after the handler has returned.
-    /// **If the process crashes between the effect and the response, the next request runs the handler again.** So pass
-    /// an idempotency key to the services that you call: the [`Lease`](inbox_core::Lease) in the request's extensions
-    /// contains an id that is the same in each run.
+    /// Only one request at a time runs the handler for a key, and the response is stored after the handler returns.
+    /// **If the process crashes between the effect and storing the response, a retry runs the handler again.** You
+    /// should therefore pass an idempotency key to the services that you call: the [`Lease`](inbox_core::Lease) in the
+    /// request's extensions contains an id that is stable across runs.
     ///
-    /// While the handler runs, the layer renews the lease. If the process crashes, a repeated request can run the
-    /// handler again after the duration `lease`.
+    /// The layer renews the lease while the handler runs. After a crash, a retry can run the handler again once the
+    /// `lease` duration has elapsed.
     pub fn leased(mut self, lease: Duration) -> Self {
         self.options.lease = Some(lease);
         self
     }
 
     /// Sets the header that contains the key, such as `HeaderName::from_static("x-request-id")`. The default is
-    /// `Idempotency-Key`. Double quotes around the key are removed, and requests with the same key are compared.
+    /// `Idempotency-Key`.
+    ///
+    /// Double quotes around the key are stripped. A request that reuses a key must match the original query and body.
     pub fn key_header(mut self, name: HeaderName) -> Self {
         self.options.key = KeySource::Header(name);
         self
     }
 
-    /// Sets a function that finds a request's key, instead of a [header](Self::key_header).
+    /// Extracts the key with a function instead of reading it from a [header](Self::key_header).
     ///
-    /// Use this for webhooks, whose providers send the event's id in another header or in the body. If `key` returns
+    /// Use this for webhooks, whose providers send the event id in a custom header or in the body. If `key` returns
     /// `None`, the request has no key.
     ///
-    /// A request with the same key and another query gets the status 422. One with **another body gets the first
-    /// response**, and the layer logs a warning, because some providers change an event when they send it again. It gets
-    /// the status 422 instead if you call [`compare_bodies`](Self::compare_bodies), or if the request has a
-    /// header with `idempotency` in its name.
+    /// Reusing a key with a different query returns 422. Reusing it with **a different body returns the first
+    /// response** and logs a warning, because some providers modify an event when they redeliver it. A different body
+    /// returns 422 instead if you call [`compare_bodies`](Self::compare_bodies), or if the request has a header with
+    /// `idempotency` in its name.
     pub fn key(mut self, key: impl Fn(&Request<Bytes>) -> Option<String> + Send + Sync + 'static) -> Self {
         self.options.key = KeySource::Function(Arc::new(key));
         self
     }
 
-    /// Refuses a request with a used key and another body (status 422), also if the key comes from a
+    /// Rejects a request that reuses a key with a different body (status 422), even if the key comes from a
     /// [function](Self::key).
     pub fn compare_bodies(mut self) -> Self {
         self.options.compares_bodies = true;
         self
     }
 
-    /// Does not compare the queries of requests with the same key. Use this for a webhook whose provider puts a new time
-    /// or signature into the query of each delivery.
+    /// Ignores the query string when comparing requests with the same key. Use this for a webhook whose provider puts a
+    /// fresh timestamp or signature in the query of each delivery.
     ///
-    /// **A request that differs only in its query gets the first response.** So if the query names a shop or an account,
-    /// return that from [`caller`](Self::caller). Requests from before you changed this setting can get the status 422
-    /// if they are repeated.
+    /// **A request that differs only in its query gets the first response.** If the query identifies a shop or an
+    /// account, return that identifier from [`caller`](Self::caller). Retries of requests that were first sent before
+    /// you changed this setting may get a 422 response.
     pub fn ignore_query(mut self) -> Self {
         self.options.ignores_query = true;
         self
@@ -116,91 +119,89 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// Handles all requests with this method, in addition to `POST` and `PATCH`. For `PUT` and `DELETE`, the key is
     /// optional.
     ///
-    /// Without this, the layer handles `PUT` and `DELETE` only if the handler has the extractor [`Tx`](crate::Tx). It
-    /// learns that by passing the request on, so the layers and extractors between it and `Tx` start twice. Call this if
-    /// one of them reads the body, under a [lease](Self::leased), and for [`Tx::take`](crate::Tx::take).
+    /// By default, the layer handles `PUT` and `DELETE` only if the handler uses the [`Tx`](crate::Tx) extractor. To
+    /// find out, the layer forwards the request and restarts it when `Tx` is extracted, so any middleware and
+    /// extractors between the layer and `Tx` start twice. Register the method explicitly if any of them reads the body,
+    /// if you use a [lease](Self::leased), or if you use [`Tx::take`](crate::Tx::take).
     pub fn method(mut self, method: Method) -> Self {
         self.options.methods.push(method);
         self
     }
 
-    /// Sets how to identify the caller, for example by the user id that your authentication layer has added to the
-    /// request's extensions. Each caller then has its own keys.
+    /// Scopes idempotency keys to the caller that this function returns, such as the user id that your authentication
+    /// layer put in the request's extensions.
     ///
-    /// Without this, all callers share their keys. Somebody who guesses another caller's key and request then gets that
-    /// caller's response. So the layer warns once if a request has an `Authorization` or `Cookie` header, unless the
-    /// key is a webhook's event id.
+    /// By default, all callers share one key namespace, so anyone who guesses another caller's key and request gets
+    /// that caller's response. The layer therefore warns once if a request has an `Authorization` or `Cookie` header,
+    /// unless the key is a webhook's event id.
     ///
     /// **Adding this to a running service changes the id of every request.** A retry of an earlier request then looks
     /// new, and runs the handler again.
     ///
-    /// If `caller` returns `None`, the request gets a response with the status 401, and the layer logs an error: the
-    /// layer that authenticates must run first, so add it to the router after this one. If you allow anonymous callers,
-    /// return a text such as `"anonymous"` for them. They share their keys.
+    /// If `caller` returns `None`, the layer responds with 401 and logs an error. Your authentication layer must run
+    /// first, so add it to the router after the `IdempotencyLayer`. To allow anonymous callers, return a fixed string
+    /// such as `"anonymous"`; those callers then share one key namespace.
     pub fn caller(mut self, caller: impl Fn(&Request<Bytes>) -> Option<String> + Send + Sync + 'static) -> Self {
         self.options.caller = Some(Arc::new(caller));
         self
     }
 
-    /// Accepts requests without a key. Each of them counts as new, and gets a random key. By default, they get a response
-    /// with the status 400.
+    /// Accepts requests without an idempotency key, and treats each as new by assigning it a random key. By default,
+    /// they are rejected with status 400.
     pub fn optional_key(mut self) -> Self {
         self.options.requires_key = false;
         self
     }
 
-    /// Sets which responses with a status of 400 and above are stored. By default, those with a status below 500 are
-    /// stored, unless they [invite a retry](crate#responses).
+    /// Sets which error responses (status 400 and above) are stored. By default, 4xx responses are stored unless they
+    /// are [retryable](crate#responses), and 5xx responses are not.
     ///
-    /// A repeated request gets the stored response. If the response was not stored, the handler runs again.
+    /// A retry gets the stored response. If the response was not stored, a retry runs the handler again.
     pub fn store_errors(mut self, stores: fn(StatusCode) -> bool) -> Self {
         self.options.stores_error = Some(stores);
         self
     }
 
-    /// Sets how long a repeated request waits for the first one to finish. After that, or by default immediately, it
-    /// gets a response with the status 409.
+    /// Sets how long a duplicate request waits for the original to finish before it gets a 409 response. By default, it
+    /// does not wait.
     ///
-    /// If another process is handling the first request, the store's own settings apply first. For example, PostgreSQL
-    /// waits for the other transaction by default; see [`WaitPolicy`](inbox_core::WaitPolicy).
+    /// If the original is running in another process, the store's own settings apply first. For example, the PostgreSQL
+    /// store waits for the other transaction by default; see [`WaitPolicy`](inbox_core::WaitPolicy).
     pub fn wait(mut self, max_wait: Duration) -> Self {
         self.options.wait = max_wait;
         self
     }
 
-    /// Sets how long a request may take in a transaction, including the handler, waiting for a connection, and retries.
-    /// The default is 10 seconds. After that, the changes are rolled back, and the client gets a response with the status
-    /// 503.
+    /// Sets the timeout for a request's transaction, including the handler, waiting for a connection, and retries. The
+    /// default is 10 seconds. On timeout, the transaction is rolled back and the client gets a 503 response.
     ///
-    /// Under a [lease](Self::leased), the handler has no time limit. The limit then applies to taking the lease, and to
-    /// storing the response.
+    /// Under a [lease](Self::leased), the handler has no timeout. The timeout then applies to acquiring the lease and
+    /// to storing the response.
     pub fn time_limit(mut self, limit: Duration) -> Self {
         self.options.time_limit = limit;
         self.inbox = self.inbox.with_time_limit(limit);
         self
     }
 
-    /// Sets the maximum size of a request's body in bytes. The default is 1 MiB. A larger request gets a response with
-    /// the status 413.
+    /// Sets the maximum request body size in bytes. The default is 1 MiB. Larger requests get a 413 response.
     ///
-    /// The layer reads the body before it opens a transaction, so slow clients do not block others. Until then, each
-    /// request can need this much memory. The layer does not limit how long that takes.
+    /// The layer buffers the body before it opens a transaction, so slow clients do not block others. Each request can
+    /// use this much memory while it is buffered, and the layer applies no timeout to reading the body.
     pub fn max_request_body(mut self, bytes: usize) -> Self {
         self.options.max_request_body = bytes;
         self
     }
 
-    /// Passes large bodies on instead of refusing them.
+    /// Lets oversized request and response bodies through instead of rejecting them.
     ///
-    /// - If a request's body is larger than [`max_request_body`](Self::max_request_body), the layer compares only its
-    ///   beginning with other requests, byte for byte. The layer cannot run the handler again after a conflict between
-    ///   transactions, so the client must repeat the request.
-    /// - If a response has more than [1 MiB](Inbox::MAX_ANSWER_BYTES), or is a stream that does not end within a
-    ///   second (or a tenth of the [time limit](Self::time_limit), if that is less), the layer
-    ///   commits the changes and sends the response, but does not store it. Repeated requests get a response with the
-    ///   status 409. Without this option, the layer rolls the changes back, and the client gets a response with the
-    ///   status 500. Under a [lease](Self::leased), such responses are always passed on, because their effects cannot
-    ///   be undone.
+    /// - If a request body exceeds [`max_request_body`](Self::max_request_body), only its prefix is compared with other
+    ///   requests, byte for byte. The layer cannot rerun the handler after a transaction conflict, so the client must
+    ///   retry.
+    /// - If a response exceeds [1 MiB](Inbox::MAX_ANSWER_BYTES), or is a stream that does not end within a second (or a
+    ///   tenth of the [timeout](Self::time_limit), if that is less), the layer commits the changes and sends the
+    ///   response without storing it. Retries get a 409 response. Without this option, the layer rolls back an
+    ///   oversized response's changes and responds with 500. Under a [lease](Self::leased), oversized responses are
+    ///   always sent, because the handler's effects cannot be undone.
     pub fn pass_large_bodies(mut self) -> Self {
         self.options.passes_large_bodies = true;
         self
@@ -236,7 +237,7 @@ impl<S> fmt::Debug for IdempotencyLayer<S> {
     }
 }
 
-/// A service with an [`IdempotencyLayer`].
+/// A service wrapped in an [`IdempotencyLayer`].
 #[derive(Debug)]
 pub struct Idempotent<Svc, S> {
     pub(crate) layer: Arc<IdempotencyLayer<S>>,

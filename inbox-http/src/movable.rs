@@ -14,11 +14,11 @@ use inbox_core::{
     Pending, PendingMessage, Result, Transactions,
 };
 
-/// A store whose transactions can be moved. [`Inbox::process`] only lends a transaction to its handler, but `Tx` must
-/// own it.
+/// A store wrapper whose transaction is an `Option`, so that it can be moved out and put back. [`Inbox::process`]
+/// passes only a `&mut` reference to its handler, but the `Tx` extractor must own the transaction.
 pub(crate) struct MovableStore<S>(pub(crate) Inbox<S>);
 
-/// Returns the error for a handler that did not give the transaction back.
+/// Returns the error for a handler that still holds the transaction after responding.
 fn tx_still_in_use() -> Error {
     let message = "the transaction was still in use after the response, so it was rolled back; drop `Tx` before the \
                    handler returns, and do not move it into a task or a stream";
@@ -75,8 +75,9 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         claim: Option<(&ConsumerGroup, Delivery)>,
     ) -> Result<(Self::Tx, bool)> {
         let mut begin = self.0.store().begin_limited(idle_limit, claim);
-        // SQLite yields before each transaction, so that a loop lets other tasks run. A server already yields between
-        // requests, and another yield would start a timer and wake a second thread. So poll once more before waiting.
+        // The SQLite store yields to the runtime before each transaction, so that a busy loop cannot starve other
+        // tasks. An HTTP server already yields between requests, and the extra yield would start a timer and wake a
+        // second thread. Poll the future once up front to get past that yield without suspending.
         let (tx, is_new) = match (&mut begin).now_or_never() {
             Some(result) => result?,
             None => begin.await?,
@@ -175,7 +176,8 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().max_transactions()
     }
 
-    /// Requests are never parked or leased in these transactions, and `enqueue` goes to the store itself.
+    /// Returns `None`, because these transactions never need the pending queue: HTTP requests are not queued for retry,
+    /// leases bypass this wrapper, and `enqueue` delegates directly to the inner store.
     fn pending(&self) -> Option<&dyn Pending<Tx = Self::Tx>> {
         None
     }

@@ -1,6 +1,7 @@
-//! Finds out whether the handler of a `PUT` or `DELETE` request wants a transaction.
+//! Detects whether the handler of a `PUT` or `DELETE` request needs a transaction.
 //!
-//! The layer cannot open one for all of them. A handler that opens its own would wait for the layer's lock or connection.
+//! The layer cannot open a transaction for every such request: a handler that opens its own would block on the lock or
+//! connection that the layer holds.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -16,12 +17,13 @@ use crate::handler::Handler;
 use crate::problem;
 use crate::shared::TakeCell;
 
-/// The extension with which the extractor [`Tx`](crate::Tx) asks for a transaction.
+/// A request extension through which the [`Tx`](crate::Tx) extractor tells the layer that it needs a transaction.
 #[derive(Clone, Default)]
 pub(crate) struct TxSignal(Arc<Notify>);
 
 impl TxSignal {
-    /// Never returns, so the handler does not start. The layer cancels this call, and sends the request again.
+    /// Notifies the layer and then never completes, so the handler body does not start. The layer drops this future and
+    /// sends the request again with a transaction.
     pub(crate) async fn request_tx<T>(&self) -> T {
         self.0.notify_one();
         std::future::pending().await
@@ -33,7 +35,8 @@ pub(crate) enum ProbeOutcome {
     WantsTransaction(Request),
 }
 
-/// Passes a request on, and takes it back if an extractor asks for a transaction.
+/// Forwards a request without a transaction. If the `Tx` extractor asks for a transaction, cancels the call and returns
+/// the request so that the layer can send it again.
 pub(crate) async fn probe<H: Handler>(request: Request, handler: &H) -> Result<ProbeOutcome, H::Failure> {
     let (parts, body) = request.into_parts();
     let (size, unread) = (body.size_hint(), Arc::new(TakeCell::new(Some(body))));
@@ -54,7 +57,7 @@ pub(crate) async fn probe<H: Handler>(request: Request, handler: &H) -> Result<P
     })
 }
 
-/// A body that can be taken back until somebody reads it.
+/// A request body that the layer can reclaim as long as the inner service has not started reading it.
 enum ReclaimableBody {
     Unread(Arc<TakeCell<Body>>, SizeHint),
     Reading(Body),

@@ -17,12 +17,13 @@ use crate::running::{DetachOnDrop, RunGuard, Stage};
 use crate::tx::TxSlot;
 use crate::{problem, shared_keys};
 
-/// Marks a request that has passed an [`IdempotencyLayer`].
+/// Marks a request that has already passed through an [`IdempotencyLayer`], so that we can detect nested layers.
 #[derive(Clone)]
 struct LayerMarker;
 
 impl<S: Transactions> IdempotencyLayer<S> {
-    /// Answers a request. While another request with the same key is running, waits as long as the options allow.
+    /// Handles a request. While another request with the same key is in flight, retries with exponential backoff until
+    /// `options.wait` has elapsed.
     pub(crate) async fn respond<H: Handler>(
         self: Arc<Self>,
         mut request: Request,
@@ -56,7 +57,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
     ) -> Result<Response, EarlyExit<H::Failure>> {
         let response = match self.options.lease {
             None => self.in_transaction(&request, &run).await,
-            // Boxed, because every request would otherwise allocate and copy room for this large future.
+            // Box this large future. Otherwise every request would allocate and copy space for it, even without a
+            // lease.
             Some(lease) => Box::pin(self.under_lease(&request, lease, &run)).await,
         };
         if response
@@ -80,7 +82,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if request.is_large {
             inbox = inbox.with_retry(RetryPolicy::never()); // the body can be sent only once
         }
-        // Boxed, because each time limit around a future doubles the room that it takes.
+        // Box the handler's future, because each timeout wrapped around a future doubles its size.
         let run_handler = async |tx: &mut Option<S::Tx>| Box::pin(self.run_handler(tx, request, run)).await;
         let outcome = inbox.process_uncounted(identity.delivery, run_handler).await;
         match self.resolve_outcome(outcome, identity).await {
@@ -91,7 +93,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
         }
     }
 
-    /// Lends the transaction to the handler, and writes the response in it.
+    /// Runs the handler with the transaction and stores a successful response in that transaction. An error response is
+    /// returned as an [`Undone`] error, which triggers a rollback.
     async fn run_handler<H: Handler>(
         &self,
         tx: &mut Option<S::Tx>,
@@ -105,7 +108,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         *tx = slot.take();
         match reply {
             Ok(reply) if !reply.is_error() => {
-                // If the handler has kept the transaction, the commit fails.
+                // `tx` is `None` if the handler still holds the transaction. The commit then fails.
                 if let (Some(tx), Some(answer)) = (tx, &reply.answer) {
                     self.inbox.write_answer(tx, request.identity.id(), answer).await?;
                 }
@@ -115,7 +118,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         }
     }
 
-    /// Runs the handler under a lease. Then stores the response in a transaction.
+    /// Runs the handler under a lease, then stores the response in a transaction.
     async fn under_lease<H: Handler>(
         &self,
         request: &BufferedRequest<H>,
@@ -144,8 +147,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
             .await;
         let outcome = self.resolve_outcome(outcome, identity).await;
         if let Some(response) = response {
-            // Return the response even if it could not be stored. After an error, the client would repeat the request,
-            // and the handler would run again.
+            // The handler has run, so return its response even if we failed to store it. An error would make the client
+            // retry, which would run the handler again.
             let (group, message_id) = (self.inbox.group(), identity.id());
             match outcome {
                 Err(error) => tracing::error!(%group, %message_id, error = error.details(), "cannot store a response"),
@@ -164,7 +167,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
         }
     }
 
-    /// Returns the handler's error response, and stores it if necessary. Its changes were rolled back.
+    /// Turns the error from a rolled-back attempt into a response. If the handler returned an error response that
+    /// should be replayed to retries, stores it in a new transaction.
     async fn after_rollback<E: Send + 'static>(
         &self,
         error: Error,
@@ -192,7 +196,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let outcome = self.inbox.process_uncounted(identity.delivery, store).await;
         match self.resolve_outcome(outcome, identity).await? {
             Outcome::Processed(()) => Ok(response),
-            // In the meantime, another request with this key has succeeded.
+            // Another request with this key committed after our rollback, so its response wins.
             Outcome::Duplicate(_) => self.stored_response(identity).await,
             Outcome::InFlight(in_flight) => Err(EarlyExit::InFlight(in_flight)),
         }

@@ -10,8 +10,8 @@ use axum::response::Response;
 
 use crate::running::RunningRequests;
 
-/// The client errors after which the same query and body can succeed: later, with other credentials, or with other
-/// headers.
+/// The 4xx statuses that are not stored by default, because a retry with the same query and body can succeed later, or
+/// with different credentials or headers.
 const RETRYABLE_CLIENT_ERRORS: [u16; 16] = [
     401, 403, 406, 407, 408, 411, 412, 415, 417, 421, 423, 425, 426, 428, 429, 431,
 ];
@@ -32,7 +32,8 @@ pub(crate) struct Options {
     pub(crate) max_request_body: usize,
     pub(crate) passes_large_bodies: bool,
     pub(crate) running: Arc<RunningRequests>,
-    /// Shared by clones, because axum clones the layer for each route.
+    /// Ensures that the warning about a missing `caller` is logged once. Behind an `Arc` because axum clones the layer
+    /// for each route.
     pub(crate) missing_caller_warning: Arc<Once>,
 }
 
@@ -42,7 +43,7 @@ pub(crate) enum KeySource {
     Function(ExtractFn),
 }
 
-/// Returns text from a request, such as its key.
+/// A user-supplied function that extracts a string from a request: the idempotency key or the caller.
 pub(crate) type ExtractFn = Arc<dyn Fn(&Request<Bytes>) -> Option<String> + Send + Sync>;
 
 impl Default for Options {
@@ -67,7 +68,7 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns whether repeated requests get this response.
+    /// Returns whether to store this response and replay it to retries.
     pub(crate) fn should_store(&self, response: &Response) -> bool {
         let status = response.status();
         if !is_error(status) {

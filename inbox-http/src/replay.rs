@@ -1,4 +1,4 @@
-//! Recognizes a repeated request, and answers it with the first response.
+//! Detects duplicate requests and replays the stored response.
 
 use axum::response::Response;
 use inbox_core::for_consumers::meter;
@@ -10,7 +10,8 @@ use crate::layer::IdempotencyLayer;
 use crate::{problem, response};
 
 impl<S: Transactions> IdempotencyLayer<S> {
-    /// Returns and counts the final outcome: a request with other bytes but the same content is a duplicate.
+    /// Determines a request's final outcome and records it in the metrics. A fingerprint mismatch becomes a duplicate
+    /// if the raw bytes differ from the original request's but the canonical content matches.
     pub(crate) async fn resolve_outcome<T>(
         &self,
         outcome: Result<Outcome<T>>,
@@ -35,7 +36,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         }
     }
 
-    /// Returns the response to the first request.
+    /// Loads the response that was stored for the original request. Fails with a 409 response if none was stored.
     pub(crate) async fn stored_response<E>(&self, identity: &Identity) -> Result<Response, EarlyExit<E>> {
         let answer = self.inbox.find_answer(identity.id()).await?.unwrap_or_default();
         if response::content_fingerprint(&answer).is_some_and(|first| first != identity.content) {

@@ -20,7 +20,8 @@ use crate::{problem, response};
 /// A handler's response.
 pub(crate) struct Reply {
     pub(crate) response: Response,
-    /// What to store in the record. `None` for an error after which the handler runs again.
+    /// The serialized response to store in the inbox record. `None` for an error response that is not stored, so that a
+    /// retry runs the handler again.
     pub(crate) answer: Option<Vec<u8>>,
 }
 
@@ -35,20 +36,22 @@ impl Reply {
 }
 
 impl<S: Transactions> IdempotencyLayer<S> {
-    /// Returns until when to wait for the end of a response that may be endless.
+    /// Returns the deadline for buffering a streaming response, which may never end. There is no deadline if the body's
+    /// size is known or `pass_large_bodies` is off.
     fn deadline(&self, response: &Response) -> Option<Instant> {
         if !self.options.passes_large_bodies || response.body().size_hint().exact().is_some() {
             return None;
         }
         let timeout = match response.headers().get(CONTENT_TYPE) {
-            // The client wants each event at once.
+            // Don't buffer server-sent events: the client expects each event immediately.
             Some(content_type) if content_type.as_bytes().starts_with(b"text/event-stream") => Duration::ZERO,
             _ => Duration::from_secs(1).min(self.options.time_limit / 10),
         };
         Some(Instant::now() + timeout)
     }
 
-    /// Reads the handler's response if it must be stored. `content` is the fingerprint of the request's content.
+    /// Buffers and serializes the handler's response if it should be stored. `content` is the fingerprint of the
+    /// request's canonical query and body, which is stored with the response.
     pub(crate) async fn read_reply<E>(&self, response: Result<Response, E>, content: Fingerprint) -> Result<Reply, E> {
         let response = response?;
         if !self.options.should_store(&response) {
@@ -58,7 +61,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let (parts, body) = response.into_parts();
         let mut answer = response::encode_head(&parts, content);
         let limit = Inbox::<S>::MAX_ANSWER_BYTES.saturating_sub(answer.len());
-        // The effects under a lease cannot be undone, so the request must count as processed.
+        // Under a lease, the handler's effects cannot be rolled back, so the request must count as processed even if
+        // its response cannot be stored.
         let must_pass = self.options.passes_large_bodies || self.options.lease.is_some();
         let problem = match body::read(body, limit, deadline).await {
             ReadOutcome::Complete(body) => {
@@ -87,11 +91,11 @@ impl<S: Transactions> IdempotencyLayer<S> {
     }
 }
 
-/// The error with which the layer rolls back a transaction or ends a lease: the service has failed, or has returned an
-/// error response.
+/// Wraps the inner service's error or error response in an error type, so that the inbox rolls back the transaction or
+/// releases the lease. The layer unwraps it again afterward.
 pub(crate) struct Undone<E> {
     pub(crate) reply: TakeCell<Result<Reply, E>>,
-    /// Why the handler has failed, if it has returned a [`Failure`](crate::Failure).
+    /// The underlying error, if the handler returned a [`Failure`](crate::Failure).
     pub(crate) cause: Option<Cause>,
 }
 

@@ -1,4 +1,4 @@
-//! [`BufferedRequest`], a request that was read.
+//! [`BufferedRequest`], a request whose body has been read into memory.
 
 use axum::body::{Body, Bytes};
 use axum::extract::Request;
@@ -12,19 +12,20 @@ use crate::options::Options;
 use crate::problem;
 use crate::shared::TakeCell;
 
-/// A request that can be sent to the handler several times.
+/// A request with a buffered body, so that the layer can send it to the handler again after a conflict.
 pub(crate) struct BufferedRequest<H> {
     handler: H,
     pub(crate) identity: Identity,
-    /// The request with its body. If the body is above the limit, with the beginning of the body.
+    /// The request and its body, or only a prefix of the body if it exceeds `max_request_body`.
     buffered: http::Request<Bytes>,
-    /// The whole body if it is above the limit. It can be sent only once.
+    /// The full body as a stream if it exceeds `max_request_body`. A stream can be sent to the handler only once.
     large_body: TakeCell<Body>,
     pub(crate) is_large: bool,
 }
 
 impl<H: Handler> BufferedRequest<H> {
-    /// Reads the body, and finds the caller and the key. Returns a response if one of them is missing.
+    /// Buffers the body and computes the request's identity. Returns an error response if the body is too large or
+    /// unreadable, the caller is unknown, or the key is missing or invalid.
     pub(crate) async fn read(request: Request, handler: H, options: &Options) -> Result<Self, Response> {
         let (parts, body) = request.into_parts();
         let limit = options.max_request_body;
@@ -44,7 +45,7 @@ impl<H: Handler> BufferedRequest<H> {
         })
     }
 
-    /// Sends the request to the handler, with an extension.
+    /// Sends a clone of the request to the handler, adding `extension` (the transaction slot or the lease).
     pub(crate) async fn send<T>(&self, extension: T) -> Result<Response, H::Failure>
     where
         T: Clone + Send + Sync + 'static,
@@ -58,7 +59,7 @@ impl<H: Handler> BufferedRequest<H> {
         self.handler.send(request).await
     }
 
-    /// Returns whether the handler has already received a body that can be sent only once.
+    /// Returns whether an oversized body has already been streamed to the handler, so the request cannot be sent again.
     pub(crate) fn is_body_consumed(&self) -> bool {
         self.is_large && self.large_body.is_empty()
     }

@@ -1,7 +1,8 @@
-//! Stores responses as text, in the format of HTTP/1.1, so that they can be read in the database.
+//! Serializes responses as HTTP/1.1 text, so that people can read them in the database.
 //!
-//! The first line ends with the fingerprint of the request's content: `HTTP/1.1 201 Created; request=0f3a..`. Earlier
-//! versions of the layer ignore it there, whereas they would send a header to the client.
+//! The status line ends with the fingerprint of the request's canonical content:
+//! `HTTP/1.1 201 Created; request=0f3a..`. We put it there because older versions of the layer ignore the rest of that
+//! line, but would replay an extra header to the client.
 
 use std::io::Write as _;
 
@@ -13,8 +14,8 @@ use inbox_core::Fingerprint;
 
 const FINGERPRINT_PREFIX: &str = "; request=";
 
-/// The headers that are not stored: those of the connection, those that the server sets for each response, and cookies,
-/// because they may be secret.
+/// Headers that are not stored: hop-by-hop headers, headers that the server sets on every response, and cookies, which
+/// may contain secrets.
 const NOT_STORED: [header::HeaderName; 9] = [
     header::CONNECTION,
     header::CONTENT_LENGTH,
@@ -27,7 +28,7 @@ const NOT_STORED: [header::HeaderName; 9] = [
     header::UPGRADE,
 ];
 
-/// Returns the status and the headers of a response, for [`decode`].
+/// Serializes a response's status line and headers in the format that [`decode`] parses.
 pub(crate) fn encode_head(parts: &Parts, content: Fingerprint) -> Vec<u8> {
     let mut head = Vec::with_capacity(256);
     let _ = write!(
@@ -47,12 +48,12 @@ pub(crate) fn encode_head(parts: &Parts, content: Fingerprint) -> Vec<u8> {
     head
 }
 
-/// Returns what is stored instead of a response that is too large.
+/// Returns the placeholder that is stored when the response itself cannot be, for example because it is too large.
 pub(crate) fn encode_placeholder(content: Fingerprint) -> Vec<u8> {
     format!("not stored{FINGERPRINT_PREFIX}{content}").into_bytes()
 }
 
-/// Returns the fingerprint of the content of the request that got this answer, if it is stored.
+/// Extracts the original request's content fingerprint from the first line of a stored response, if present.
 pub(crate) fn content_fingerprint(answer: &[u8]) -> Option<Fingerprint> {
     let line = answer.split(|&byte| byte == b'\r').next()?;
     let (_, digits) = std::str::from_utf8(line).ok()?.split_once(FINGERPRINT_PREFIX)?;
@@ -61,7 +62,7 @@ pub(crate) fn content_fingerprint(answer: &[u8]) -> Option<Fingerprint> {
     ))
 }
 
-/// Returns a stored response, or `None` if `answer` is not a response.
+/// Parses a stored response and marks it as replayed. Returns `None` if `answer` is not a serialized response.
 pub(crate) fn decode(answer: Vec<u8>) -> Option<Response> {
     let answer = Bytes::from(answer);
     let end = answer.windows(4).position(|window| window == b"\r\n\r\n")?;

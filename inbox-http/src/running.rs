@@ -12,24 +12,26 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tracing::Instrument;
 
-/// The requests that this process is handling. A repeated request waits here for the first one, so that it does not
-/// occupy a connection to the database.
+/// The requests in flight in this process, by message id. A duplicate waits here for the original instead of tying up a
+/// database connection.
 #[derive(Debug, Default)]
 pub(crate) struct RunningRequests(Mutex<HashMap<MessageId, watch::Receiver<Stage>>>);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
-    /// The store is looking for an earlier request with the same id.
+    /// The request is claiming its id in the store, which reveals whether it was already processed.
     Claiming,
     /// The handler is running.
     Handling,
-    /// The response is stored, so repeated requests no longer need to wait for each other.
+    /// The response is stored, so duplicates can fetch it concurrently instead of waiting for each other.
     Stored,
 }
 
 impl RunningRequests {
-    /// Begins a request. If another one with this id is running, waits until its response is stored, but not longer
-    /// than `max_wait` for its handler. Returns `None` if it is then still running, or has failed.
+    /// Registers a request as running. If a request with this id is already running, waits until its response is
+    /// stored, allowing at most `max_wait` for its handler.
+    ///
+    /// Returns `None` if the other request is still running after that, or ended without a stored response.
     pub(crate) async fn begin(self: &Arc<Self>, id: MessageId, max_wait: Duration) -> Option<RunGuard> {
         let (stage, first) = watch::channel(Stage::Claiming);
         let mut first = match self.lock().entry(id) {
@@ -40,7 +42,8 @@ impl RunningRequests {
                 return Some(RunGuard { running, stage });
             }
         };
-        // Until then, the response may already be stored. This usually takes a moment, and at most the time limit.
+        // Wait out the other request's claim regardless of `max_wait`: that request may itself be a duplicate whose
+        // response is already stored. A claim is usually fast, and is bounded by the layer's timeout.
         let _ = first.wait_for(|stage| *stage >= Stage::Handling).await;
         let stored = first.wait_for(|stage| *stage == Stage::Stored);
         let is_stored = matches!(tokio::time::timeout(max_wait, stored).await, Ok(Ok(_)));
@@ -52,9 +55,10 @@ impl RunningRequests {
     }
 }
 
-/// A running request. It ends when this is dropped.
+/// Tracks a running request, and removes it from [`RunningRequests`] when dropped.
 pub(crate) struct RunGuard {
-    /// `None` if the response is known to be stored, so that others need not wait for this request.
+    /// The entry to remove on drop. `None` if the response is already stored, in which case this request was never
+    /// registered because duplicates need not wait for it.
     running: Option<(Arc<RunningRequests>, MessageId)>,
     stage: watch::Sender<Stage>,
 }
@@ -73,12 +77,12 @@ impl Drop for RunGuard {
     }
 }
 
-/// Handles a request. If the client closes the connection, this is dropped, and the work continues in the background.
+/// A future that finishes in a background task if it is dropped early, which happens when the client disconnects.
 ///
-/// Otherwise, PostgreSQL and MySQL would still run the last statement, while the pool opens another connection. Clients
-/// that do not wait for their responses could then use up all connections of the server.
+/// If we cancelled the request instead, PostgreSQL and MySQL would keep executing its last statement while the pool
+/// opens a replacement connection. Clients that disconnect early could then exhaust the database's connections.
 pub(crate) struct DetachOnDrop<T: Send + 'static> {
-    /// `None` while it is polled, so that it does not continue after a panic.
+    /// Taken out during `poll`, so that `drop` does not spawn a future that has panicked.
     future: Option<Pin<Box<dyn Future<Output = T> + Send>>>,
 }
 

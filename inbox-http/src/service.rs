@@ -32,7 +32,7 @@ where
     type Error = Svc::Error;
     type Future = Pin<Box<dyn Future<Output = Result<Response, Svc::Error>> + Send>>;
 
-    /// Always ready. The layer waits for the inner service when it calls it.
+    /// Always ready. The inner service's readiness is awaited later, just before each call to it.
     fn poll_ready(&mut self, _cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
         Poll::Ready(Ok(()))
     }
@@ -51,7 +51,7 @@ where
                 };
             }
             let path = path(request.extensions(), request.uri());
-            // Adds the method and the path to everything that is logged.
+            // The span attaches the method and path to every log event for this request.
             let span = tracing::error_span!("request", method = %request.method(), path);
             match layer.respond(request, service).instrument(span).await {
                 Ok(response) | Err(EarlyExit::Respond(response)) => Ok(response),

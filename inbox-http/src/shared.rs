@@ -1,4 +1,4 @@
-//! [`TakeCell`], a value that is passed between the layer and the handler.
+//! [`TakeCell`], a mutex-guarded `Option` for handing a value between the layer and the handler.
 
 use std::sync::{Mutex, PoisonError};
 

@@ -1,4 +1,4 @@
-//! Warns if authenticated users share their idempotency keys, and so can get each other's responses.
+//! Warns if authenticated users share one idempotency key namespace, which lets them read each other's responses.
 
 use axum::http::HeaderMap;
 use axum::http::header::{AUTHORIZATION, COOKIE};
@@ -7,7 +7,7 @@ use inbox_core::ConsumerGroup;
 use crate::key;
 use crate::options::{KeySource, Options};
 
-/// Words in the names of headers that carry a webhook's event id, such as `X-GitHub-Delivery` and `Webhook-Id`.
+/// Substrings that identify a header carrying a webhook's event id, such as `X-GitHub-Delivery` or `Webhook-Id`.
 const WEBHOOK_WORDS: [&str; 3] = ["delivery", "event", "webhook"];
 
 pub(crate) fn warn_once(headers: &HeaderMap, options: &Options, group: &ConsumerGroup) {
@@ -23,7 +23,8 @@ pub(crate) fn warn_once(headers: &HeaderMap, options: &Options, group: &Consumer
     }
 }
 
-/// A webhook's credentials identify its provider, so there are no users to tell apart.
+/// Returns whether the request looks like a webhook. Webhooks need no warning: their credentials identify the provider,
+/// so there are no separate users to isolate.
 fn is_webhook(headers: &HeaderMap, options: &Options) -> bool {
     match &options.key {
         KeySource::Header(name) => WEBHOOK_WORDS.iter().any(|word| name.as_str().contains(word)),

@@ -14,20 +14,19 @@ use crate::on_demand::TxSignal;
 use crate::problem;
 use crate::shared::TakeCell;
 
-/// The open transaction of a request, as an extractor for axum's handlers.
+/// An axum extractor for the request's open transaction.
 ///
-/// Write the handler's changes through it, and do not commit it or roll it back yourself. The
-/// [`IdempotencyLayer`](crate::IdempotencyLayer) commits it if the response's status is below 400. Otherwise, the layer
-/// rolls it back.
+/// Make the handler's changes through this transaction, and do not commit or roll it back yourself. The
+/// [`IdempotencyLayer`](crate::IdempotencyLayer) commits if the response status is below 400, and rolls back otherwise.
 ///
 /// Dereferences to the store's transaction. In PostgreSQL, run statements on `&mut **tx`.
 ///
-/// `Inbox::enqueue` and `Outbox::send` take it as `&mut tx`. The stores for PostgreSQL and MySQL need their feature `http`
-/// for this, which `inbox-pattern` enables. Without it, write `&mut *tx`.
+/// Pass `&mut tx` to `Inbox::enqueue` and `Outbox::send`. With the PostgreSQL and MySQL stores, this requires their
+/// `http` feature, which `inbox-pattern` enables. Without the feature, pass `&mut *tx`.
 ///
-/// The transaction holds locks and a connection while the handler runs, so do not wait for other services in it.
+/// The transaction holds locks and a connection while the handler runs, so avoid waiting for other services.
 pub struct Tx<S: InboxStore> {
-    /// `None` only while this value is dropped.
+    /// `None` only during `drop`.
     tx: Option<S::Tx>,
     slot: TxSlot<S>,
 }
@@ -92,8 +91,8 @@ impl<S: InboxStore> fmt::Debug for Tx<S> {
     }
 }
 
-/// Passes a transaction from the layer to the handler and back. If the handler is cancelled, the transaction is dropped
-/// with the last clone of the slot, and so rolled back.
+/// Passes a transaction from the layer to the handler and back. If the handler is cancelled, dropping the last clone of
+/// the slot drops the transaction, which rolls it back.
 pub(crate) struct TxSlot<S: InboxStore>(Arc<TakeCell<S::Tx>>);
 
 impl<S: InboxStore> TxSlot<S> {

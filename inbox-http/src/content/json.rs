@@ -1,6 +1,7 @@
-//! The canonical form of JSON: sorted fields, no white space, and one way to escape each character.
+//! Canonicalizes JSON for fingerprinting: sorts object fields, drops whitespace and normalizes string escapes.
 //!
-//! `serde_json::Value` would round long numbers and drop repeated fields, and so make different requests equal.
+//! We avoid `serde_json::Value` because it rounds long numbers and drops duplicate fields, which would make different
+//! requests compare equal.
 
 use std::fmt;
 
@@ -8,7 +9,7 @@ use serde::Deserializer as _;
 use serde::de::{MapAccess, Visitor};
 use serde_json::value::RawValue;
 
-/// Each level is read once more, so this limits the time as well as the stack.
+/// Maximum nesting depth. Every level parses its contents again, so this bounds CPU time as well as stack usage.
 const MAX_DEPTH: usize = 32;
 
 /// Returns `None` if `body` is not JSON, or is nested too deeply.
@@ -26,7 +27,7 @@ fn write(canonical: &mut Vec<u8>, json: &str, remaining_depth: usize) -> Option<
             let mut fields = serde_json::Deserializer::from_str(json)
                 .deserialize_map(FieldsVisitor)
                 .ok()?;
-            // Repeated fields keep their order.
+            // The sort is stable, so fields with the same name keep their order.
             fields.sort_by(|(a, _), (b, _)| a.cmp(b));
             canonical.push(b'{');
             for (name, value) in fields {
@@ -53,7 +54,7 @@ fn write(canonical: &mut Vec<u8>, json: &str, remaining_depth: usize) -> Option<
     Some(())
 }
 
-/// Reads all fields of an object.
+/// Collects an object's fields in their original order, including duplicates.
 struct FieldsVisitor;
 
 impl<'j> Visitor<'j> for FieldsVisitor {

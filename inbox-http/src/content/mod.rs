@@ -1,7 +1,8 @@
-//! Canonical forms, which leave out what a client may write differently when it repeats a request.
+//! Canonicalizes request bodies and query strings, so that a retry matches the original request even if the client
+//! serializes it differently (field order, whitespace, multipart boundary).
 //!
-//! Their fingerprints are stored, so the forms must not change. If in doubt, they keep a difference: the request is then
-//! refused, and not lost.
+//! Fingerprints of the canonical forms are stored, so the output must never change. When in doubt, preserve a
+//! difference: a false mismatch only rejects the request, whereas a false match silently drops it as a duplicate.
 
 mod json;
 
@@ -14,7 +15,7 @@ use mime::Mime;
 /// Forms with more fields are not sorted.
 const MAX_FIELDS: usize = 1_000;
 
-/// Returns the canonical form of the request's body, or `None` if only its bytes can be compared.
+/// Returns the canonical form of the request body, or `None` if the body must be compared byte for byte.
 pub(crate) fn body(request: &Request<Bytes>) -> Option<Vec<u8>> {
     let body = request.body();
     let content_type = match request.headers().get(CONTENT_TYPE) {
@@ -25,14 +26,14 @@ pub(crate) fn body(request: &Request<Bytes>) -> Option<Vec<u8>> {
     match (content_type.type_(), content_type.subtype(), content_type.suffix()) {
         (mime::MULTIPART, _, _) => multipart(body, content_type.get_param(mime::BOUNDARY)?.as_str()),
         (_, mime::JSON, _) | (_, _, Some(mime::JSON)) => json::canonical(body),
-        // `curl -d` sends everything with this type.
+        // `curl -d` uses this content type by default, even for JSON, so try JSON first.
         (_, mime::WWW_FORM_URLENCODED, _) => json::canonical(body).or_else(|| unambiguous_form(body)),
         _ => None,
     }
 }
 
-/// Sorts the fields of a form or query by name. The elements of a list keep their order, such as `a=2&a=1`, or
-/// `a[][y]=1&a[][x]=2`, whose brackets may be escaped.
+/// Sorts the fields of a URL-encoded form or query string by name. List elements keep their order, as in `a=2&a=1` or
+/// `a[][y]=1&a[][x]=2`, even if the brackets are percent-encoded.
 pub(crate) fn form(text: &[u8]) -> Vec<u8> {
     let mut fields: Vec<&[u8]> = text.split(|&byte| byte == b'&').take(MAX_FIELDS + 1).collect();
     if fields.len() > MAX_FIELDS {
@@ -42,7 +43,8 @@ pub(crate) fn form(text: &[u8]) -> Vec<u8> {
     fields.join(&b'&')
 }
 
-/// Returns `None` for a form such as `10,`, which could be the canonical form of JSON.
+/// Canonicalizes a URL-encoded form, or returns `None` if the result could collide with canonical JSON. For example,
+/// the form `10,` is also the canonical form of the JSON body `10`.
 fn unambiguous_form(body: &[u8]) -> Option<Vec<u8>> {
     let form = form(body);
     let resembles_json = match form[..] {
@@ -53,14 +55,15 @@ fn unambiguous_form(body: &[u8]) -> Option<Vec<u8>> {
     (!resembles_json).then_some(form)
 }
 
-/// Leaves out the boundary, which clients choose at random. Each part keeps its position, headers and bytes.
+/// Canonicalizes a multipart body by removing the boundary, which clients generate at random. Each part keeps its
+/// position, headers and bytes.
 fn multipart(body: &[u8], boundary: &str) -> Option<Vec<u8>> {
     let delimiter = format!("\r\n--{boundary}");
     let finder = memmem::Finder::new(&delimiter);
     // The first boundary needs no line break before it.
     let first = delimiter.trim_start().as_bytes();
     let preamble = &body[..memmem::find(body, first)?];
-    // Parsers disagree on whether a part begins at a boundary in the middle of a line.
+    // Parsers disagree on whether a boundary in the middle of a line starts a part, so don't canonicalize this case.
     if !preamble.is_empty() && !preamble.ends_with(b"\r\n") {
         return None;
     }
@@ -74,7 +77,7 @@ fn multipart(body: &[u8], boundary: &str) -> Option<Vec<u8>> {
     Some(canonical)
 }
 
-/// With its length, a piece cannot be confused with two shorter ones.
+/// Appends `piece` with a length prefix, so that one piece cannot be confused with two shorter ones.
 fn push_with_length(canonical: &mut Vec<u8>, piece: &[u8]) {
     canonical.extend_from_slice(&(piece.len() as u64).to_be_bytes());
     canonical.extend_from_slice(piece);
