@@ -11,38 +11,38 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use crate::options::Options;
-use crate::patience::{finished, patiently, within};
+use crate::patience::{flatten_join, timeout_after, with_long_timeout};
 use crate::problem::Problem;
 use crate::recent::{Jobs, Selections};
 use crate::tab::Tab;
 
 /// Viewers share counts for this long, or for longer if counting takes long.
-const FRESH: Duration = Duration::from_secs(2);
+const MIN_CACHE_TTL: Duration = Duration::from_secs(2);
 
 /// The most errors to count separately.
-const ERRORS: usize = 1_000;
+const MAX_ERROR_GROUPS: usize = 1_000;
 
 /// Up to this number, a page can read all pending messages of a group without becoming slow.
-pub(crate) const FEW: u64 = 10_000;
+pub(crate) const MAX_SCAN_ROWS: u64 = 10_000;
 
 /// The state that all requests share.
 pub(crate) struct App<S> {
-    /// Pages get their inbox from [`inbox_of`](Self::inbox_of), which knows the groups that they may use.
+    /// Pages get their inbox from [`inbox_for`](Self::inbox_for), which knows the groups that they may use.
     inbox: Inbox<S>,
     pub(crate) options: Options,
-    counted: Mutex<Option<Counted>>,
+    cache: Mutex<Option<CachedGroups>>,
     pub(crate) selections: Selections,
     pub(crate) jobs: Jobs,
 }
 
-struct Counted {
-    groups: Result<Vec<Group>>,
+struct CachedGroups {
+    groups: Result<Vec<GroupSummary>>,
     expires: Instant,
 }
 
 /// The numbers of a group.
 #[derive(Clone)]
-pub(crate) struct Group {
+pub(crate) struct GroupSummary {
     pub(crate) stats: GroupStats,
     pub(crate) errors: ErrorGroups,
     /// How many of the waiting messages are scheduled. `None` if too many wait to count that.
@@ -51,8 +51,8 @@ pub(crate) struct Group {
     pub(crate) paused_since: Option<SystemTime>,
 }
 
-impl Group {
-    pub(crate) async fn count<S: Upkeep + Pending>(inbox: &Inbox<S>) -> Result<Self> {
+impl GroupSummary {
+    pub(crate) async fn load<S: Upkeep + Pending>(inbox: &Inbox<S>) -> Result<Self> {
         let stats = inbox.group_stats(60).await?;
         let errors = match stats.pending.dead {
             0 => ErrorGroups::default(),
@@ -68,7 +68,7 @@ impl Group {
     }
 
     /// Returns the number of messages in a tab. Scheduled messages that are not counted belong to the waiting ones.
-    pub(crate) fn amount(&self, tab: Tab) -> Option<u64> {
+    pub(crate) fn tab_count(&self, tab: Tab) -> Option<u64> {
         let pending = &self.stats.pending;
         Some(match tab {
             Tab::Scheduled => self.scheduled?,
@@ -89,11 +89,11 @@ pub(crate) enum Found {
 
 impl<S> App<S> {
     /// Waits for the answer to a simple question.
-    pub(crate) async fn in_time<T>(&self, answer: impl Future<Output = Result<T>>) -> Result<T> {
-        within(self.options.timeout, answer).await
+    pub(crate) async fn with_timeout<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+        timeout_after(self.options.timeout, call).await
     }
 
-    fn shows(&self, group: &ConsumerGroup) -> bool {
+    fn is_visible(&self, group: &ConsumerGroup) -> bool {
         self.options.group.as_ref().is_none_or(|only| only == group)
     }
 }
@@ -103,67 +103,69 @@ impl<S: Upkeep + Pending> App<S> {
         Self {
             inbox,
             options,
-            counted: Mutex::new(None),
+            cache: Mutex::new(None),
             selections: Selections::default(),
             jobs: Jobs::default(),
         }
     }
 
-    pub(crate) fn inbox_of(&self, name: &str) -> Result<Inbox<S>, Problem> {
+    pub(crate) fn inbox_for(&self, name: &str) -> Result<Inbox<S>, Problem> {
         let inbox = self.inbox.for_group(name)?;
-        if !self.shows(inbox.group()) {
+        if !self.is_visible(inbox.group()) {
             return Err(Problem::other_group(name));
         }
         Ok(inbox)
     }
 
     /// Returns the numbers of all groups. Counting can take a second on huge tables, so all viewers share the result.
-    pub(crate) async fn groups(self: &Arc<Self>) -> Result<Vec<Group>> {
+    pub(crate) async fn groups(self: &Arc<Self>) -> Result<Vec<GroupSummary>> {
         let app = Arc::clone(self);
         // In a separate task, so that a long count ends even if its viewer leaves.
-        let counted = tokio::spawn(async move {
-            let mut counted = app.counted.lock().await;
-            if let Some(counted) = counted.as_ref().filter(|counted| Instant::now() < counted.expires) {
-                return counted.groups.clone();
+        let task = tokio::spawn(async move {
+            let mut cache = app.cache.lock().await;
+            if let Some(cached) = cache.as_ref().filter(|cached| Instant::now() < cached.expires) {
+                return cached.groups.clone();
             }
             let start = Instant::now();
-            let groups = patiently(app.count()).await;
+            let groups = with_long_timeout(app.load()).await;
             // Show soon that the store works again.
-            let fresh = groups.as_ref().map_or(FRESH, |_| FRESH.max(5 * start.elapsed()));
-            *counted = Some(Counted {
+            let ttl = groups
+                .as_ref()
+                .map_or(MIN_CACHE_TTL, |_| MIN_CACHE_TTL.max(5 * start.elapsed()));
+            *cache = Some(CachedGroups {
                 groups: groups.clone(),
-                expires: Instant::now() + fresh,
+                expires: Instant::now() + ttl,
             });
             groups
         });
-        finished(counted.await)
+        flatten_join(task.await)
     }
 
     /// Returns the names of all groups. Unlike [`groups`](Self::groups), this does not count anything.
-    pub(crate) async fn names(&self) -> Result<Vec<ConsumerGroup>> {
-        let mut groups = self.in_time(self.inbox.groups()).await?;
-        groups.retain(|group| self.shows(group));
+    pub(crate) async fn group_names(&self) -> Result<Vec<ConsumerGroup>> {
+        let mut groups = self.with_timeout(self.inbox.groups()).await?;
+        groups.retain(|group| self.is_visible(group));
         Ok(groups)
     }
 
     /// Reads the pending messages and the pause of the inbox's group again, so that viewers see a change immediately.
-    pub(crate) async fn recount(&self, inbox: &Inbox<S>) -> Result<()> {
-        let mut counted = self.counted.lock().await;
-        let groups = counted.as_mut().and_then(|counted| counted.groups.as_mut().ok());
+    pub(crate) async fn refresh_counts(&self, inbox: &Inbox<S>) -> Result<()> {
+        let mut cache = self.cache.lock().await;
+        let groups = cache.as_mut().and_then(|cached| cached.groups.as_mut().ok());
         let group = groups.and_then(|groups| groups.iter_mut().find(|group| group.stats.group == *inbox.group()));
         if let Some(group) = group {
-            group.paused_since = self.in_time(inbox.paused_since()).await.unwrap_or_default();
-            group.stats.pending = self.in_time(inbox.count_pending()).await?;
+            group.paused_since = self.with_timeout(inbox.paused_since()).await.unwrap_or_default();
+            group.stats.pending = self.with_timeout(inbox.count_pending()).await?;
             group.scheduled = scheduled(inbox, group.stats.pending.waiting).await?;
             group.errors = errors(inbox, &dead_letters()).await?;
         }
         Ok(())
     }
 
-    async fn count(&self) -> Result<Vec<Group>> {
+    async fn load(&self) -> Result<Vec<GroupSummary>> {
         let mut groups = Vec::new();
-        for name in self.names().await? {
-            groups.push(Group::count(&self.inbox.for_group(name)?).await?);
+        for name in self.group_names().await? {
+            groups.push(GroupSummary::load(&self.inbox.for_group(name)?).await?);
         }
         Ok(groups)
     }
@@ -171,14 +173,14 @@ impl<S: Upkeep + Pending> App<S> {
 
 /// Groups the messages that match by error.
 pub(crate) async fn errors<S: Pending>(inbox: &Inbox<S>, filter: &PendingFilter) -> Result<ErrorGroups> {
-    patiently(inbox.group_errors(filter, ERRORS)).await
+    with_long_timeout(inbox.group_errors(filter, MAX_ERROR_GROUPS)).await
 }
 
 async fn scheduled<S: Pending>(inbox: &Inbox<S>, waiting: u64) -> Result<Option<u64>> {
     let filter = PendingFilter::new().state(PendingState::Waiting).scheduled(true);
     match waiting {
         0 => Ok(Some(0)),
-        1..=FEW => patiently(inbox.count_matching(&filter)).await.map(Some),
+        1..=MAX_SCAN_ROWS => with_long_timeout(inbox.count_matching(&filter)).await.map(Some),
         _ => Ok(None),
     }
 }
@@ -191,10 +193,10 @@ fn dead_letters() -> PendingFilter {
 pub(crate) async fn find<S: Upkeep + Pending>(app: &App<S>, inbox: &Inbox<S>, text: &str) -> Result<Option<Found>> {
     for id in input::ids(text)? {
         // In this order, a message that is being taken over from the broker does not look processed.
-        let record = app.in_time(inbox.find(id)).await?;
+        let record = app.with_timeout(inbox.find(id)).await?;
         let ordered = input::ordered_form(text, id).filter(|_| record.is_some());
         for id in [id].into_iter().chain(ordered) {
-            if let Some(pending) = app.in_time(inbox.find_pending(id)).await? {
+            if let Some(pending) = app.with_timeout(inbox.find_pending(id)).await? {
                 return Ok(Some(Found::Pending(Box::new(pending))));
             }
         }

@@ -3,14 +3,14 @@
 use inbox_core::{BlockedKey, Inbox, Pending, PendingMessage, PendingState, Result};
 use maud::{Markup, html};
 
-use crate::change::buttons_of;
+use crate::change::message_buttons;
 use crate::html::{count, short};
 use crate::names::link_to;
 use crate::options::Mode;
-use crate::patience::patiently;
+use crate::patience::with_long_timeout;
 
 /// The number of keys to show.
-const KEYS: u16 = 10;
+const MAX_KEYS: u16 = 10;
 
 /// Returns whether the message is a dead letter that holds back the later messages with its ordering key.
 pub(crate) fn blocks_key(message: &PendingMessage) -> bool {
@@ -18,16 +18,19 @@ pub(crate) fn blocks_key(message: &PendingMessage) -> bool {
 }
 
 /// Returns the message's ordering key, if the message blocks it or waits in it.
-pub(crate) async fn key_of<S: Pending>(inbox: &Inbox<S>, message: &PendingMessage) -> Result<Option<BlockedKey>> {
+pub(crate) async fn blocked_key_for<S: Pending>(
+    inbox: &Inbox<S>,
+    message: &PendingMessage,
+) -> Result<Option<BlockedKey>> {
     let is_queued = matches!(message.state, PendingState::Waiting | PendingState::Running) || blocks_key(message);
     match &message.ordering_key {
-        Some(key) if is_queued => Ok(patiently(inbox.blocked(Some(key), 1)).await?.pop()),
+        Some(key) if is_queued => Ok(with_long_timeout(inbox.blocked(Some(key), 1)).await?.pop()),
         _ => Ok(None),
     }
 }
 
 /// Marks a dead letter that blocks its key, and says what to do.
-pub(crate) fn mark(message: &PendingMessage) -> Markup {
+pub(crate) fn blocking_notice(message: &PendingMessage) -> Markup {
     html! {
         @if let Some(key) = message.ordering_key.as_ref().filter(|_| blocks_key(message)) {
             p {
@@ -44,7 +47,7 @@ pub(crate) fn summary(key: &BlockedKey) -> Markup {
             (link_to(&key.first)) " blocks " (count(key.behind, "later message"))
             " with the ordering key " b { (short(&key.ordering_key)) } "."
         }
-        (mark(&key.first))
+        (blocking_notice(&key.first))
     }
 }
 
@@ -55,23 +58,23 @@ pub(crate) async fn section<S: Pending>(
     back: &str,
     mode: Mode,
 ) -> Result<Markup> {
-    let keys = patiently(inbox.blocked(only, (KEYS + 1).into())).await?;
+    let keys = with_long_timeout(inbox.blocked(only, (MAX_KEYS + 1).into())).await?;
     Ok(html! {
         @if !keys.is_empty() {
             section #blocked {
                 h2 { "Blocked ordering keys" }
                 ul.rows {
-                    @for key in keys.iter().take(KEYS.into()) {
+                    @for key in keys.iter().take(MAX_KEYS.into()) {
                         li id={ "blocked-" (key.first.message.id) } {
                             div {
                                 (summary(key))
                                 @if let Some(error) = key.first.error.lines().next() { p.error { (short(error)) } }
                             }
-                            @if mode == Mode::ReadWrite { (buttons_of(&key.first, back)) }
+                            @if mode == Mode::ReadWrite { (message_buttons(&key.first, back)) }
                         }
                     }
                 }
-                @if keys.len() > KEYS.into() { p.quiet { "More keys are blocked. To see one of them, filter by it." } }
+                @if keys.len() > MAX_KEYS.into() { p.quiet { "More keys are blocked. To see one of them, filter by it." } }
             }
         }
     })

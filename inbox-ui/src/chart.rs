@@ -12,16 +12,16 @@ const HEIGHT: f64 = 20.0;
 /// Draws one bar per minute, the newest on the right. Messages that failed are on top of those that are done.
 pub(crate) fn chart(stats: &GroupStats) -> Markup {
     let (done, failed) = (&stats.done_per_minute, &stats.failed_per_minute);
-    let both: Vec<u64> = done.iter().zip(failed).map(|(done, failed)| done + failed).collect();
-    let most = both.iter().copied().max().unwrap_or(0).max(1);
+    let totals: Vec<u64> = done.iter().zip(failed).map(|(done, failed)| done + failed).collect();
+    let max = totals.iter().copied().max().unwrap_or(0).max(1);
     html! {
         svg.chart viewBox="0 0 60 20" preserveAspectRatio="none" role="img" {
             title {
                 "In the last hour: " (count(done.iter().sum(), "message")) " done, " (number(failed.iter().sum()))
-                " failed, at most " (number(most)) " in a minute"
+                " failed, at most " (number(max)) " in a minute"
             }
-            path d=(bars(done, &both, most, Part::Lower)) {}
-            path.failed d=(bars(failed, &both, most, Part::Upper)) {}
+            path d=(bars(done, &totals, max, Part::Lower)) {}
+            path.failed d=(bars(failed, &totals, max, Part::Upper)) {}
         }
     }
 }
@@ -33,9 +33,9 @@ enum Part {
 }
 
 /// Draws a part of each bar. `totals` are the amounts of the whole bars.
-fn bars(amounts: &[u64], totals: &[u64], most: u64, part: Part) -> String {
+fn bars(amounts: &[u64], totals: &[u64], max: u64, part: Part) -> String {
     #[expect(clippy::cast_precision_loss, reason = "a chart has few pixels")]
-    let height = |amount: u64| (amount as f64 / most as f64 * HEIGHT).max(1.0);
+    let height = |amount: u64| (amount as f64 / max as f64 * HEIGHT).max(1.0);
     let mut bars = String::new();
     for ((minute, &amount), &total) in (0..60).rev().zip(amounts).zip(totals) {
         if amount > 0 {

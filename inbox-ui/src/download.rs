@@ -11,26 +11,26 @@ use inbox_core::{Pending, Result, Scan, Upkeep};
 
 use crate::app::App;
 use crate::filter::Filter;
-use crate::message::Which;
-use crate::patience::patiently;
+use crate::message::MessageQuery;
+use crate::patience::with_long_timeout;
 use crate::problem::Problem;
 
 const BYTES: &str = "application/octet-stream";
 
 pub(crate) async fn payload<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Query(which): Query<Which>,
+    Query(query): Query<MessageQuery>,
 ) -> Result<Response, Problem> {
-    let message = which.pending(&app).await?.message;
+    let message = query.pending(&app).await?.message;
     Ok(file(&message.id.to_string(), BYTES, message.payload.into()))
 }
 
 /// Sends the payload that the broker delivered.
 pub(crate) async fn original<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Query(which): Query<Which>,
+    Query(query): Query<MessageQuery>,
 ) -> Result<Response, Problem> {
-    let pending = which.pending(&app).await?;
+    let pending = query.pending(&app).await?;
     let payload = pending.original_payload().unwrap_or(&pending.message.payload).to_vec();
     Ok(file(&format!("{}-original", pending.message.id), BYTES, payload.into()))
 }
@@ -38,10 +38,10 @@ pub(crate) async fn original<S: Upkeep + Pending>(
 /// Sends the messages while it reads them. If the store fails later, the download fails, and does not look complete.
 pub(crate) async fn export<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Query(which): Query<Which>,
+    Query(query): Query<MessageQuery>,
     Query(filter): Query<Filter>,
 ) -> Result<Response, Problem> {
-    let scan = app.inbox_of(&which.group)?.export(&filter.parse()?);
+    let scan = app.inbox_for(&query.group)?.export(&filter.parse()?);
     // Until the first line, a page can still explain a failure.
     let body = match next_line(scan).await? {
         Some((first, scan)) => Body::from_stream(stream::iter([Ok(first)]).chain(stream::try_unfold(scan, next_line))),
@@ -51,15 +51,15 @@ pub(crate) async fn export<S: Upkeep + Pending>(
 }
 
 async fn next_line<S: Pending>(mut scan: Scan<S>) -> Result<Option<(String, Scan<S>)>> {
-    let message = patiently(scan.next()).await?;
+    let message = with_long_timeout(scan.next()).await?;
     Ok(message.map(|message| (message.to_json() + "\n", scan)))
 }
 
-fn file(name: &str, format: &str, body: Body) -> Response {
+fn file(name: &str, content_type: &str, body: Body) -> Response {
     let attachment = format!("attachment; filename=\"{name}\"");
     (
         [
-            (header::CONTENT_TYPE, format),
+            (header::CONTENT_TYPE, content_type),
             (header::CONTENT_DISPOSITION, &attachment),
         ],
         body,

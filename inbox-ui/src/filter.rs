@@ -10,7 +10,7 @@ use crate::html::{hidden, link, short};
 use crate::tab::Tab;
 
 /// A longer condition is refused, and not kept for a correction.
-const LONGEST: usize = 2 * input::MAX_TEXT;
+const MAX_CONDITION_BYTES: usize = 2 * input::MAX_TEXT;
 
 /// The conditions as they were typed. Empty texts select everything.
 #[derive(Clone, Default, Deserialize)]
@@ -78,15 +78,15 @@ impl Filter {
 
     /// Cuts the conditions that are much too long, because a page repeats them in each of its links.
     pub(crate) fn shortened(mut self) -> Self {
-        let typed = [
+        let text_fields = [
             &mut self.text,
             &mut self.subject,
             &mut self.key,
             &mut self.since,
             &mut self.until,
         ];
-        for value in typed.into_iter().chain(&mut self.error) {
-            if value.len() > LONGEST {
+        for value in text_fields.into_iter().chain(&mut self.error) {
+            if value.len() > MAX_CONDITION_BYTES {
                 *value = short(value);
             }
         }
@@ -94,7 +94,7 @@ impl Filter {
     }
 
     pub(crate) fn parse(&self) -> Result<PendingFilter> {
-        if self.fields().iter().any(|(_, value)| value.len() > LONGEST) {
+        if self.fields().iter().any(|(_, value)| value.len() > MAX_CONDITION_BYTES) {
             let problem = format!("a condition is too long; the limit is {} bytes", input::MAX_TEXT);
             return Err(Error::new(ErrorKind::InvalidInput, problem));
         }
@@ -122,7 +122,7 @@ impl Filter {
         Ok(filter)
     }
 
-    fn typed(&self) -> [Field<'_>; 5] {
+    fn text_fields(&self) -> [Field<'_>; 5] {
         [
             ("text", "Text", "in the id, error or payload", &self.text),
             ("subject", "Subject", "", &self.subject),
@@ -140,13 +140,13 @@ impl Filter {
 
     /// Returns whether there is a condition apart from the tab and the error.
     pub(crate) fn is_search(&self) -> bool {
-        self.typed().iter().any(|field| !field.value.is_empty())
+        self.text_fields().iter().any(|field| !field.value.is_empty())
     }
 
     /// Returns the names and values of the conditions that are set.
     pub(crate) fn fields(&self) -> Vec<(&'static str, &str)> {
         let mut fields = vec![("state", self.state.as_str()), ("scheduled", &self.scheduled)];
-        fields.extend(self.typed().map(|field| (field.name, field.value)));
+        fields.extend(self.text_fields().map(|field| (field.name, field.value)));
         fields.retain(|(_, value)| !value.is_empty());
         fields.extend(self.error.as_deref().map(|error| ("error", error)));
         fields
@@ -164,7 +164,7 @@ impl Filter {
                 (hidden(&[("name", group), ("state", &self.state)]))
                 @if self.is_scheduled() { (hidden(&[("scheduled", "yes")])) }
                 @if let Some(error) = &self.error { (hidden(&[("error", error)])) }
-                @for field in self.typed() {
+                @for field in self.text_fields() {
                     label {
                         span.quiet { (field.label) }
                         input name=(field.name) value=(field.value) placeholder=(field.hint) autocomplete="off"
@@ -182,7 +182,7 @@ impl Filter {
             @if self.is_scheduled() { dt { "State" } dd { "scheduled" } }
             @else if !self.state.is_empty() { dt { "State" } dd { (short(&self.state)) } }
             @if let Some(error) = &self.error { dt { "Error" } dd { (short(error)) } }
-            @for field in self.typed() { @if !field.value.is_empty() { dt { (field.label) } dd { (short(field.value)) } } }
+            @for field in self.text_fields() { @if !field.value.is_empty() { dt { (field.label) } dd { (short(field.value)) } } }
         }
     }
 }

@@ -6,7 +6,7 @@ use axum::extract::State;
 use inbox_core::{Pending, RecordCounts, Upkeep};
 use maud::{Markup, html};
 
-use crate::app::{App, Group};
+use crate::app::{App, GroupSummary};
 use crate::chart::{chart, failure_rate, rate};
 use crate::html::{Page, count, link, number, relative};
 use crate::problem::Problem;
@@ -17,7 +17,7 @@ pub(crate) async fn groups<S: Upkeep + Pending>(State(app): State<Arc<App<S>>>) 
     // Groups with dead letters first. The sort is stable, so the others stay in alphabetical order.
     groups.sort_by_key(|group| group.stats.pending.dead == 0);
     let dead = groups.iter().map(|group| group.stats.pending.dead).sum();
-    let total = |tab| groups.iter().filter_map(|group| group.amount(tab)).sum::<u64>();
+    let total = |tab| groups.iter().filter_map(|group| group.tab_count(tab)).sum::<u64>();
     let (waiting, scheduled) = (total(Tab::WAITING), total(Tab::Scheduled));
     let paused = groups.iter().filter(|group| group.paused_since.is_some()).count() as u64;
     let title = match dead {
@@ -65,7 +65,7 @@ fn summary(dead: u64, waiting: u64, scheduled: u64) -> String {
     }
 }
 
-fn row(group: &Group, shows_scheduled: bool) -> Markup {
+fn row(group: &GroupSummary, shows_scheduled: bool) -> Markup {
     let (name, records, pending) = (group.stats.group.as_str(), &group.stats.records, &group.stats.pending);
     let errors = group.errors.groups.len() as u64;
     html! {
@@ -82,10 +82,10 @@ fn row(group: &Group, shows_scheduled: bool) -> Markup {
                     }
                 }
             }
-            td.number.bad[pending.dead > 0] { (amount(pending.dead)) }
-            td.number { (amount(group.amount(Tab::WAITING).unwrap_or_default())) }
-            @if shows_scheduled { td.number.wide { @if let Some(scheduled) = group.scheduled { (amount(scheduled)) } } }
-            td.number.wide { (amount(pending.running)) }
+            td.number.bad[pending.dead > 0] { (count_cell(pending.dead)) }
+            td.number { (count_cell(group.tab_count(Tab::WAITING).unwrap_or_default())) }
+            @if shows_scheduled { td.number.wide { @if let Some(scheduled) = group.scheduled { (count_cell(scheduled)) } } }
+            td.number.wide { (count_cell(pending.running)) }
             td.number.wide { (done(group.stats.done(), records)) }
             td.wide { (chart(&group.stats)) }
             td.number.wide {
@@ -97,8 +97,8 @@ fn row(group: &Group, shows_scheduled: bool) -> Markup {
 }
 
 /// Shows a number, and makes it less visible if it is zero.
-fn amount(amount: u64) -> Markup {
-    html! { span.quiet[amount == 0] { (number(amount)) } }
+fn count_cell(value: u64) -> Markup {
+    html! { span.quiet[value == 0] { (number(value)) } }
 }
 
 /// Shows the number of processed messages.

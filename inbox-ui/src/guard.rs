@@ -15,7 +15,7 @@ use base64::prelude::BASE64_STANDARD;
 use sha2::{Digest, Sha256};
 use subtle::ConstantTimeEq;
 
-const HEADERS: [(HeaderName, &str); 6] = [
+const SECURITY_HEADERS: [(HeaderName, &str); 6] = [
     (
         header::CONTENT_SECURITY_POLICY,
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
@@ -32,21 +32,21 @@ const HEADERS: [(HeaderName, &str); 6] = [
 /// Rejects changes that another website requests through a viewer's browser, and adds the security headers.
 pub(crate) async fn protect(request: Request, next: Next) -> Response {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
-    let mut response = if is_read || is_own(&request) {
+    let mut response = if is_read || is_same_origin(&request) {
         next.run(request).await
     } else {
         let text = "This request came from another website, so nothing was changed. Open the page, and press the button \
                     there. If you did that, a proxy has replaced the header Host; configure it to keep the header.";
         (StatusCode::FORBIDDEN, text).into_response()
     };
-    for (name, value) in HEADERS {
+    for (name, value) in SECURITY_HEADERS {
         response.headers_mut().insert(name, HeaderValue::from_static(value));
     }
     response
 }
 
 /// Returns whether a request comes from these pages, or from a program that is not a browser.
-fn is_own(request: &Request) -> bool {
+fn is_same_origin(request: &Request) -> bool {
     let headers = request.headers();
     if let Some(site) = headers.get("sec-fetch-site") {
         return site == "same-origin" || site == "none";
@@ -95,10 +95,10 @@ pub(crate) async fn check(State(access): State<Access>, request: Request, next: 
         Access::Password(expected)
             if !password(request.headers()).is_some_and(|given| hash(&given).ct_eq(&*expected).into()) =>
         {
-            let ask = [(header::WWW_AUTHENTICATE, r#"Basic realm="inbox", charset="UTF-8""#)];
+            let challenge = [(header::WWW_AUTHENTICATE, r#"Basic realm="inbox", charset="UTF-8""#)];
             (
                 StatusCode::UNAUTHORIZED,
-                ask,
+                challenge,
                 "This page needs the password. Any user name works.",
             )
                 .into_response()

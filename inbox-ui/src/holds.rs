@@ -13,11 +13,11 @@ use serde::Deserialize;
 use crate::app::App;
 use crate::html::{absolute, hidden, link, short};
 use crate::options::Mode;
-use crate::pause::failed;
+use crate::pause::change_failed;
 use crate::problem::Problem;
 
 #[derive(Deserialize)]
-pub(crate) struct Which {
+pub(crate) struct HoldForm {
     group: String,
     id: String,
 }
@@ -39,10 +39,10 @@ pub(crate) fn banner(group: &str, hold: &Hold, mode: Mode) -> Markup {
 
 pub(crate) async fn end<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Form(Which { group, id }): Form<Which>,
+    Form(HoldForm { group, id }): Form<HoldForm>,
 ) -> Result<Redirect, Problem> {
-    let inbox = app.inbox_of(&group)?;
-    if app.in_time(inbox.end_hold(&id)).await.map_err(failed)? {
+    let inbox = app.inbox_for(&group)?;
+    if app.with_timeout(inbox.end_hold(&id)).await.map_err(change_failed)? {
         let (group, hold) = (input::printable(&group), input::printable(&id));
         tracing::info!(%group, %hold, change = "end hold", "an operator ended a hold");
     }

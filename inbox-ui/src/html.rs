@@ -106,7 +106,7 @@ pub(crate) fn count(amount: u64, noun: &str) -> String {
 
 /// Shows a time relative to now, such as `5 min ago` or `in 12 s`.
 pub(crate) fn relative(time: SystemTime) -> Markup {
-    html! { time datetime=(rfc3339(time)) title=(utc(time)) { (distance(time, SystemTime::now())) } }
+    html! { time datetime=(rfc3339(time)) title=(utc(time)) { (format_relative(time, SystemTime::now())) } }
 }
 
 /// Shows a time of day and date. The script converts it to the viewer's time zone.
@@ -117,16 +117,16 @@ pub(crate) fn absolute(time: SystemTime) -> Markup {
     }
 }
 
-fn distance(time: SystemTime, now: SystemTime) -> String {
+fn format_relative(time: SystemTime, now: SystemTime) -> String {
     match now.duration_since(time) {
         Ok(past) if past.as_secs() == 0 => "just now".into(),
-        Ok(past) => format!("{} ago", span(past)),
-        Err(future) => format!("in {}", span(future.duration())),
+        Ok(past) => format!("{} ago", format_duration(past)),
+        Err(future) => format!("in {}", format_duration(future.duration())),
     }
 }
 
 /// Returns a duration in its largest unit.
-fn span(duration: Duration) -> String {
+fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
         0..60 => format!("{seconds} s"),
@@ -164,9 +164,9 @@ mod tests {
     #[test]
     fn times_are_relative() {
         let now = UNIX_EPOCH + Duration::from_secs(1_000_000);
-        let past = [0, 59, 60, 7_199, 172_800].map(|seconds| distance(now - Duration::from_secs(seconds), now));
+        let past = [0, 59, 60, 7_199, 172_800].map(|seconds| format_relative(now - Duration::from_secs(seconds), now));
         assert_eq!(past, ["just now", "59 s ago", "1 min ago", "1 h ago", "2 days ago"]);
-        assert_eq!(distance(now + Duration::from_secs(90), now), "in 1 min");
+        assert_eq!(format_relative(now + Duration::from_secs(90), now), "in 1 min");
     }
 
     #[test]

@@ -12,26 +12,26 @@ use serde::Deserialize;
 
 use crate::app::{App, Found, find};
 use crate::blocked;
-use crate::change::{Notice, buttons_of};
+use crate::change::{Notice, message_buttons};
 use crate::html::{Page, absolute, count, link, relative, short};
-use crate::names::{name_of, page_of};
+use crate::names::{display_name, message_url};
 use crate::options::Mode;
-use crate::payload::{PayloadText, bytes_as_text, cut};
+use crate::payload::{PayloadText, bytes_as_text, truncate};
 use crate::problem::Problem;
 
 /// The query parameters that name a message.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct Which {
+pub(crate) struct MessageQuery {
     pub(crate) group: String,
     /// The id in any form that [`input::ids`] accepts.
     id: String,
 }
 
-impl Which {
+impl MessageQuery {
     /// Returns the message with its payload.
     pub(crate) async fn pending<S: Upkeep + Pending>(&self, app: &App<S>) -> Result<PendingMessage, Problem> {
-        match find(app, &app.inbox_of(&self.group)?, &self.id).await? {
+        match find(app, &app.inbox_for(&self.group)?, &self.id).await? {
             Some(Found::Pending(message)) => Ok(*message),
             _ => Err(Problem {
                 status: StatusCode::NOT_FOUND,
@@ -46,45 +46,45 @@ impl Which {
 
 pub(crate) async fn message<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Query(which): Query<Which>,
+    Query(query): Query<MessageQuery>,
     Query(notice): Query<Notice>,
 ) -> Result<Page, Problem> {
-    let inbox = app.inbox_of(&which.group)?;
-    let found = find(&app, &inbox, &which.id).await?;
-    let here = link("message", &[("group", &which.group), ("id", &which.id)]);
+    let inbox = app.inbox_for(&query.group)?;
+    let found = find(&app, &inbox, &query.id).await?;
+    let here = link("message", &[("group", &query.group), ("id", &query.id)]);
     let (title, details) = match &found {
         Some(Found::Pending(message)) => {
-            let blocked = blocked::key_of(&inbox, message).await?;
+            let blocked = blocked::blocked_key_for(&inbox, message).await?;
             (
-                name_of(message),
+                display_name(message),
                 pending(message, blocked.as_ref(), &here, app.options.mode),
             )
         }
-        Some(Found::Processed(record)) => (short(&which.id), processed(record)),
+        Some(Found::Processed(record)) => (short(&query.id), processed(record)),
         None => {
-            let reasons = reasons(MessageId::new(&which.id)?);
+            let reasons = not_found_reasons(MessageId::new(&query.id)?);
             (
-                short(&which.id),
+                short(&query.id),
                 html! { p { "The group has no record of this message." } (reasons) },
             )
         }
     };
     let content = html! {
-        p.parent { a href=(link("group", &[("name", &which.group)])) { (which.group) } }
+        p.parent { a href=(link("group", &[("name", &query.group)])) { (query.group) } }
         h1 { (title) }
         (details)
     };
     let mut page = Page::new(title, content);
     if found.is_none() {
         page.status = StatusCode::NOT_FOUND;
-        page.search = which.id;
+        page.search = query.id;
     }
     page.notice = notice.text(&app, &inbox, &here).await?;
     Ok(page)
 }
 
 /// Explains why a message can be unknown.
-pub(crate) fn reasons(id: MessageId) -> Markup {
+pub(crate) fn not_found_reasons(id: MessageId) -> Markup {
     html! {
         p { "Check the spelling, also upper and lower case. If the id is right, the reason may be:" }
         ul {
@@ -122,12 +122,12 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
     html! {
         div.state.bad[pending.state == PendingState::Dead] {
             (state(pending))
-            @if let Some(blocked) = blocked { (blocked::summary(blocked)) } @else { (blocked::mark(pending)) }
+            @if let Some(blocked) = blocked { (blocked::summary(blocked)) } @else { (blocked::blocking_notice(pending)) }
             @if mode == Mode::ReadWrite {
                 div.buttons {
-                    (buttons_of(pending, here))
+                    (message_buttons(pending, here))
                     @if PendingChange::Retry.applies_to(pending) && !pending.may_have_effects() {
-                        a.button href=(page_of(pending, "repair")) { "Correct the payload…" }
+                        a.button href=(message_url(pending, "repair")) { "Correct the payload…" }
                     }
                 }
             }
@@ -136,8 +136,8 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
             h2 { "Last error" }
             pre.error { (shown_error(&pending.error)) }
         }
-        @if pending.state != PendingState::Leased { (content("Payload", &message.payload, &page_of(pending, "payload"))) }
-        @if let Some(original) = original { (content("Original payload", original, &page_of(pending, "original"))) }
+        @if pending.state != PendingState::Leased { (content("Payload", &message.payload, &message_url(pending, "payload"))) }
+        @if let Some(original) = original { (content("Original payload", original, &message_url(pending, "original"))) }
         h2 { "Details" }
         dl {
             dt { "Attempts" } dd { (message.attempt) }
@@ -248,6 +248,6 @@ fn content(title: &str, payload: &[u8], file: &str) -> Markup {
 
 /// An error of an earlier version can be too long for a page, and its cause is at its end.
 fn shown_error(error: &str) -> String {
-    let (text, is_cut) = cut(error);
+    let (text, is_cut) = truncate(error);
     if is_cut { cut_error(error).into_owned() } else { text }
 }

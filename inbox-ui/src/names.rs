@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use crate::html::{link, short};
 
 /// Returns the id as the producer wrote it, if it is known.
-pub(crate) fn name_of(message: &PendingMessage) -> String {
+pub(crate) fn display_name(message: &PendingMessage) -> String {
     match message.message.original_id.as_str() {
         "" => message.message.id.to_string(),
         original => short(original),
@@ -14,7 +14,7 @@ pub(crate) fn name_of(message: &PendingMessage) -> String {
 }
 
 /// Returns the id for links and forms: the producer's text if it leads to the message, and otherwise the UUID.
-pub(crate) fn id_of(message: &PendingMessage) -> String {
+pub(crate) fn link_id(message: &PendingMessage) -> String {
     let original = message.message.original_id.as_str();
     // Browsers change line breaks in forms, and servers reject long URLs.
     let is_safe = original.len() <= 300 && !original.contains(input::is_invisible);
@@ -26,11 +26,11 @@ pub(crate) fn id_of(message: &PendingMessage) -> String {
 }
 
 /// Returns the address of a page about the message.
-pub(crate) fn page_of(message: &PendingMessage, path: &str) -> String {
-    link(path, &[("group", message.group.as_str()), ("id", &id_of(message))])
+pub(crate) fn message_url(message: &PendingMessage, path: &str) -> String {
+    link(path, &[("group", message.group.as_str()), ("id", &link_id(message))])
 }
 
 /// Shows the message's name as a link to its page.
 pub(crate) fn link_to(message: &PendingMessage) -> Markup {
-    html! { a href=(page_of(message, "message")) { (name_of(message)) } }
+    html! { a href=(message_url(message, "message")) { (display_name(message)) } }
 }

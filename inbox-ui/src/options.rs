@@ -93,7 +93,7 @@ impl<S: Upkeep + Pending> Ui<S> {
         shutdown: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<()> {
         /// Browsers keep connections open, so do not wait for all of them.
-        const GRACE: Duration = Duration::from_secs(3);
+        const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
         let access = Access::new(password.as_deref(), listener.local_addr()?.ip())?;
         let pages = self
             .router()
@@ -106,7 +106,7 @@ impl<S: Upkeep + Pending> Ui<S> {
         let server = axum::serve(listener, pages).with_graceful_shutdown(shutdown);
         tokio::select! {
             result = server => result,
-            () = async { let _ = stopped.await; sleep(GRACE).await } => Ok(()),
+            () = async { let _ = stopped.await; sleep(SHUTDOWN_GRACE).await } => Ok(()),
         }
     }
 }

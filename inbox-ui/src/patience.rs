@@ -7,19 +7,19 @@ use tokio::task::JoinError;
 use tokio::time::timeout;
 
 /// Waits for a call that may read all messages, or wait for locks.
-pub(crate) fn patiently<T>(answer: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
-    within(Duration::from_secs(120), answer)
+pub(crate) fn with_long_timeout<T>(call: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
+    timeout_after(Duration::from_secs(120), call)
 }
 
-pub(crate) async fn within<T>(limit: Duration, answer: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(limit, answer).await.unwrap_or_else(|_| {
+pub(crate) async fn timeout_after<T>(limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(limit, call).await.unwrap_or_else(|_| {
         let message = format!("the store did not answer within {limit:?}; check that the database is running");
         Err(Error::new(ErrorKind::Unavailable, message))
     })
 }
 
 /// Returns the result of a task.
-pub(crate) fn finished<T>(task: Result<Result<T>, JoinError>) -> Result<T> {
+pub(crate) fn flatten_join<T>(task: Result<Result<T>, JoinError>) -> Result<T> {
     task.unwrap_or_else(|error| {
         let message = "the page failed because of a bug in the store or in inbox-ui; look at the log of its process";
         Err(Error::new(ErrorKind::Store, message).with_source(error))

@@ -16,7 +16,7 @@ use crate::options::Mode;
 use crate::problem::Problem;
 
 #[derive(Deserialize)]
-pub(crate) struct Which {
+pub(crate) struct GroupForm {
     group: String,
 }
 
@@ -73,35 +73,35 @@ pub(crate) fn timers_banner(group: &str, since: SystemTime, mode: Mode) -> Marku
 
 pub(crate) async fn pause<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Form(Which { group }): Form<Which>,
+    Form(GroupForm { group }): Form<GroupForm>,
 ) -> Result<Redirect, Problem> {
-    let inbox = known(&app, &group).await?;
-    if app.in_time(inbox.pause()).await.map_err(failed)? {
+    let inbox = existing_inbox(&app, &group).await?;
+    if app.with_timeout(inbox.pause()).await.map_err(change_failed)? {
         tracing::info!(group = %input::printable(&group), change = "pause", "an operator paused the group");
     }
     // If this fails, the list of groups is only a little late.
-    let _ = app.in_time(app.recount(&inbox)).await;
+    let _ = app.with_timeout(app.refresh_counts(&inbox)).await;
     Ok(Redirect::to(&link("group", &[("name", &group)])))
 }
 
 pub(crate) async fn resume<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Form(Which { group }): Form<Which>,
+    Form(GroupForm { group }): Form<GroupForm>,
 ) -> Result<Redirect, Problem> {
-    let inbox = app.inbox_of(&group)?;
-    if app.in_time(inbox.resume()).await.map_err(failed)? {
+    let inbox = app.inbox_for(&group)?;
+    if app.with_timeout(inbox.resume()).await.map_err(change_failed)? {
         tracing::info!(group = %input::printable(&group), change = "resume", "an operator resumed the group");
     }
-    let _ = app.in_time(app.recount(&inbox)).await;
+    let _ = app.with_timeout(app.refresh_counts(&inbox)).await;
     Ok(Redirect::to(&link("group", &[("name", &group)])))
 }
 
 pub(crate) async fn pause_timers<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Form(Which { group }): Form<Which>,
+    Form(GroupForm { group }): Form<GroupForm>,
 ) -> Result<Redirect, Problem> {
-    let inbox = known(&app, &group).await?;
-    if app.in_time(inbox.pause_timers()).await.map_err(failed)? {
+    let inbox = existing_inbox(&app, &group).await?;
+    if app.with_timeout(inbox.pause_timers()).await.map_err(change_failed)? {
         tracing::info!(group = %input::printable(&group), change = "pause timers", "an operator paused the timers");
     }
     Ok(Redirect::to(&link("timers", &[("group", &group)])))
@@ -109,20 +109,24 @@ pub(crate) async fn pause_timers<S: Upkeep + Pending>(
 
 pub(crate) async fn resume_timers<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Form(Which { group }): Form<Which>,
+    Form(GroupForm { group }): Form<GroupForm>,
 ) -> Result<Redirect, Problem> {
-    let inbox = app.inbox_of(&group)?;
-    if app.in_time(inbox.resume_timers()).await.map_err(failed)? {
+    let inbox = app.inbox_for(&group)?;
+    if app.with_timeout(inbox.resume_timers()).await.map_err(change_failed)? {
         tracing::info!(group = %input::printable(&group), change = "resume timers", "an operator resumed the timers");
     }
     Ok(Redirect::to(&link("timers", &[("group", &group)])))
 }
 
 /// No list would show the pause of a misspelled group.
-async fn known<S: Upkeep + Pending>(app: &App<S>, group: &str) -> Result<Inbox<S>, Problem> {
-    let inbox = app.inbox_of(group)?;
-    let is_known = app.names().await.map_err(failed)?.contains(inbox.group())
-        || !app.in_time(inbox.checkpoints()).await.map_err(failed)?.is_empty();
+async fn existing_inbox<S: Upkeep + Pending>(app: &App<S>, group: &str) -> Result<Inbox<S>, Problem> {
+    let inbox = app.inbox_for(group)?;
+    let is_known = app.group_names().await.map_err(change_failed)?.contains(inbox.group())
+        || !app
+            .with_timeout(inbox.checkpoints())
+            .await
+            .map_err(change_failed)?
+            .is_empty();
     if !is_known {
         return Err(Problem {
             live: false,
@@ -132,9 +136,9 @@ async fn known<S: Upkeep + Pending>(app: &App<S>, group: &str) -> Result<Inbox<S
     Ok(inbox)
 }
 
-pub(crate) fn failed(error: Error) -> Problem {
+pub(crate) fn change_failed(error: Error) -> Problem {
     let is_retryable = error.is_retryable();
-    let mut problem = Problem::of_change(error);
+    let mut problem = Problem::from_change_error(error);
     if is_retryable {
         problem.advice = "The change may have worked. Go back and look at the group: repeating the change is safe.";
     }

@@ -33,8 +33,8 @@ impl PayloadText {
     /// Converts a payload to text.
     pub fn new(payload: &[u8]) -> Self {
         let (format, (text, is_cut)) = match std::str::from_utf8(&unmarked(payload)) {
-            Ok(text) if serde_json::from_str::<IgnoredAny>(text).is_ok() => ("JSON", cut(&indented(text))),
-            Ok(text) if !text.contains(is_binary) => ("text", cut(text)),
+            Ok(text) if serde_json::from_str::<IgnoredAny>(text).is_ok() => ("JSON", truncate(&indented(text))),
+            Ok(text) if !text.contains(is_binary) => ("text", truncate(text)),
             _ => {
                 let shown = &payload[..payload.len().min(BINARY_LIMIT)];
                 ("binary", (hex_dump(shown), shown.len() < payload.len()))
@@ -54,7 +54,7 @@ fn is_binary(c: char) -> bool {
 }
 
 /// Returns at most the first [`LIMIT`] bytes, and whether there are more.
-pub(crate) fn cut(text: &str) -> (String, bool) {
+pub(crate) fn truncate(text: &str) -> (String, bool) {
     let end = (0..=LIMIT.min(text.len()))
         .rev()
         .find(|&end| text.is_char_boundary(end));
@@ -66,10 +66,10 @@ pub(crate) fn cut(text: &str) -> (String, bool) {
 /// fields keep their order. Stops after [`LIMIT`].
 fn indented(json: &str) -> String {
     // Deeper levels would need too much space.
-    const DEEPEST: usize = 20;
+    const MAX_INDENT_DEPTH: usize = 20;
     let new_line = |text: &mut String, depth: usize| {
         text.push('\n');
-        text.extend(std::iter::repeat_n("  ", depth.min(DEEPEST)));
+        text.extend(std::iter::repeat_n("  ", depth.min(MAX_INDENT_DEPTH)));
     };
     let (mut text, mut depth) = (String::new(), 0_usize);
     let (mut in_string, mut is_escaped) = (false, false);

@@ -22,7 +22,7 @@ pub(crate) struct Problem {
 
 impl Problem {
     /// Describes an error that interrupted a change.
-    pub(crate) fn of_change(error: Error) -> Self {
+    pub(crate) fn from_change_error(error: Error) -> Self {
         let mut problem = Self::from(error);
         if problem.status == StatusCode::SERVICE_UNAVAILABLE {
             problem.advice = "Some messages may already be changed. Go back and try again: repeating a change is safe.";
@@ -65,8 +65,10 @@ impl Problem {
 
 /// Turns the bare text with which axum refuses a form or an address into a page.
 pub(crate) async fn explain_rejection(response: Response) -> Response {
-    let (status, format) = (response.status(), response.headers().get(CONTENT_TYPE));
-    if !status.is_client_error() || !format.is_some_and(|format| format.as_bytes().starts_with(b"text/plain")) {
+    let (status, content_type) = (response.status(), response.headers().get(CONTENT_TYPE));
+    if !status.is_client_error()
+        || !content_type.is_some_and(|content_type| content_type.as_bytes().starts_with(b"text/plain"))
+    {
         return response;
     }
     let text = to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
@@ -92,7 +94,7 @@ pub(crate) async fn explain_rejection(response: Response) -> Response {
 }
 
 /// Answers requests for pages that do not exist.
-pub(crate) async fn no_page(Path(page): Path<String>) -> Problem {
+pub(crate) async fn not_found(Path(page): Path<String>) -> Problem {
     Problem {
         status: StatusCode::NOT_FOUND,
         title: "There is no such page".into(),

@@ -39,7 +39,7 @@ pub(crate) struct Recent<T>(Mutex<VecDeque<Entry<T>>>);
 
 struct Entry<T> {
     group: ConsumerGroup,
-    number: u64,
+    handle: u64,
     messages: usize,
     value: T,
 }
@@ -53,21 +53,21 @@ impl<T: Clone> Recent<T> {
             let Some(oldest) = entries.pop_front() else { break };
             total -= oldest.messages;
         }
-        let (group, number) = (group.clone(), Uuid::new_v4().as_u64_pair().1);
+        let (group, handle) = (group.clone(), Uuid::new_v4().as_u64_pair().1);
         entries.push_back(Entry {
             group,
-            number,
+            handle,
             messages,
             value,
         });
-        number
+        handle
     }
 
-    pub(crate) fn get(&self, group: &ConsumerGroup, number: u64) -> Option<T> {
+    pub(crate) fn get(&self, group: &ConsumerGroup, handle: u64) -> Option<T> {
         let entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let entry = entries
             .iter()
-            .find(|entry| entry.number == number && entry.group == *group);
+            .find(|entry| entry.handle == handle && entry.group == *group);
         entry.map(|entry| entry.value.clone())
     }
 }

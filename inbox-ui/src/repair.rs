@@ -16,13 +16,13 @@ use serde::de::IgnoredAny;
 
 use crate::app::App;
 use crate::html::{Page, hidden, short};
-use crate::message::Which;
-use crate::names::{link_to, page_of};
-use crate::patience::patiently;
+use crate::message::MessageQuery;
+use crate::names::{link_to, message_url};
+use crate::patience::with_long_timeout;
 use crate::problem::Problem;
 
 /// The largest form. Browsers send up to six bytes for one: `%0D%0A` for a line break.
-pub(crate) const MAX_FORM: usize = 6 * input::MAX_PAYLOAD + input::MAX_TEXT;
+pub(crate) const MAX_FORM_BYTES: usize = 6 * input::MAX_PAYLOAD + input::MAX_TEXT;
 
 #[derive(Deserialize)]
 pub(crate) struct Correction {
@@ -52,7 +52,7 @@ fn editable(payload: &str) -> Option<String> {
 
 impl Correction {
     fn read(form: &[u8]) -> Result<Self, Problem> {
-        let refused = |status, details| Problem {
+        let rejected = |status, details| Problem {
             status,
             title: "Nothing was changed".into(),
             details,
@@ -61,8 +61,9 @@ impl Correction {
         };
         // The parser would silently replace what is not UTF-8.
         let bytes: Vec<u8> = percent_decode(form).collect();
-        input::decode("the form", &bytes).map_err(|error| refused(StatusCode::BAD_REQUEST, error.to_string()))?;
-        serde_urlencoded::from_bytes(form).map_err(|error| refused(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()))
+        input::decode("the form", &bytes).map_err(|error| rejected(StatusCode::BAD_REQUEST, error.to_string()))?;
+        serde_urlencoded::from_bytes(form)
+            .map_err(|error| rejected(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()))
     }
 
     fn unchanged(message: &PendingMessage) -> Self {
@@ -80,8 +81,8 @@ impl Correction {
         if !self.base64 {
             let text = self.payload.replace("\r\n", "\n");
             // The form does not show a byte order mark, but the consumer may expect it.
-            let lacks_mark = previous.starts_with(UTF_8_MARK) && !text.is_empty() && !text.starts_with('\u{feff}');
-            return Ok([if lacks_mark { UTF_8_MARK } else { &[] }, text.as_bytes()].concat());
+            let needs_bom = previous.starts_with(UTF_8_MARK) && !text.is_empty() && !text.starts_with('\u{feff}');
+            return Ok([if needs_bom { UTF_8_MARK } else { &[] }, text.as_bytes()].concat());
         }
         let decoded = BASE64_STANDARD.decode(self.payload.replace(char::is_whitespace, ""));
         decoded.map_err(|error| Error::new(ErrorKind::InvalidInput, format!("the text is not Base64: {error}")))
@@ -92,7 +93,7 @@ impl Correction {
         let payload = self.bytes(&message.message.payload)?;
         // Compared with the original, so that a wrong repair can always be taken back.
         input::check_payload(&payload, message.original_payload().unwrap_or(&message.message.payload))?;
-        Ok(self.shown == revision(message) && patiently(inbox.repair(message, payload)).await?)
+        Ok(self.shown == revision(message) && with_long_timeout(inbox.repair(message, payload)).await?)
     }
 
     fn page(&self, message: &PendingMessage, problem: Option<&str>) -> Page {
@@ -103,7 +104,7 @@ impl Correction {
             @if message.is_scheduled() { p.state { "This message is scheduled for later. A correction runs it now." } }
             @if let Some(error) = message.error.lines().next() { p.error { (short(error)) } }
             @if let Some(problem) = problem { p.state.bad role="alert" { "Nothing was changed: " (problem) "." } }
-            form method="post" action=(page_of(message, "repair")) {
+            form method="post" action=(message_url(message, "repair")) {
                 (hidden(&[("shown", &self.shown), ("base64", &self.base64.to_string())]))
                 label {
                     span.quiet {
@@ -114,7 +115,7 @@ impl Correction {
                 }
                 div.buttons {
                     button.primary { "Retry with this payload" }
-                    a.button href=(page_of(message, "message")) { "Cancel" }
+                    a.button href=(message_url(message, "message")) { "Cancel" }
                 }
             }
         };
@@ -127,28 +128,28 @@ impl Correction {
 
 pub(crate) async fn form<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Query(which): Query<Which>,
+    Query(query): Query<MessageQuery>,
 ) -> Result<Page, Problem> {
-    let message = which.pending(&app).await?;
+    let message = query.pending(&app).await?;
     Ok(Correction::unchanged(&message).page(&message, None))
 }
 
 pub(crate) async fn repair<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Query(which): Query<Which>,
+    Query(query): Query<MessageQuery>,
     RawForm(form): RawForm,
 ) -> Result<Response, Problem> {
     let mut correction = Correction::read(&form)?;
-    let message = which
+    let message = query
         .pending(&app)
         .await
         .map_err(|problem| Problem { live: false, ..problem })?;
-    let inbox = app.inbox_of(&which.group)?;
+    let inbox = app.inbox_for(&query.group)?;
     let (status, problem) = match correction.apply(&inbox, &message).await {
         Ok(true) => {
             // If this fails, the numbers are only a little late.
-            let _ = app.in_time(app.recount(&inbox)).await;
-            return Ok(Redirect::to(&(page_of(&message, "message") + "&did=repair")).into_response());
+            let _ = app.with_timeout(app.refresh_counts(&inbox)).await;
+            return Ok(Redirect::to(&(message_url(&message, "message") + "&did=repair")).into_response());
         }
         Ok(false) => {
             correction.shown = revision(&message);
@@ -156,7 +157,7 @@ pub(crate) async fn repair<S: Upkeep + Pending>(
             (StatusCode::CONFLICT, problem.to_owned())
         }
         Err(error) if error.kind() == ErrorKind::InvalidInput => (StatusCode::BAD_REQUEST, error.to_string()),
-        Err(error) => return Err(Problem::of_change(error)),
+        Err(error) => return Err(Problem::from_change_error(error)),
     };
     // The operator keeps what they have typed.
     Ok((status, correction.page(&message, Some(&problem))).into_response())

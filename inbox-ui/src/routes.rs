@@ -16,9 +16,9 @@ use crate::problem::Problem;
 use crate::{change, download, group, groups, guard, holds, message, pause, problem, repair, search, timers};
 
 pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
-    let file = |format, text| get(async move || ([(CONTENT_TYPE, format)], text));
+    let file = |content_type, text| get(async move || ([(CONTENT_TYPE, content_type)], text));
     Router::new()
-        .route("/", get(start))
+        .route("/", get(index))
         .route("/groups", get(groups::groups))
         .route("/group", get(group::group))
         .route("/message", get(message::message))
@@ -34,7 +34,7 @@ pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
             file("text/javascript; charset=utf-8", include_str!("script.js")),
         )
         .route("/icon.svg", file("image/svg+xml", include_str!("icon.svg")))
-        .route("/{page}", get(problem::no_page))
+        .route("/{page}", get(problem::not_found))
         .with_state(Arc::new(app))
         .layer(middleware::map_response(problem::explain_rejection))
         .layer(middleware::from_fn(guard::protect))
@@ -44,7 +44,7 @@ pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
 fn changes<S: Upkeep + Pending>(mode: Mode) -> Router<Arc<App<S>>> {
     let repair = get(repair::form).post(repair::repair);
     let routes = change::routes()
-        .route("/repair", repair.layer(DefaultBodyLimit::max(repair::MAX_FORM)))
+        .route("/repair", repair.layer(DefaultBodyLimit::max(repair::MAX_FORM_BYTES)))
         .route("/request-timer", post(timers::request))
         .route("/pause-timers", post(pause::pause_timers))
         .route("/resume-timers", post(pause::resume_timers))
@@ -59,11 +59,11 @@ fn changes<S: Upkeep + Pending>(mode: Mode) -> Router<Arc<App<S>>> {
 
 /// Redirects to the first page. All pages are in the same folder, so that relative links work wherever the router is
 /// mounted.
-async fn start(OriginalUri(uri): OriginalUri) -> Redirect {
-    let folder = uri.path().rsplit('/').next().unwrap_or_default();
-    Redirect::to(&if folder.is_empty() {
+async fn index(OriginalUri(uri): OriginalUri) -> Redirect {
+    let segment = uri.path().rsplit('/').next().unwrap_or_default();
+    Redirect::to(&if segment.is_empty() {
         "groups".into()
     } else {
-        format!("./{folder}/groups")
+        format!("./{segment}/groups")
     })
 }

@@ -11,11 +11,11 @@ use inbox_core::{
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use crate::app::{App, FEW, Found, find};
+use crate::app::{App, Found, MAX_SCAN_ROWS, find};
 use crate::html::{Page, link, relative, short};
-use crate::message::reasons;
-use crate::names::page_of;
-use crate::patience::patiently;
+use crate::message::not_found_reasons;
+use crate::names::message_url;
+use crate::patience::with_long_timeout;
 use crate::problem::Problem;
 use crate::timers;
 
@@ -30,18 +30,18 @@ pub(crate) async fn search<S: Upkeep + Pending>(
     Query(search): Query<Search>,
 ) -> Result<Response, Problem> {
     input::ids(&search.id)?; // also if there is no group
-    let groups = app.names().await?;
+    let groups = app.group_names().await?;
     let mut found = Vec::new();
     for group in &groups {
-        if let Some(message) = find(&app, &app.inbox_of(group.as_str())?, &search.id).await? {
+        if let Some(message) = find(&app, &app.inbox_for(group.as_str())?, &search.id).await? {
             let link = link("message", &[("group", group.as_str()), ("id", &search.id)]);
             found.push((message, group.as_str(), link));
         }
     }
     if found.is_empty() {
         for group in &groups {
-            for message in named(&app.inbox_of(group.as_str())?, search.id.trim()).await? {
-                let link = page_of(&message, "message");
+            for message in find_by_original_id(&app.inbox_for(group.as_str())?, search.id.trim()).await? {
+                let link = message_url(&message, "message");
                 found.push((Found::Pending(Box::new(message)), group.as_str(), link));
             }
         }
@@ -75,7 +75,7 @@ pub(crate) async fn search<S: Upkeep + Pending>(
                     }
                 }
             }
-            (reasons(MessageId::new(search.id.trim())?))
+            (not_found_reasons(MessageId::new(search.id.trim())?))
         } @else {
             @if found.windows(2).any(|pair| pair[0].1 == pair[1].1) {
                 p { "Several messages have this id, such as CloudEvents of different sources:" }
@@ -103,9 +103,9 @@ async fn groups_with_timers<'g, S: Upkeep + Pending>(
 ) -> Result<Vec<&'g str>, Problem> {
     let mut found = Vec::new();
     for group in groups {
-        let inbox = app.inbox_of(group.as_str())?;
-        if app.in_time(timers::find(&inbox, text)).await?.is_some()
-            || patiently(inbox.search_timers(text, 0..0, timers::LOOKED_AT))
+        let inbox = app.inbox_for(group.as_str())?;
+        if app.with_timeout(timers::find(&inbox, text)).await?.is_some()
+            || with_long_timeout(inbox.search_timers(text, 0..0, timers::MAX_SCANNED_TIMERS))
                 .await?
                 .total
                 > 0
@@ -117,14 +117,14 @@ async fn groups_with_timers<'g, S: Upkeep + Pending>(
 }
 
 /// Finds the first pending messages to which producers gave this id, although the inbox has derived another one.
-async fn named<S: Pending>(inbox: &Inbox<S>, id: &str) -> Result<Vec<PendingMessage>> {
-    const MOST: u32 = 20;
+async fn find_by_original_id<S: Pending>(inbox: &Inbox<S>, id: &str) -> Result<Vec<PendingMessage>> {
+    const MAX_RESULTS: u32 = 20;
     // There is no index, and a misspelled id must not take minutes.
-    let counts = patiently(inbox.count_pending()).await?;
-    if counts.waiting + counts.dead + counts.discarded > FEW {
+    let counts = with_long_timeout(inbox.count_pending()).await?;
+    if counts.waiting + counts.dead + counts.discarded > MAX_SCAN_ROWS {
         return Ok(Vec::new());
     }
-    patiently(inbox.search(&PendingFilter::new().original_id(id), None, MOST)).await
+    with_long_timeout(inbox.search(&PendingFilter::new().original_id(id), None, MAX_RESULTS)).await
 }
 
 /// Shows what a group did with the message.

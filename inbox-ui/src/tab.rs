@@ -39,7 +39,7 @@ impl Tab {
     }
 
     /// Returns whether the tab is shown without messages. Most groups never have any in the others.
-    pub(crate) const fn is_common(self) -> bool {
+    pub(crate) const fn is_always_shown(self) -> bool {
         matches!(
             self,
             Self::State(PendingState::Dead | PendingState::Waiting | PendingState::Running)

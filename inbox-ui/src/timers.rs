@@ -15,18 +15,18 @@ use serde::Deserialize;
 use crate::app::App;
 use crate::html::{Page, absolute, count, hidden, link, number, short};
 use crate::options::Mode;
-use crate::patience::patiently;
+use crate::patience::with_long_timeout;
 use crate::pause;
 use crate::payload::PayloadText;
 use crate::problem::Problem;
 
-const SHOWN: usize = 50;
+const PAGE_SIZE: usize = 50;
 
 /// The list reads at most this many timers, so that the page stays fast with millions.
-pub(crate) const LOOKED_AT: usize = 10_000;
+pub(crate) const MAX_SCANNED_TIMERS: usize = 10_000;
 
 #[derive(Deserialize)]
-pub(crate) struct Which {
+pub(crate) struct TimersQuery {
     group: String,
     /// A whole name, or a part of some.
     #[serde(default)]
@@ -44,31 +44,33 @@ pub(crate) fn link_to(group: &str) -> Markup {
 
 pub(crate) async fn timers<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Query(Which {
+    Query(TimersQuery {
         group,
         name,
         skip,
         request,
-    }): Query<Which>,
+    }): Query<TimersQuery>,
 ) -> Result<Page, Problem> {
-    let (inbox, mode, skip) = (app.inbox_of(&group)?, app.options.mode, skip.min(LOOKED_AT));
+    let (inbox, mode, skip) = (app.inbox_for(&group)?, app.options.mode, skip.min(MAX_SCANNED_TIMERS));
     // The exact name is also found among millions.
-    let exact = app.in_time(find(&inbox, &name)).await?;
+    let exact = app.with_timeout(find(&inbox, &name)).await?;
     let mut found = match request {
         Some(_) if !name.is_empty() => TimerPage::default(),
-        _ => patiently(inbox.search_timers(&name, skip..skip + SHOWN, LOOKED_AT)).await?,
+        _ => with_long_timeout(inbox.search_timers(&name, skip..skip + PAGE_SIZE, MAX_SCANNED_TIMERS)).await?,
     };
     found.timers.retain(|timer| Some(timer) != exact.as_ref());
     let exact = exact.filter(|_| skip == 0);
-    let setting = match &exact {
-        Some(timer) if timer.schedule.is_none() => app.in_time(inbox.read_timer(&name)).await?,
+    let definition = match &exact {
+        Some(timer) if timer.schedule.is_none() => app.with_timeout(inbox.read_timer(&name)).await?,
         _ => None,
     };
     let timers: Vec<&TimerInfo> = exact.iter().chain(&found.timers).collect();
     let schedules = timers.iter().filter(|timer| timer.schedule.is_some());
     let schedules: Vec<&str> = schedules.map(|timer| timer.name.as_str()).collect();
-    let mut runs = patiently(inbox.schedule_runs(&schedules, LOOKED_AT)).await?.into_iter();
-    let pause = app.in_time(inbox.timers_paused_since()).await;
+    let mut runs = with_long_timeout(inbox.schedule_runs(&schedules, MAX_SCANNED_TIMERS))
+        .await?
+        .into_iter();
+    let pause = app.with_timeout(inbox.timers_paused_since()).await;
     let can_pause = mode == Mode::ReadWrite && matches!(pause, Ok(None)) && inbox.store().checkpoints().is_some();
     let content = html! {
         h1 { "Timers of " a href=(link("group", &[("name", &group)])) { (group) } }
@@ -89,10 +91,10 @@ pub(crate) async fn timers<S: Upkeep + Pending>(
             }
         }
         ul.rows {
-            @for (place, timer) in timers.iter().enumerate() {
+            @for (index, timer) in timers.iter().enumerate() {
                 @let runs = timer.schedule.as_ref().and_then(|_| runs.next());
                 li {
-                    (summary(&group, timer, runs.as_ref(), setting.as_ref().filter(|_| place == 0)))
+                    (summary(&group, timer, runs.as_ref(), definition.as_ref().filter(|_| index == 0)))
                     @if mode == Mode::ReadWrite { (buttons(&group, timer, request.filter(|_| exact.is_some()))) }
                 }
             }
@@ -117,12 +119,12 @@ fn pages(group: &str, name: &str, skip: usize, found: &TimerPage) -> Markup {
             &[("group", group), ("name", name), ("skip", &skip.to_string())],
         )
     };
-    let (total, end) = (found.total, found.total.min(skip + SHOWN));
+    let (total, end) = (found.total, found.total.min(skip + PAGE_SIZE));
     html! {
         @if skip < end { p.quiet { (number(skip as u64 + 1)) " to " (number(end as u64)) " of " (number(total as u64)) } }
         @if !found.is_complete {
             p.quiet {
-                "This list covers the " (number(LOOKED_AT as u64)) " that were set first. Find others by their whole name, or "
+                "This list covers the " (number(MAX_SCANNED_TIMERS as u64)) " that were set first. Find others by their whole name, or "
                 "with the command " code { "inbox timers" } "."
             }
         }
@@ -135,7 +137,7 @@ fn pages(group: &str, name: &str, skip: usize, found: &TimerPage) -> Markup {
     }
 }
 
-fn how_runs_fare(group: &str, schedule: &TimerInfo, runs: &ScheduleRuns) -> Markup {
+fn run_status(group: &str, schedule: &TimerInfo, runs: &ScheduleRuns) -> Markup {
     let dead_letters = link(
         "group",
         &[("name", group), ("state", "dead"), ("subject", &schedule.name)],
@@ -161,7 +163,7 @@ fn payload(timer: &Timer) -> Markup {
     }
 }
 
-fn summary(group: &str, timer: &TimerInfo, runs: Option<&ScheduleRuns>, setting: Option<&Timer>) -> Markup {
+fn summary(group: &str, timer: &TimerInfo, runs: Option<&ScheduleRuns>, definition: Option<&Timer>) -> Markup {
     html! {
         div {
             p {
@@ -169,8 +171,8 @@ fn summary(group: &str, timer: &TimerInfo, runs: Option<&ScheduleRuns>, setting:
                 " " span.quiet { (short(timer.schedule.as_ref().unwrap_or(&timer.subject))) }
             }
             p { @if timer.next < SystemTime::now() { b.bad { "Due since" } } @else { "Next" } " " (absolute(timer.next)) }
-            @if let Some(runs) = runs { (how_runs_fare(group, timer, runs)) }
-            @if let Some(setting) = setting { (payload(setting)) }
+            @if let Some(runs) = runs { (run_status(group, timer, runs)) }
+            @if let Some(definition) = definition { (payload(definition)) }
             @if let Some(request) = timer.request {
                 p role="status" { "Requested: " (label(timer, request)) ". A consumer of the group carries this out." }
             } @else if !timer.error.is_empty() {
@@ -212,7 +214,7 @@ const fn label(timer: &TimerInfo, request: TimerRequest) -> &'static str {
 }
 
 #[derive(Deserialize)]
-pub(crate) struct Change {
+pub(crate) struct TimerRequestForm {
     group: String,
     name: String,
     request: TimerRequest,
@@ -220,11 +222,11 @@ pub(crate) struct Change {
 
 pub(crate) async fn request<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Form(Change { group, name, request }): Form<Change>,
+    Form(TimerRequestForm { group, name, request }): Form<TimerRequestForm>,
 ) -> Result<Redirect, Problem> {
-    let inbox = app.inbox_of(&group)?;
+    let inbox = app.inbox_for(&group)?;
     if app
-        .in_time(inbox.request_timer(&name, request))
+        .with_timeout(inbox.request_timer(&name, request))
         .await
         .map_err(failed)?
         .is_none()
@@ -244,7 +246,7 @@ pub(crate) async fn request<S: Upkeep + Pending>(
 
 fn failed(error: Error) -> Problem {
     let is_retryable = error.is_retryable();
-    let mut problem = Problem::of_change(error);
+    let mut problem = Problem::from_change_error(error);
     if is_retryable {
         problem.advice =
             "The request may be stored. Look at the timer before you repeat it, or a schedule may run twice.";

@@ -6,17 +6,17 @@ use maud::{Markup, html};
 use super::target::Target;
 use crate::filter::Filter;
 use crate::html::number;
-use crate::names::{id_of, name_of};
+use crate::names::{display_name, link_id};
 use crate::tab::Tab;
 
 pub(super) const CHANGES: [PendingChange; 3] = [PendingChange::Retry, PendingChange::Restore, PendingChange::Discard];
 
-/// Returns the label of a button. `what` is empty, or begins with a space. A scheduled message has had no try to repeat.
-pub(super) fn label(change: PendingChange, filter: &Filter, what: &str) -> String {
+/// Returns the label of a button. `object` is empty, or begins with a space. A scheduled message has had no try to repeat.
+pub(super) fn label(change: PendingChange, filter: &Filter, object: &str) -> String {
     if change == PendingChange::Retry && filter.is_scheduled() {
-        format!("Run{what} now")
+        format!("Run{object} now")
     } else {
-        format!("{}{what}", verb(change))
+        format!("{}{object}", verb(change))
     }
 }
 
@@ -32,9 +32,9 @@ fn changes_from(state: PendingState) -> impl Iterator<Item = PendingChange> {
     CHANGES.into_iter().filter(move |change| change.starts_from(state))
 }
 
-/// Shows the buttons for `amount` messages in this state. `about` describes the messages to screen readers. If the
+/// Shows the buttons for `amount` messages in this state. `description` describes the messages to screen readers. If the
 /// messages are poison, a retry probably does not help.
-pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, about: &str, is_poison: bool) -> Markup {
+pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, description: &str, is_poison: bool) -> Markup {
     // If the form cannot say exactly which messages were counted, a confirmation counts them again.
     // It also warns before many messages run early.
     let is_exact = target.shown.is_some() && !target.filter.is_scheduled() || !target.messages.is_empty();
@@ -50,17 +50,17 @@ pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, about: 
                 @if change == PendingChange::Discard {
                     form action="discard" {
                         (target.inputs())
-                        button.quiet aria-label={ "Discard: " (about) } { "Discard…" }
+                        button.quiet aria-label={ "Discard: " (description) } { "Discard…" }
                     }
                 } @else if is_exact {
                     form method="post" action=(change.as_str()) {
                         (target.inputs())
-                        button.quiet[is_poison] aria-label={ (label) ": " (about) } { (label) }
+                        button.quiet[is_poison] aria-label={ (label) ": " (description) } { (label) }
                     }
                 } @else {
                     form action={ "confirm-" (change.as_str()) } {
                         (target.inputs())
-                        button.quiet[is_poison] aria-label={ (label) ": " (about) } { (label) "…" }
+                        button.quiet[is_poison] aria-label={ (label) ": " (description) } { (label) "…" }
                     }
                 }
             }
@@ -69,17 +69,17 @@ pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, about: 
 }
 
 /// Shows the buttons for one message.
-pub(crate) fn buttons_of(message: &PendingMessage, back: &str) -> Markup {
+pub(crate) fn message_buttons(message: &PendingMessage, back: &str) -> Markup {
     let target = Target {
-        messages: vec![id_of(message)],
-        ..in_tab(message.group.as_str(), Tab::of(message), back)
+        messages: vec![link_id(message)],
+        ..tab_target(message.group.as_str(), Tab::of(message), back)
     };
-    buttons(&target, message.state, 1, &name_of(message), message.is_poison())
+    buttons(&target, message.state, 1, &display_name(message), message.is_poison())
 }
 
 /// Shows the form `selected`, to which the checkboxes of a list belong.
-pub(crate) fn buttons_of_selected(group: &str, tab: Tab, back: &str) -> Markup {
-    let target = in_tab(group, tab, back);
+pub(crate) fn selection_buttons(group: &str, tab: Tab, back: &str) -> Markup {
+    let target = tab_target(group, tab, back);
     html! {
         form #selected .buttons method="post" {
             (target.inputs())
@@ -94,7 +94,7 @@ pub(crate) fn buttons_of_selected(group: &str, tab: Tab, back: &str) -> Markup {
     }
 }
 
-pub(super) fn in_tab(group: &str, tab: Tab, back: &str) -> Target {
+pub(super) fn tab_target(group: &str, tab: Tab, back: &str) -> Target {
     Target {
         group: group.into(),
         filter: Filter::default().with_tab(tab),

@@ -12,7 +12,7 @@ use crate::html::{Page, count, number};
 use crate::names::link_to;
 
 /// The number of messages to name.
-const NAMED: usize = 10;
+const MAX_LISTED: usize = 10;
 
 pub(super) async fn page<S: Pending>(
     app: &App<S>,
@@ -29,9 +29,9 @@ pub(super) async fn page<S: Pending>(
             ..Page::new(title, content)
         });
     }
-    let mut named = Vec::new();
-    for id in selection.ids().into_iter().take(NAMED) {
-        named.extend(app.in_time(inbox.find_pending(id)).await?.as_ref().map(link_to));
+    let mut links = Vec::new();
+    for id in selection.ids().into_iter().take(MAX_LISTED) {
+        links.extend(app.with_timeout(inbox.find_pending(id)).await?.as_ref().map(link_to));
     }
     let (amount, risky) = (selection.len(), selection.may_have_effects());
     let (has_waiting, has_blocking) = (selection.count_waiting() > 0, selection.count_blocking() > 0);
@@ -49,8 +49,8 @@ pub(super) async fn page<S: Pending>(
             (target.filter.description())
             dt { "Messages" }
             dd {
-                @for (index, link) in named.iter().enumerate() { @if index > 0 { ", " } (link) }
-                @if amount > NAMED { " and " (number((amount - NAMED) as u64)) " more" }
+                @for (index, link) in links.iter().enumerate() { @if index > 0 { ", " } (link) }
+                @if amount > MAX_LISTED { " and " (number((amount - MAX_LISTED) as u64)) " more" }
             }
         }
         form method="post" action=(change.as_str()) {

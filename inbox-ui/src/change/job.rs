@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tracing::Instrument;
 
 use crate::app::App;
-use crate::patience::patiently;
+use crate::patience::with_long_timeout;
 use crate::recent::{Job, Stage};
 
 /// Starts a change. The channel is closed when it has ended, and the shared counts are up to date.
@@ -33,7 +33,7 @@ pub(super) fn start<S: Upkeep + Pending>(
         };
         job.send_modify(|job| job.stage = stage);
         // If this fails, the numbers are only a little late.
-        let _ = app.recount(&inbox).await;
+        let _ = app.refresh_counts(&inbox).await;
     };
     // The span of the service's authentication can say who made the change.
     tokio::spawn(task.in_current_span());
@@ -57,7 +57,7 @@ async fn apply<S: Pending>(
     });
     loop {
         tokio::select! {
-            changed = patiently(&mut applied) => return changed,
+            changed = with_long_timeout(&mut applied) => return changed,
             _ = batches.changed() => {}
         }
     }

@@ -18,7 +18,7 @@ use inbox_core::{Inbox, Pending, PendingChange, Result, Upkeep};
 use maud::html;
 use tokio::time::timeout;
 
-pub(crate) use self::buttons::{buttons, buttons_of, buttons_of_selected};
+pub(crate) use self::buttons::{buttons, message_buttons, selection_buttons};
 pub(crate) use self::notice::Notice;
 pub(crate) use self::target::Target;
 use crate::app::App;
@@ -27,29 +27,35 @@ use crate::problem::Problem;
 use crate::recent::Stage;
 
 /// If a change takes longer than this, the page shows its progress.
-const PATIENCE: Duration = Duration::from_secs(3);
+const INLINE_WAIT: Duration = Duration::from_secs(3);
 
 pub(crate) fn routes<S: Upkeep + Pending>() -> Router<Arc<App<S>>> {
-    let asks = |change| get(move |State(app), target| ask::<S>(app, change, target));
-    let applies = |change| {
+    let confirm_route = |change| get(move |State(app), target| confirmation::<S>(app, change, target));
+    let apply_route = |change| {
         post(move |State(app): State<Arc<App<S>>>, target: Target| async move {
-            let inbox = app.inbox_of(&target.group)?;
-            apply(app, inbox, change, target).await.map_err(Problem::of_change)
+            let inbox = app.inbox_for(&target.group)?;
+            apply(app, inbox, change, target)
+                .await
+                .map_err(Problem::from_change_error)
         })
     };
     Router::new()
         .route(
             "/discard",
-            asks(PendingChange::Discard).merge(applies(PendingChange::Discard)),
+            confirm_route(PendingChange::Discard).merge(apply_route(PendingChange::Discard)),
         )
-        .route("/confirm-retry", asks(PendingChange::Retry))
-        .route("/retry", applies(PendingChange::Retry))
-        .route("/confirm-restore", asks(PendingChange::Restore))
-        .route("/restore", applies(PendingChange::Restore))
+        .route("/confirm-retry", confirm_route(PendingChange::Retry))
+        .route("/retry", apply_route(PendingChange::Retry))
+        .route("/confirm-restore", confirm_route(PendingChange::Restore))
+        .route("/restore", apply_route(PendingChange::Restore))
 }
 
-async fn ask<S: Upkeep + Pending>(app: Arc<App<S>>, change: PendingChange, target: Target) -> Result<Page, Problem> {
-    let inbox = app.inbox_of(&target.group)?;
+async fn confirmation<S: Upkeep + Pending>(
+    app: Arc<App<S>>,
+    change: PendingChange,
+    target: Target,
+) -> Result<Page, Problem> {
+    let inbox = app.inbox_for(&target.group)?;
     let selection = target.select(&app, &inbox).await?;
     Ok(confirm::page(&app, &inbox, change, target, selection).await?)
 }
@@ -62,15 +68,15 @@ async fn apply<S: Upkeep + Pending>(
 ) -> Result<Response> {
     let confirmed = target
         .confirmed
-        .and_then(|number| app.selections.get(inbox.group(), number));
+        .and_then(|handle| app.selections.get(inbox.group(), handle));
     let mut selection = match confirmed {
         Some(selection) => Arc::unwrap_or_clone(selection),
         None => target.select(&app, &inbox).await?,
     };
     let is_different = target.shown.is_some_and(|shown| shown != selection.snapshot());
     // Scripts send no state. They cannot answer a question, so their retry just leaves such messages out.
-    let may_ask = !target.filter.state.is_empty() && target.confirmed.is_none();
-    if is_different || may_ask && change == PendingChange::Retry && selection.may_have_effects() > 0 {
+    let can_confirm = !target.filter.state.is_empty() && target.confirmed.is_none();
+    if is_different || can_confirm && change == PendingChange::Retry && selection.may_have_effects() > 0 {
         let mut page = confirm::page(&app, &inbox, change, target, selection).await?;
         page.notice =
             is_different.then(|| html! { p { "Nothing was changed, because the list is no longer as it was shown." } });
@@ -81,11 +87,11 @@ async fn apply<S: Upkeep + Pending>(
     }
 
     let mut progress = job::start(Arc::clone(&app), inbox.clone(), change, selection);
-    let number = app.jobs.add(inbox.group(), 0, progress.clone());
-    let _ = timeout(PATIENCE, async { while progress.changed().await.is_ok() {} }).await;
+    let handle = app.jobs.add(inbox.group(), 0, progress.clone());
+    let _ = timeout(INLINE_WAIT, async { while progress.changed().await.is_ok() {} }).await;
     let job = progress.borrow().clone();
     match job.stage {
         Stage::Failed(error) => Err(error),
-        _ => Ok(Redirect::to(&notice::link_for(&target, change, &job, number)).into_response()),
+        _ => Ok(Redirect::to(&notice::link_for(&target, change, &job, handle)).into_response()),
     }
 }

@@ -4,11 +4,11 @@ use inbox_core::{Inbox, Pending, PendingChange, PendingState, Result, Selection,
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use super::buttons::{CHANGES, in_tab};
+use super::buttons::{CHANGES, tab_target};
 use super::target::{MAX_IDS, Target};
 use crate::app::App;
 use crate::html::{count, link, number};
-use crate::patience::patiently;
+use crate::patience::with_long_timeout;
 use crate::recent::{Job, Stage};
 use crate::tab::Tab;
 
@@ -26,7 +26,7 @@ pub(crate) struct Notice {
 }
 
 /// Returns the link that shows the notice for a job.
-pub(super) fn link_for(target: &Target, change: PendingChange, job: &Job, number: u64) -> String {
+pub(super) fn link_for(target: &Target, change: PendingChange, job: &Job, handle: u64) -> String {
     let (back, is_done) = (target.back(), matches!(job.stage, Stage::Done(_)));
     let mut fields = vec![("did", change.as_str().to_owned())];
     fields.extend(is_done.then(|| ("changed", job.changed.to_string())));
@@ -34,9 +34,9 @@ pub(super) fn link_for(target: &Target, change: PendingChange, job: &Job, number
         fields.push(("which", id.clone()));
     }
     if change == PendingChange::Retry {
-        fields.push(("retry", number.to_string()));
+        fields.push(("retry", handle.to_string()));
     } else if !is_done || target.shown.is_some() || target.discarded_from.is_some() {
-        fields.push(("job", number.to_string()));
+        fields.push(("job", handle.to_string()));
     }
     form_urlencoded::Serializer::for_suffix(back, 0)
         .extend_pairs(fields)
@@ -50,7 +50,7 @@ impl Notice {
         let Some(change) = CHANGES.into_iter().find(|change| change.as_str() == did) else {
             return Ok((did == "repair").then(|| html! { p { "Corrected the payload, and retried the message." } }));
         };
-        let job = self.job.and_then(|number| app.jobs.get(inbox.group(), number));
+        let job = self.job.and_then(|handle| app.jobs.get(inbox.group(), handle));
         let Some(job) = job.map(|job| job.borrow().clone()) else {
             return Ok(Some(html! {
                 @if let Some(changed) = self.changed {
@@ -62,7 +62,7 @@ impl Notice {
         };
         let so_far = format!(
             "{} {} of {}",
-            past(change),
+            past_tense(change),
             number(job.changed),
             count(job.selected, "message")
         );
@@ -81,7 +81,7 @@ impl Notice {
                     .get(inbox.group(), *entry)
                     .filter(|changed| !changed.is_empty());
                 let outcome = match changed.as_ref().filter(|_| change == PendingChange::Retry) {
-                    Some(changed) => Some(patiently(inbox.retry_outcome(&changed.ids())).await?),
+                    Some(changed) => Some(with_long_timeout(inbox.retry_outcome(&changed.ids())).await?),
                     None => None,
                 };
                 let restored = changed.as_ref().filter(|_| change == PendingChange::Restore);
@@ -94,7 +94,7 @@ impl Notice {
                         shown: snapshot_for_form(&changed),
                         confirmed: Some(*entry),
                         discarded_from: earlier_state(&changed),
-                        ..in_tab(group, Tab::State(PendingState::Discarded), here)
+                        ..tab_target(group, Tab::State(PendingState::Discarded), here)
                     });
                 html! {
                     p {
@@ -151,11 +151,11 @@ fn result(change: PendingChange, changed: u64) -> String {
     let messages = count(changed, "message");
     match changed {
         0 => "Nothing changed: the messages are no longer as they were shown".into(),
-        _ => format!("{} {messages}", past(change)),
+        _ => format!("{} {messages}", past_tense(change)),
     }
 }
 
-const fn past(change: PendingChange) -> &'static str {
+const fn past_tense(change: PendingChange) -> &'static str {
     match change {
         PendingChange::Retry => "Retried",
         PendingChange::Discard => "Discarded",

@@ -10,7 +10,7 @@ use maud::{Markup, html};
 use crate::app::App;
 use crate::filter::Filter;
 use crate::html::{hidden, link};
-use crate::patience::patiently;
+use crate::patience::with_long_timeout;
 use crate::problem::Problem;
 
 /// The most ids in one form.
@@ -80,15 +80,15 @@ impl Target {
             @if self.all { (hidden(&[("all", "matching")])) }
             @if let Some(shown) = self.shown { (hidden(&[("shown", &shown.to_string())])) }
             @if let Some(state) = self.discarded_from { (hidden(&[("to", state.as_str())])) }
-            @if let Some(number) = self.confirmed { (hidden(&[("confirmed", &number.to_string())])) }
+            @if let Some(handle) = self.confirmed { (hidden(&[("confirmed", &handle.to_string())])) }
         }
     }
 
     /// Returns a link to the page with the button. It cannot lead to another website, whatever the form contains.
     pub(super) fn back(&self) -> String {
-        let is_own = ["group?", "message?"].iter().any(|page| self.back.starts_with(page));
+        let is_internal = ["group?", "message?"].iter().any(|page| self.back.starts_with(page));
         // A redirect to other characters would fail after the change.
-        if is_own && self.back.bytes().all(|byte| byte.is_ascii_graphic()) {
+        if is_internal && self.back.bytes().all(|byte| byte.is_ascii_graphic()) {
             self.back.clone()
         } else {
             link("group", &[("name", &self.group)])
@@ -115,7 +115,7 @@ impl Target {
             };
             // A scheduled message would run early after a retry, and also after a discard that is undone.
             let filter = filter.scheduled(self.filter.is_scheduled());
-            let selection = patiently(inbox.select(&filter)).await?;
+            let selection = with_long_timeout(inbox.select(&filter)).await?;
             return Ok(match self.shown {
                 Some(shown) => selection.up_to(shown),
                 None => selection,
@@ -123,7 +123,7 @@ impl Target {
         }
         let mut messages = Vec::new();
         for id in &self.messages {
-            let found = app.in_time(inbox.find_pending(MessageId::new(id)?)).await?;
+            let found = app.with_timeout(inbox.find_pending(MessageId::new(id)?)).await?;
             if let Some(mut found) = found.filter(|found| !has_state || filter.states.contains(&found.state)) {
                 found.message.payload = Vec::new(); // it can be large
                 messages.push(found);

@@ -7,10 +7,10 @@ use maud::{Markup, html};
 use crate::html::{count, number, relative, short};
 
 /// The number of checkpoints to show.
-const CHECKPOINTS: usize = 50;
+const MAX_CHECKPOINTS: usize = 50;
 
 /// The number of ranges to show of each.
-const RANGES: usize = 3;
+const MAX_RANGES: usize = 3;
 
 pub(super) fn section(checkpoints: Result<Vec<Checkpoint>>) -> Markup {
     let content = match checkpoints {
@@ -22,11 +22,11 @@ pub(super) fn section(checkpoints: Result<Vec<Checkpoint>>) -> Markup {
 }
 
 fn table(mut checkpoints: Vec<Checkpoint>) -> Markup {
-    let left_out = checkpoints.len().saturating_sub(CHECKPOINTS);
+    let left_out = checkpoints.len().saturating_sub(MAX_CHECKPOINTS);
     if left_out > 0 {
         // The oldest open ones may need attention.
-        checkpoints.sort_by_key(|one| (!one.is_open || one.is_released, one.complete_at));
-        checkpoints.truncate(CHECKPOINTS);
+        checkpoints.sort_by_key(|checkpoint| (!checkpoint.is_open || checkpoint.is_released, checkpoint.complete_at));
+        checkpoints.truncate(MAX_CHECKPOINTS);
     }
     html! {
         p.quiet {
@@ -55,7 +55,7 @@ fn table(mut checkpoints: Vec<Checkpoint>) -> Markup {
 
 fn row(checkpoint: &Checkpoint) -> Markup {
     let ranges = checkpoint.finished.iter().count();
-    let earlier = ranges.saturating_sub(RANGES);
+    let earlier = ranges.saturating_sub(MAX_RANGES);
     html! {
         tr {
             th scope="row" { (short(&checkpoint.partition)) p.quiet { (short(&checkpoint.subscription)) } }

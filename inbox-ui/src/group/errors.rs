@@ -9,16 +9,22 @@ use crate::filter::Filter;
 use crate::html::{count, relative};
 
 /// The number of errors to show.
-const ERRORS: usize = 20;
+const MAX_ERRORS: usize = 20;
 
 pub(super) fn section(errors: &ErrorGroups, view: &View) -> Markup {
-    let left_out = errors.left_out + errors.groups.iter().skip(ERRORS).map(|error| error.count).sum::<u64>();
+    let left_out = errors.left_out
+        + errors
+            .groups
+            .iter()
+            .skip(MAX_ERRORS)
+            .map(|error| error.count)
+            .sum::<u64>();
     html! {
         @if !errors.groups.is_empty() || left_out > 0 {
             section #errors {
                 h2 { "Errors" }
                 p.quiet { "Fix the cause, then retry. Nothing is lost: the messages stay until somebody retries or discards them." }
-                ul.rows { @for error in errors.groups.iter().take(ERRORS) { (row(error, view)) } }
+                ul.rows { @for error in errors.groups.iter().take(MAX_ERRORS) { (row(error, view)) } }
                 @if left_out > 0 {
                     p { "Not shown here: " (count(left_out, "message")) " with rarer errors. Use the filter to find them." }
                 }

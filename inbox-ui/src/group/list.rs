@@ -10,15 +10,15 @@ use maud::{Markup, html};
 
 use super::view::{Total, View};
 use crate::blocked;
-use crate::change::{buttons, buttons_of, buttons_of_selected};
+use crate::change::{buttons, message_buttons, selection_buttons};
 use crate::filter::Filter;
 use crate::html::{count, relative, short};
-use crate::names::{link_to, name_of};
-use crate::patience::patiently;
+use crate::names::{display_name, link_to};
+use crate::patience::with_long_timeout;
 use crate::tab::Tab;
 
 /// The number of messages on a page.
-const PAGE: u16 = 50;
+const PAGE_SIZE: u16 = 50;
 
 pub(super) async fn section<S: Pending>(
     inbox: &Inbox<S>,
@@ -26,10 +26,10 @@ pub(super) async fn section<S: Pending>(
     filter: &PendingFilter,
     total: Total,
 ) -> Result<Markup> {
-    let after = view.after.as_deref().and_then(|text| from_position(inbox, text));
-    let mut messages = patiently(inbox.search(filter, after.as_ref(), (PAGE + 1).into())).await?;
-    let has_more = messages.len() > PAGE.into();
-    messages.truncate(PAGE.into());
+    let after = view.after.as_deref().and_then(|text| from_cursor(inbox, text));
+    let mut messages = with_long_timeout(inbox.search(filter, after.as_ref(), (PAGE_SIZE + 1).into())).await?;
+    let has_more = messages.len() > PAGE_SIZE.into();
+    messages.truncate(PAGE_SIZE.into());
     let (here, is_filtered) = (view.link(), view.filter.is_search() || view.filter.error.is_some());
     let title = count(total.count, if is_filtered { "matching message" } else { "message" });
     let title = if total.is_upper_bound {
@@ -48,13 +48,13 @@ pub(super) async fn section<S: Pending>(
                 }
             }
             @if messages.is_empty() {
-                p.quiet { @if is_filtered { "Messages in the other states may match." } @else { (nothing(view.tab)) } }
+                p.quiet { @if is_filtered { "Messages in the other states may match." } @else { (empty_text(view.tab)) } }
             }
             ul.rows.messages {
                 @if view.has_buttons() && !messages.is_empty() && PendingChange::Retry.starts_from(view.tab.state()) {
                     li #selection {
                         div { label.scripted { input #page type="checkbox"; span.quiet { "Select this page" } } }
-                        (buttons_of_selected(&view.group, view.tab, &here))
+                        (selection_buttons(&view.group, view.tab, &here))
                     }
                 }
                 @for message in &messages { (row(message, view, &here)) }
@@ -63,7 +63,7 @@ pub(super) async fn section<S: Pending>(
                 nav.pages aria-label="Pages" {
                     @if view.after.is_some() { a href=(view.first_page(&view.filter)) { "First page" } }
                     @if let Some(last) = messages.last().filter(|_| has_more) {
-                        a rel="next" href=(view.page_after(&position(last))) { "Next page" }
+                        a rel="next" href=(view.page_after(&to_cursor(last))) { "Next page" }
                     }
                 }
             }
@@ -71,7 +71,7 @@ pub(super) async fn section<S: Pending>(
     })
 }
 
-const fn nothing(tab: Tab) -> &'static str {
+const fn empty_text(tab: Tab) -> &'static str {
     match tab.state() {
         _ if matches!(tab, Tab::Scheduled) => "No messages are scheduled for later.",
         PendingState::Dead => "No dead letters.",
@@ -89,7 +89,7 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
             @if view.has_buttons() && PendingChange::Retry.applies_to(message) {
                 // Without `autocomplete`, a reload could restore the tick to the message that has moved to this row.
                 input type="checkbox" form="selected" name="message" value=(message.message.id) autocomplete="off"
-                    aria-label={ "Select " (name_of(message)) };
+                    aria-label={ "Select " (display_name(message)) };
             }
             div {
                 (link_to(message)) " "
@@ -103,21 +103,21 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
                 } @else if let Some(key) = message.ordering_key.as_ref().filter(|_| !message.is_scheduled()) {
                     p { "Waits for earlier messages with the ordering key " (short(key)) }
                 }
-                (blocked::mark(message))
+                (blocked::blocking_notice(message))
             }
-            @if view.has_buttons() { (buttons_of(message, here)) }
+            @if view.has_buttons() { (message_buttons(message, here)) }
         }
     }
 }
 
 /// Converts the position of a message in a list to text for a link.
-fn position(message: &PendingMessage) -> String {
+fn to_cursor(message: &PendingMessage) -> String {
     let time = to_ticks(message.created_at, Duration::from_nanos(1));
     format!("{time}.{}", message.message.id)
 }
 
-/// Parses the text of [`position`]. The message has only the fields that [`Inbox::search`] needs.
-fn from_position<S: Pending>(inbox: &Inbox<S>, text: &str) -> Option<PendingMessage> {
+/// Parses the text of [`to_cursor`]. The message has only the fields that [`Inbox::search`] needs.
+fn from_cursor<S: Pending>(inbox: &Inbox<S>, text: &str) -> Option<PendingMessage> {
     let (time, id) = text.split_once('.')?;
     let message = Message::new(MessageId::new(id).ok()?, []);
     let mut message = PendingMessage::new(inbox.group().clone(), message, PendingState::Dead);

@@ -14,20 +14,20 @@ use maud::{Markup, html};
 use serde::Deserialize;
 
 use self::view::{Total, View};
-use crate::app::{self, App, Group};
+use crate::app::{self, App, GroupSummary};
 use crate::change::Notice;
 use crate::chart::{chart, failure_rate, rate};
 use crate::filter::Filter;
 use crate::groups::done;
 use crate::html::{Page, number, relative, short};
 use crate::options::Mode;
-use crate::patience::patiently;
+use crate::patience::with_long_timeout;
 use crate::problem::Problem;
 use crate::tab::Tab;
 use crate::{blocked, pause, timers};
 
 #[derive(Deserialize)]
-pub(crate) struct Options {
+pub(crate) struct GroupQuery {
     #[serde(default)]
     name: String,
     after: Option<String>,
@@ -35,32 +35,32 @@ pub(crate) struct Options {
 
 pub(crate) async fn group<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
-    Query(options): Query<Options>,
+    Query(query): Query<GroupQuery>,
     Query(filter): Query<Filter>,
     Query(notice): Query<Notice>,
 ) -> Result<Page, Problem> {
-    let inbox = app.inbox_of(&options.name)?;
+    let inbox = app.inbox_for(&query.name)?;
     let groups = app.groups().await?;
-    let checkpoints = app.in_time(inbox.checkpoints()).await;
+    let checkpoints = app.with_timeout(inbox.checkpoints()).await;
     // Not from the shared counts, because another process may just have changed it.
-    let pause = app.in_time(inbox.paused_since()).await;
+    let pause = app.with_timeout(inbox.paused_since()).await;
     let is_paused = matches!(pause, Ok(Some(_)));
     let group = match groups.into_iter().find(|group| group.stats.group == *inbox.group()) {
         Some(group) => group,
         // The store lists only groups with messages.
         None if is_paused || checkpoints.as_ref().is_ok_and(|all| !all.is_empty()) => {
-            patiently(Group::count(&inbox)).await?
+            with_long_timeout(GroupSummary::load(&inbox)).await?
         }
-        None => return Err(Problem::unknown_group(options.name)),
+        None => return Err(Problem::unknown_group(query.name)),
     };
-    let tab = filter.tab().unwrap_or_else(|| most_important(&group));
+    let tab = filter.tab().unwrap_or_else(|| default_tab(&group));
     let filter = filter.with_tab(tab);
     let parsed = filter.parse();
     let view = View {
-        group: options.name,
+        group: query.name,
         tab,
         filter: filter.shortened(),
-        after: options.after.as_deref().map(short),
+        after: query.after.as_deref().map(short),
         mode: app.options.mode,
     };
     let (status, results) = match parsed {
@@ -74,8 +74,8 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     // If the store fails, the rest of the page says so.
     let (timers_pause, holds) = match pause {
         Ok(_) => (
-            app.in_time(inbox.timers_paused_since()).await,
-            app.in_time(inbox.holds()).await,
+            app.with_timeout(inbox.timers_paused_since()).await,
+            app.with_timeout(inbox.holds()).await,
         ),
         Err(_) => (Ok(None), Ok(Vec::new())),
     };
@@ -97,13 +97,18 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     })
 }
 
-async fn results<S: Pending>(inbox: &Inbox<S>, group: &Group, view: &View, filter: &PendingFilter) -> Result<Markup> {
+async fn results<S: Pending>(
+    inbox: &Inbox<S>,
+    group: &GroupSummary,
+    view: &View,
+    filter: &PendingFilter,
+) -> Result<Markup> {
     let errors = matching_errors(inbox, group, view, filter).await?;
     let total = if let Some(errors) = &errors {
         Total::of(errors)
     } else {
         Total {
-            count: group.amount(view.tab).unwrap_or(group.stats.pending.waiting),
+            count: group.tab_count(view.tab).unwrap_or(group.stats.pending.waiting),
             is_upper_bound: view.tab.state() == PendingState::Waiting && group.scheduled.is_none(),
             shown: None,
         }
@@ -121,27 +126,27 @@ async fn results<S: Pending>(inbox: &Inbox<S>, group: &Group, view: &View, filte
 /// state is needed.
 async fn matching_errors<S: Pending>(
     inbox: &Inbox<S>,
-    group: &Group,
+    group: &GroupSummary,
     view: &View,
     filter: &PendingFilter,
 ) -> Result<Option<ErrorGroups>> {
-    let (mut shared, is_dead) = (group.errors.clone(), view.tab == Tab::DEAD);
+    let (mut cached, is_dead) = (group.errors.clone(), view.tab == Tab::DEAD);
     match (view.filter.is_search(), &filter.error_group) {
-        (false, None) => Ok(is_dead.then_some(shared)),
-        (false, Some(only)) if is_dead && shared.left_out == 0 => {
-            shared
+        (false, None) => Ok(is_dead.then_some(cached)),
+        (false, Some(only)) if is_dead && cached.left_out == 0 => {
+            cached
                 .groups
                 .retain(|error| error.pattern == *only || input::printable(&error.pattern) == *only);
-            if shared.groups.is_empty() {
-                shared = app::errors(inbox, filter).await?; // the link may have the pattern of an earlier version
+            if cached.groups.is_empty() {
+                cached = app::errors(inbox, filter).await?; // the link may have the pattern of an earlier version
             }
-            Ok(Some(shared))
+            Ok(Some(cached))
         }
         _ => app::errors(inbox, filter).await.map(Some),
     }
 }
 
-fn tabs(group: &Group, view: &View, has_timers: bool) -> Markup {
+fn tabs(group: &GroupSummary, view: &View, has_timers: bool) -> Markup {
     let filter = Filter {
         error: None,
         ..view.filter.clone()
@@ -149,11 +154,11 @@ fn tabs(group: &Group, view: &View, has_timers: bool) -> Markup {
     html! {
         nav.states aria-label="States" {
             @for tab in Tab::ALL {
-                @let amount = group.amount(tab);
-                @if tab.is_common() || amount != Some(0) {
-                    a.bad[tab == Tab::DEAD && amount > Some(0)] aria-current=[(tab == view.tab).then_some("page")]
+                @let count = group.tab_count(tab);
+                @if tab.is_always_shown() || count != Some(0) {
+                    a.bad[tab == Tab::DEAD && count > Some(0)] aria-current=[(tab == view.tab).then_some("page")]
                         href=(view.first_page(&filter.clone().with_tab(tab))) {
-                        (tab.label()) @if let Some(amount) = amount { " " b { (number(amount)) } }
+                        (tab.label()) @if let Some(count) = count { " " b { (number(count)) } }
                     }
                 }
             }
@@ -163,7 +168,7 @@ fn tabs(group: &Group, view: &View, has_timers: bool) -> Markup {
 }
 
 /// Shows what happened so far.
-fn history(group: &Group, can_pause: bool) -> Markup {
+fn history(group: &GroupSummary, can_pause: bool) -> Markup {
     let (name, records) = (group.stats.group.as_str(), &group.stats.records);
     html! {
         div.history {
@@ -190,7 +195,7 @@ fn history(group: &Group, can_pause: bool) -> Markup {
 }
 
 /// Returns the first tab that has messages.
-fn most_important(group: &Group) -> Tab {
-    let tab = Tab::ALL.into_iter().find(|&tab| group.amount(tab) > Some(0));
+fn default_tab(group: &GroupSummary) -> Tab {
+    let tab = Tab::ALL.into_iter().find(|&tab| group.tab_count(tab) > Some(0));
     tab.unwrap_or(Tab::DEAD)
 }

@@ -24,7 +24,7 @@ impl View {
     /// Returns a link to this page.
     pub(super) fn link(&self) -> String {
         match &self.after {
-            Some(position) => self.page_after(position),
+            Some(cursor) => self.page_after(cursor),
             None => self.first_page(&self.filter),
         }
     }
@@ -33,8 +33,8 @@ impl View {
         filter.link("group", &[("name", &self.group)])
     }
 
-    pub(super) fn page_after(&self, position: &str) -> String {
-        self.filter.link("group", &[("name", &self.group), ("after", position)])
+    pub(super) fn page_after(&self, cursor: &str) -> String {
+        self.filter.link("group", &[("name", &self.group), ("after", cursor)])
     }
 
     /// Returns the fields of a button that changes the messages that match, and returns to this page.
