@@ -1,4 +1,4 @@
-//! [`App`] reads from the store what the pages show.
+//! [`App`], the state shared by all requests, and the store queries behind the pages.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -16,18 +16,18 @@ use crate::problem::Problem;
 use crate::recent::{Jobs, Selections};
 use crate::tab::Tab;
 
-/// Viewers share counts for this long, or for longer if counting takes long.
+/// Minimum time for which group counts are cached. A slow count is cached for five times as long as it took.
 const MIN_CACHE_TTL: Duration = Duration::from_secs(2);
 
-/// The most errors to count separately.
+/// Maximum number of distinct error patterns to count.
 const MAX_ERROR_GROUPS: usize = 1_000;
 
-/// Up to this number, a page can read all pending messages of a group without becoming slow.
+/// Maximum number of pending messages in a group that a page can scan without becoming slow.
 pub(crate) const MAX_SCAN_ROWS: u64 = 10_000;
 
 /// The state that all requests share.
 pub(crate) struct App<S> {
-    /// Pages get their inbox from [`inbox_for`](Self::inbox_for), which knows the groups that they may use.
+    /// Private so that pages go through [`inbox_for`](Self::inbox_for), which enforces the `only_group` option.
     inbox: Inbox<S>,
     pub(crate) options: Options,
     cache: Mutex<Option<CachedGroups>>,
@@ -40,14 +40,14 @@ struct CachedGroups {
     expires: Instant,
 }
 
-/// The numbers of a group.
+/// A consumer group's message counts, error breakdown and pause state.
 #[derive(Clone)]
 pub(crate) struct GroupSummary {
     pub(crate) stats: GroupStats,
     pub(crate) errors: ErrorGroups,
-    /// How many of the waiting messages are scheduled. `None` if too many wait to count that.
+    /// How many of the waiting messages are scheduled for later. `None` if there are too many waiting messages to scan.
     pub(crate) scheduled: Option<u64>,
-    /// Also `None` if the pause cannot be read, as on a standby.
+    /// When the group was paused. `None` if it is not paused, or if the pause state is unreadable, as on a standby.
     pub(crate) paused_since: Option<SystemTime>,
 }
 
@@ -67,7 +67,8 @@ impl GroupSummary {
         })
     }
 
-    /// Returns the number of messages in a tab. Scheduled messages that are not counted belong to the waiting ones.
+    /// Returns the number of messages in a tab. If scheduled messages were not counted, their tab returns `None` and
+    /// the Waiting tab includes them.
     pub(crate) fn tab_count(&self, tab: Tab) -> Option<u64> {
         let pending = &self.stats.pending;
         Some(match tab {
@@ -88,7 +89,7 @@ pub(crate) enum Found {
 }
 
 impl<S> App<S> {
-    /// Waits for the answer to a simple question.
+    /// Applies the configured timeout to a simple store call, such as a lookup by id.
     pub(crate) async fn with_timeout<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
         timeout_after(self.options.timeout, call).await
     }
@@ -117,10 +118,11 @@ impl<S: Upkeep + Pending> App<S> {
         Ok(inbox)
     }
 
-    /// Returns the numbers of all groups. Counting can take a second on huge tables, so all viewers share the result.
+    /// Returns a summary of every group. Counting can take a second on huge tables, so the result is cached for all
+    /// users.
     pub(crate) async fn groups(self: &Arc<Self>) -> Result<Vec<GroupSummary>> {
         let app = Arc::clone(self);
-        // In a separate task, so that a long count ends even if its viewer leaves.
+        // Spawn a task, so that a slow count still finishes and fills the cache if the client disconnects.
         let task = tokio::spawn(async move {
             let mut cache = app.cache.lock().await;
             if let Some(cached) = cache.as_ref().filter(|cached| Instant::now() < cached.expires) {
@@ -128,7 +130,7 @@ impl<S: Upkeep + Pending> App<S> {
             }
             let start = Instant::now();
             let groups = with_long_timeout(app.load()).await;
-            // Show soon that the store works again.
+            // Cache errors only briefly, so that the UI notices quickly when the store recovers.
             let ttl = groups
                 .as_ref()
                 .map_or(MIN_CACHE_TTL, |_| MIN_CACHE_TTL.max(5 * start.elapsed()));
@@ -148,7 +150,7 @@ impl<S: Upkeep + Pending> App<S> {
         Ok(groups)
     }
 
-    /// Reads the pending messages and the pause of the inbox's group again, so that viewers see a change immediately.
+    /// Refreshes one group's cached pending counts and pause state, so that users see a change immediately.
     pub(crate) async fn refresh_counts(&self, inbox: &Inbox<S>) -> Result<()> {
         let mut cache = self.cache.lock().await;
         let groups = cache.as_mut().and_then(|cached| cached.groups.as_mut().ok());
@@ -171,7 +173,7 @@ impl<S: Upkeep + Pending> App<S> {
     }
 }
 
-/// Groups the messages that match by error.
+/// Counts the messages that match `filter`, grouped by error pattern.
 pub(crate) async fn errors<S: Pending>(inbox: &Inbox<S>, filter: &PendingFilter) -> Result<ErrorGroups> {
     with_long_timeout(inbox.group_errors(filter, MAX_ERROR_GROUPS)).await
 }
@@ -189,10 +191,12 @@ fn dead_letters() -> PendingFilter {
     PendingFilter::new().state(PendingState::Dead)
 }
 
-/// Looks up a typed id in the inbox's group: first the exact text, and then its other [readings](input::ids).
+/// Looks up a user-entered id in the inbox's group. Tries the exact text first, then its other
+/// [interpretations](input::ids).
 pub(crate) async fn find<S: Upkeep + Pending>(app: &App<S>, inbox: &Inbox<S>, text: &str) -> Result<Option<Found>> {
     for id in input::ids(text)? {
-        // In this order, a message that is being taken over from the broker does not look processed.
+        // Read the record before the pending row. A consumer that saves a failed message writes both at once, so the
+        // opposite order could find only the record and report the message as processed.
         let record = app.with_timeout(inbox.find(id)).await?;
         let ordered = input::ordered_form(text, id).filter(|_| record.is_some());
         for id in [id].into_iter().chain(ordered) {

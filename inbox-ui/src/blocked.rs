@@ -1,4 +1,4 @@
-//! Ordering keys whose messages wait for an earlier one.
+//! Renders blocked ordering keys, whose messages are queued behind an earlier message with the same key.
 
 use inbox_core::{BlockedKey, Inbox, Pending, PendingMessage, PendingState, Result};
 use maud::{Markup, html};
@@ -9,7 +9,7 @@ use crate::names::link_to;
 use crate::options::Mode;
 use crate::patience::with_long_timeout;
 
-/// The number of keys to show.
+/// Maximum number of blocked keys to list.
 const MAX_KEYS: u16 = 10;
 
 /// Returns whether the message is a dead letter that holds back the later messages with its ordering key.
@@ -17,7 +17,7 @@ pub(crate) fn blocks_key(message: &PendingMessage) -> bool {
     message.state == PendingState::Dead && message.blocks_key
 }
 
-/// Returns the message's ordering key, if the message blocks it or waits in it.
+/// Looks up the message's ordering key if the message is blocking that key or is queued under it.
 pub(crate) async fn blocked_key_for<S: Pending>(
     inbox: &Inbox<S>,
     message: &PendingMessage,
@@ -29,7 +29,7 @@ pub(crate) async fn blocked_key_for<S: Pending>(
     }
 }
 
-/// Marks a dead letter that blocks its key, and says what to do.
+/// If the message is a dead letter that blocks its ordering key, renders a warning that says how to unblock the key.
 pub(crate) fn blocking_notice(message: &PendingMessage) -> Markup {
     html! {
         @if let Some(key) = message.ordering_key.as_ref().filter(|_| blocks_key(message)) {
@@ -51,7 +51,7 @@ pub(crate) fn summary(key: &BlockedKey) -> Markup {
     }
 }
 
-/// Shows the keys with the most waiting messages, or only one key.
+/// Renders the blocked keys with the most waiting messages, or just the key in `only`.
 pub(crate) async fn section<S: Pending>(
     inbox: &Inbox<S>,
     only: Option<&str>,

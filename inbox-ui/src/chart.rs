@@ -1,4 +1,4 @@
-//! The chart of the last hour.
+//! The bar chart of a group's throughput over the last hour.
 
 use std::fmt::Write as _;
 
@@ -9,7 +9,7 @@ use crate::html::{count, number};
 
 const HEIGHT: f64 = 20.0;
 
-/// Draws one bar per minute, the newest on the right. Messages that failed are on top of those that are done.
+/// Draws one bar per minute, newest on the right. Failed messages are stacked on top of processed messages.
 pub(crate) fn chart(stats: &GroupStats) -> Markup {
     let (done, failed) = (&stats.done_per_minute, &stats.failed_per_minute);
     let totals: Vec<u64> = done.iter().zip(failed).map(|(done, failed)| done + failed).collect();
@@ -32,7 +32,8 @@ enum Part {
     Upper,
 }
 
-/// Draws a part of each bar. `totals` are the amounts of the whole bars.
+/// Returns the SVG path for the lower or upper segment of every stacked bar. `amounts` holds the segment's count for
+/// each minute, and `totals` the count of the whole bar.
 fn bars(amounts: &[u64], totals: &[u64], max: u64, part: Part) -> String {
     #[expect(clippy::cast_precision_loss, reason = "a chart has few pixels")]
     let height = |amount: u64| (amount as f64 / max as f64 * HEIGHT).max(1.0);
@@ -46,7 +47,7 @@ fn bars(amounts: &[u64], totals: &[u64], max: u64, part: Part) -> String {
     bars
 }
 
-/// Returns the number of messages per minute, on average over the last five minutes.
+/// Formats the average number of messages per minute over the last five minutes.
 pub(crate) fn rate(per_minute: &[u64]) -> String {
     match per_minute.iter().take(5).sum() {
         0 => "0".into(),
@@ -55,7 +56,7 @@ pub(crate) fn rate(per_minute: &[u64]) -> String {
     }
 }
 
-/// Returns the rate of failures, unless there are none.
+/// Formats the failures per minute, or returns `None` if there were none in the last five minutes.
 pub(crate) fn failure_rate(stats: &GroupStats) -> Option<String> {
     Some(rate(&stats.failed_per_minute)).filter(|rate| rate != "0")
 }

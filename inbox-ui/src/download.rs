@@ -1,4 +1,4 @@
-//! Files, which browsers never show as a page: payloads, and whole messages as JSON lines.
+//! Downloads of payloads and of NDJSON message exports. They are sent as attachments, so browsers never render them.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub(crate) async fn payload<S: Upkeep + Pending>(
     Ok(file(&message.id.to_string(), BYTES, message.payload.into()))
 }
 
-/// Sends the payload that the broker delivered.
+/// Sends the payload as the broker delivered it, before any correction by an operator.
 pub(crate) async fn original<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
     Query(query): Query<MessageQuery>,
@@ -35,14 +35,15 @@ pub(crate) async fn original<S: Upkeep + Pending>(
     Ok(file(&format!("{}-original", pending.message.id), BYTES, payload.into()))
 }
 
-/// Sends the messages while it reads them. If the store fails later, the download fails, and does not look complete.
+/// Streams the matching messages as NDJSON. If the store fails midway, the download is aborted, so a partial export
+/// never looks complete.
 pub(crate) async fn export<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
     Query(query): Query<MessageQuery>,
     Query(filter): Query<Filter>,
 ) -> Result<Response, Problem> {
     let scan = app.inbox_for(&query.group)?.export(&filter.parse()?);
-    // Until the first line, a page can still explain a failure.
+    // Fetch the first line before sending headers, so that an early failure can still return an error page.
     let body = match next_line(scan).await? {
         Some((first, scan)) => Body::from_stream(stream::iter([Ok(first)]).chain(stream::try_unfold(scan, next_line))),
         None => Body::empty(),

@@ -1,4 +1,4 @@
-//! [`Filter`], a [`PendingFilter`] as the fields of links and forms.
+//! [`Filter`], the query string and form representation of a [`PendingFilter`].
 
 use std::time::SystemTime;
 
@@ -9,17 +9,17 @@ use serde::Deserialize;
 use crate::html::{hidden, link, short};
 use crate::tab::Tab;
 
-/// A longer condition is refused, and not kept for a correction.
+/// Maximum length of a filter value. A longer value is rejected, and is truncated when the form is shown again.
 const MAX_CONDITION_BYTES: usize = 2 * input::MAX_TEXT;
 
-/// The conditions as they were typed. Empty texts select everything.
+/// The filter conditions as the user entered them. An empty string matches everything.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Filter {
     pub(crate) state: String,
-    /// `yes` for only the scheduled messages, and `no` for all others.
+    /// `yes` matches only scheduled messages, and `no` excludes them.
     pub(crate) scheduled: String,
-    /// An error pattern. The empty one selects the messages without an error.
+    /// An error pattern. `Some("")` matches messages that have no error.
     pub(crate) error: Option<String>,
     pub(crate) text: String,
     pub(crate) subject: String,
@@ -61,7 +61,7 @@ impl Filter {
         self.scheduled == "yes"
     }
 
-    /// Sets the condition with this name, if there is one.
+    /// Sets the condition called `name`. Unknown names are ignored.
     pub(crate) fn set(&mut self, name: &str, value: String) {
         match name {
             "state" => self.state = value,
@@ -76,7 +76,7 @@ impl Filter {
         }
     }
 
-    /// Cuts the conditions that are much too long, because a page repeats them in each of its links.
+    /// Truncates oversized conditions, because the page repeats the filter in every link.
     pub(crate) fn shortened(mut self) -> Self {
         let text_fields = [
             &mut self.text,
@@ -138,7 +138,7 @@ impl Filter {
         })
     }
 
-    /// Returns whether there is a condition apart from the tab and the error.
+    /// Returns whether any text field of the filter form is set. The tab and the error pattern do not count.
     pub(crate) fn is_search(&self) -> bool {
         self.text_fields().iter().any(|field| !field.value.is_empty())
     }
@@ -152,12 +152,12 @@ impl Filter {
         fields
     }
 
-    /// Returns a link with these parameters and the conditions.
+    /// Returns a link to `path` whose query string contains `query` and the filter's conditions.
     pub(crate) fn link(&self, path: &str, query: &[(&str, &str)]) -> String {
         link(path, &[query, &self.fields()].concat())
     }
 
-    /// Shows the form that changes the filter on the page of a group.
+    /// Renders the filter form for a group's page.
     pub(crate) fn form(&self, group: &str) -> Markup {
         html! {
             form #filter action="group" aria-label="Filter" {
@@ -176,7 +176,7 @@ impl Filter {
         }
     }
 
-    /// Shows the conditions as entries of a description list.
+    /// Renders the active conditions as `<dt>`/`<dd>` pairs.
     pub(crate) fn description(&self) -> Markup {
         html! {
             @if self.is_scheduled() { dt { "State" } dd { "scheduled" } }

@@ -1,4 +1,4 @@
-//! The first page: all groups.
+//! The home page, which lists all groups.
 
 use std::sync::Arc;
 
@@ -96,12 +96,12 @@ fn row(group: &GroupSummary, shows_scheduled: bool) -> Markup {
     }
 }
 
-/// Shows a number, and makes it less visible if it is zero.
+/// Renders a count, dimmed if it is zero.
 fn count_cell(value: u64) -> Markup {
     html! { span.quiet[value == 0] { (number(value)) } }
 }
 
-/// Shows the number of processed messages.
+/// Renders the number of processed messages, rounded down if the store only estimated it.
 pub(crate) fn done(done: u64, records: &RecordCounts) -> Markup {
     if !records.is_estimate {
         return html! { (number(done)) };

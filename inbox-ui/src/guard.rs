@@ -1,4 +1,4 @@
-//! Protects the pages from other websites and from strangers.
+//! CSRF protection, security headers and access control.
 
 use std::io;
 use std::net::IpAddr;
@@ -23,13 +23,13 @@ const SECURITY_HEADERS: [(HeaderName, &str); 6] = [
     ),
     (header::X_FRAME_OPTIONS, "DENY"),
     (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
-    // With `no-referrer`, browsers would send `Origin: null` with our own forms.
+    // Not `no-referrer`: browsers would then send `Origin: null` with our own forms, failing the CSRF check.
     (header::REFERRER_POLICY, "same-origin"),
     (header::CACHE_CONTROL, "no-store"),
     (HeaderName::from_static("cross-origin-resource-policy"), "same-origin"),
 ];
 
-/// Rejects changes that another website requests through a viewer's browser, and adds the security headers.
+/// Rejects cross-site requests other than `GET` and `HEAD` (CSRF), and adds the security headers to every response.
 pub(crate) async fn protect(request: Request, next: Next) -> Response {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     let mut response = if is_read || is_same_origin(&request) {
@@ -45,13 +45,13 @@ pub(crate) async fn protect(request: Request, next: Next) -> Response {
     response
 }
 
-/// Returns whether a request comes from these pages, or from a program that is not a browser.
+/// Returns whether a request is same-origin or comes from a non-browser client.
 fn is_same_origin(request: &Request) -> bool {
     let headers = request.headers();
     if let Some(site) = headers.get("sec-fetch-site") {
         return site == "same-origin" || site == "none";
     }
-    // Browsers omit `Sec-Fetch-Site` without TLS, except on loopback addresses.
+    // Fall back to `Origin`, because browsers omit `Sec-Fetch-Site` over plain HTTP, except to loopback addresses.
     let Some(origin) = headers.get(header::ORIGIN) else {
         return true;
     };
@@ -65,12 +65,12 @@ fn host(request: &Request) -> Option<&str> {
     header.or_else(|| request.uri().authority().map(Authority::as_str))
 }
 
-/// Who may use the pages that [`serve`](crate::serve) serves.
+/// The access policy of the standalone server that [`serve`](crate::serve) runs.
 #[derive(Clone)]
 pub(crate) enum Access {
-    /// Everybody on this computer.
+    /// Anyone on this machine.
     Local,
-    /// Everybody who knows the password with this hash.
+    /// Anyone who knows the password. Holds its SHA-256 hash.
     Password(Arc<[u8; 32]>),
 }
 
@@ -107,8 +107,8 @@ pub(crate) async fn check(State(access): State<Access>, request: Request, next: 
     }
 }
 
-/// Returns whether a host name always means this computer. Any other name could belong to a website whose DNS entry
-/// points to this computer.
+/// Returns whether a `Host` header is `localhost` or a loopback address. Any other name could belong to a website that
+/// has pointed its DNS at this machine (DNS rebinding).
 fn is_loopback(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
@@ -118,12 +118,12 @@ fn is_loopback(host: &str) -> bool {
     name.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
 }
 
-/// Hashes have the same length, so that comparing them reveals nothing about the password.
+/// Hashes a password to a fixed length, so that the constant-time comparison does not leak the password's length.
 fn hash(password: &[u8]) -> [u8; 32] {
     Sha256::digest(password).into()
 }
 
-/// Returns the password in the header `Authorization`.
+/// Extracts the password from a Basic `Authorization` header.
 fn password(headers: &HeaderMap) -> Option<Vec<u8>> {
     let (scheme, encoded) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if !scheme.eq_ignore_ascii_case("basic") {

@@ -1,4 +1,5 @@
-//! Shows the holds of a group's rate limits, and has the button that ends one.
+//! Renders a group's holds (routes that a handler has suspended with `Error::hold_back`), and lets an operator end a
+//! hold early.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! The frame of every page, and small parts that several pages use.
+//! The layout shared by all pages, and formatting helpers.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,21 +11,21 @@ use maud::{DOCTYPE, Markup, html};
 
 use crate::reveal::reveal;
 
-/// A page.
+/// An HTML page, rendered inside the shared layout.
 pub(crate) struct Page {
     pub(crate) status: StatusCode,
     pub(crate) title: String,
-    /// Says what the last button did.
+    /// A banner that reports the result of the last action.
     pub(crate) notice: Option<Markup>,
     pub(crate) content: Markup,
     /// The text in the search field.
     pub(crate) search: String,
-    /// Whether the script keeps the content up to date.
+    /// Whether `script.js` auto-refreshes the content.
     pub(crate) live: bool,
 }
 
 impl Page {
-    /// Creates a page that is kept up to date.
+    /// Creates a page with auto-refresh enabled.
     pub(crate) fn new(title: impl Into<String>, content: Markup) -> Self {
         Self {
             status: StatusCode::OK,
@@ -40,7 +40,8 @@ impl Page {
 
 impl IntoResponse for Page {
     fn into_response(self) -> Response {
-        // A part of an id would find another message.
+        // Leave the search box empty rather than truncating an overlong id, because the prefix could match another
+        // message.
         let search = if self.search.len() > MAX_TEXT { "" } else { &self.search };
         let page = html! {
             (DOCTYPE)
@@ -81,12 +82,12 @@ pub(crate) fn link(path: &str, query: &[(&str, &str)]) -> String {
         .finish()
 }
 
-/// Returns the hidden fields of a form.
+/// Renders name/value pairs as hidden inputs.
 pub(crate) fn hidden(fields: &[(&str, &str)]) -> Markup {
     html! { @for (name, value) in fields { input type="hidden" name=(name) value=(value); } }
 }
 
-/// Returns a number with a comma between thousands.
+/// Formats a number with thousands separators.
 pub(crate) fn number(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -99,17 +100,17 @@ pub(crate) fn number(number: u64) -> String {
     text
 }
 
-/// Returns a number with its noun, such as `1 message` or `2 messages`.
+/// Formats a count with a pluralized noun, such as `1 message` or `2 messages`.
 pub(crate) fn count(amount: u64, noun: &str) -> String {
     format!("{} {noun}{}", number(amount), if amount == 1 { "" } else { "s" })
 }
 
-/// Shows a time relative to now, such as `5 min ago` or `in 12 s`.
+/// Renders a time relative to now, such as `5 min ago` or `in 12 s`.
 pub(crate) fn relative(time: SystemTime) -> Markup {
     html! { time datetime=(rfc3339(time)) title=(utc(time)) { (format_relative(time, SystemTime::now())) } }
 }
 
-/// Shows a time of day and date. The script converts it to the viewer's time zone.
+/// Renders a date and time in UTC, which `script.js` converts to the browser's time zone.
 pub(crate) fn absolute(time: SystemTime) -> Markup {
     html! {
         time.local datetime=(rfc3339(time)) title=(utc(time)) { (utc(time)) }
@@ -125,7 +126,7 @@ fn format_relative(time: SystemTime, now: SystemTime) -> String {
     }
 }
 
-/// Returns a duration in its largest unit.
+/// Formats a duration in a single unit, such as `5 min`.
 fn format_duration(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {
@@ -137,7 +138,7 @@ fn format_duration(duration: Duration) -> String {
 }
 
 fn rfc3339(time: SystemTime) -> String {
-    // humantime panics for other years than 1970 to 9999, and a message can contain any time.
+    // Clamp the time: humantime panics for years outside 1970 to 9999, and a message can carry any timestamp.
     let seconds = to_ticks(time, Duration::from_secs(1)).clamp(0, 253_402_300_799);
     let time = UNIX_EPOCH + Duration::from_secs(seconds.unsigned_abs());
     humantime::format_rfc3339_seconds(time).to_string()

@@ -1,10 +1,10 @@
-//! A web page for people who operate consumers that use the inbox pattern. They see what happens in each consumer
-//! group, find a message by its id or content, and retry, correct, export or discard messages that failed. They can also
-//! pause a group.
+//! A web UI for operating consumers that use the inbox pattern. Operators can monitor each consumer group, find a
+//! message by id or content, pause a group, and retry, correct, export or discard failed messages.
 //!
-//! The page shows payloads and headers, and can change messages. **[`router`] does not check who opens it**, so mount it
-//! behind your service's authentication. Each change is logged as an `info` event with a `change` field. To record who
-//! made it, run the request in a span that names the user. Bulk changes keep that span in the background.
+//! The UI exposes payloads and headers, and can change messages. **[`router`] does not authenticate requests**, so
+//! mount it behind your service's authentication. Each change is logged as an `info` event with a `change` field. To
+//! record who made a change, run the request in a span that names the user. Bulk changes keep that span when they
+//! continue in the background.
 //!
 //! ```
 //! use axum::{Router, extract::Request, http::StatusCode, middleware, middleware::Next, response::Response};
@@ -25,12 +25,13 @@
 //! # Ok(()) }
 //! ```
 //!
-//! The page is then at `/inbox` and `/inbox/`. With `nest` instead of `nest_service`, axum routes only the first. The page
-//! shows **all groups** of the store, whatever the inbox's own group is. [`Ui`] limits it to one group, or makes it
-//! read-only. With JavaScript, it updates itself, but it also works without. It loads nothing from other servers, and
-//! other websites cannot change anything through the browser of an operator.
+//! This serves the UI at both `/inbox` and `/inbox/`. With `nest` instead of `nest_service`, axum routes only `/inbox`.
 //!
-//! To run the page on its own port and with a password, use [`serve`]. Try it with `cargo run -p inbox-ui --example demo`.
+//! The UI shows **all groups** in the store, not just the inbox's own group. Use [`Ui`] to restrict it to one group or
+//! make it read-only. Pages refresh automatically if JavaScript is enabled, but also work without it. The UI loads no
+//! third-party resources and is protected against cross-site request forgery (CSRF).
+//!
+//! To run the UI on its own port with a password, use [`serve`]. Try it with `cargo run -p inbox-ui --example demo`.
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -70,27 +71,28 @@ use inbox_core::{Inbox, Pending, Upkeep};
 use tokio::net::TcpListener;
 
 pub use crate::options::Ui;
-/// For the program `inbox`.
+/// Exported for the `inbox` CLI.
 #[doc(hidden)]
 pub use crate::payload::PayloadText;
 
-/// Returns the page as a router to mount in your own axum service.
+/// Returns the web UI as a router to mount in your own axum service.
 ///
-/// **The router does not authenticate anyone.** Add your own authentication as a layer. [`Ui`] has options.
+/// **The router does not authenticate anyone.** Add your own authentication as a layer. For options, use [`Ui`].
 pub fn router<S: Upkeep + Pending>(inbox: Inbox<S>) -> Router {
     Ui::new(inbox).router()
 }
 
-/// Serves the page until `shutdown` completes.
+/// Serves the web UI until `shutdown` completes.
 ///
-/// If `password` is given, browsers ask for it, and any user name works. Without a password, the page is only available
-/// on this computer. The connection is not encrypted, so use a reverse proxy with TLS, or an SSH tunnel, in networks
-/// that you do not trust. A shared password identifies nobody, so the log does not say who made a change.
+/// If `password` is given, the server requires HTTP Basic authentication with that password and any user name. Without
+/// a password, the UI is available only on this machine. Connections are not encrypted, so use a TLS reverse proxy or
+/// an SSH tunnel on untrusted networks. A shared password does not identify users, so the log cannot say who made a
+/// change.
 ///
 /// # Errors
 ///
-/// Returns [`io::ErrorKind::InvalidInput`] if `password` is empty, or if it is `None` and other computers can reach the
-/// listener. Also returns errors of the listener.
+/// Returns [`io::ErrorKind::InvalidInput`] if `password` is empty, or if it is `None` and the listener is not bound to
+/// a loopback address. Also returns I/O errors from the listener.
 pub async fn serve<S: Upkeep + Pending>(
     inbox: Inbox<S>,
     listener: TcpListener,

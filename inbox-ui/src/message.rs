@@ -1,4 +1,4 @@
-//! The page of a message.
+//! The message detail page.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -19,7 +19,7 @@ use crate::options::Mode;
 use crate::payload::{PayloadText, bytes_as_text, truncate};
 use crate::problem::Problem;
 
-/// The query parameters that name a message.
+/// The query parameters that identify a message.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct MessageQuery {
@@ -29,7 +29,7 @@ pub(crate) struct MessageQuery {
 }
 
 impl MessageQuery {
-    /// Returns the message with its payload.
+    /// Loads the pending message, including its payload. Fails with a 404 page if the message is not pending.
     pub(crate) async fn pending<S: Upkeep + Pending>(&self, app: &App<S>) -> Result<PendingMessage, Problem> {
         match find(app, &app.inbox_for(&self.group)?, &self.id).await? {
             Some(Found::Pending(message)) => Ok(*message),
@@ -83,7 +83,7 @@ pub(crate) async fn message<S: Upkeep + Pending>(
     Ok(page)
 }
 
-/// Explains why a message can be unknown.
+/// Renders the likely reasons why an id was not found.
 pub(crate) fn not_found_reasons(id: MessageId) -> Markup {
     html! {
         p { "Check the spelling, also upper and lower case. If the id is right, the reason may be:" }
@@ -246,7 +246,8 @@ fn content(title: &str, payload: &[u8], file: &str) -> Markup {
     }
 }
 
-/// An error of an earlier version can be too long for a page, and its cause is at its end.
+/// Shortens an overlong error text, as stored by older versions, for display. Keeps the end of the text, which holds
+/// the root cause.
 fn shown_error(error: &str) -> String {
     let (text, is_cut) = truncate(error);
     if is_cut { cut_error(error).into_owned() } else { text }

@@ -1,11 +1,11 @@
-//! How the pages name a message.
+//! Display names and URLs for messages.
 
 use inbox_core::{MessageId, PendingMessage, input};
 use maud::{Markup, html};
 
 use crate::html::{link, short};
 
-/// Returns the id as the producer wrote it, if it is known.
+/// Returns the producer's original id if it is known, and otherwise the message's UUID.
 pub(crate) fn display_name(message: &PendingMessage) -> String {
     match message.message.original_id.as_str() {
         "" => message.message.id.to_string(),
@@ -13,10 +13,11 @@ pub(crate) fn display_name(message: &PendingMessage) -> String {
     }
 }
 
-/// Returns the id for links and forms: the producer's text if it leads to the message, and otherwise the UUID.
+/// Returns the id to use in links and forms: the producer's original id if it is safe to embed and resolves to this
+/// message, and otherwise the UUID.
 pub(crate) fn link_id(message: &PendingMessage) -> String {
     let original = message.message.original_id.as_str();
-    // Browsers change line breaks in forms, and servers reject long URLs.
+    // Avoid invisible characters and long ids: browsers rewrite line breaks in forms, and servers reject long URLs.
     let is_safe = original.len() <= 300 && !original.contains(input::is_invisible);
     if is_safe && MessageId::new(original).is_ok_and(|id| id == message.message.id) {
         original.into()
@@ -25,12 +26,12 @@ pub(crate) fn link_id(message: &PendingMessage) -> String {
     }
 }
 
-/// Returns the address of a page about the message.
+/// Returns the relative URL of the `path` endpoint (such as `payload` or `repair`) for this message.
 pub(crate) fn message_url(message: &PendingMessage, path: &str) -> String {
     link(path, &[("group", message.group.as_str()), ("id", &link_id(message))])
 }
 
-/// Shows the message's name as a link to its page.
+/// Renders the message's name as a link to its detail page.
 pub(crate) fn link_to(message: &PendingMessage) -> Markup {
     html! { a href=(message_url(message, "message")) { (display_name(message)) } }
 }

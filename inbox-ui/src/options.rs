@@ -1,4 +1,4 @@
-//! [`Ui`], the page with its options.
+//! [`Ui`], the builder that configures the web UI.
 
 use std::time::Duration;
 use std::{fmt, io};
@@ -13,7 +13,7 @@ use crate::app::App;
 use crate::guard::{self, Access};
 use crate::routes;
 
-/// The page with options. [`router`](crate::router) and [`serve`](crate::serve) use the defaults.
+/// A builder that configures the web UI. [`router`](crate::router) and [`serve`](crate::serve) use the defaults.
 ///
 /// ```
 /// # use inbox_core::{Inbox, MemoryInbox};
@@ -31,12 +31,12 @@ pub struct Ui<S> {
 #[derive(Debug)]
 pub(crate) struct Options {
     pub(crate) mode: Mode,
-    /// The only group that exists for the page.
+    /// If set, the UI can access only this group.
     pub(crate) group: Option<ConsumerGroup>,
     pub(crate) timeout: Duration,
 }
 
-/// Whether viewers can change messages.
+/// Whether users can change messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     ReadWrite,
@@ -44,7 +44,7 @@ pub(crate) enum Mode {
 }
 
 impl<S: Upkeep + Pending> Ui<S> {
-    /// Creates a page that shows and changes **all groups** of the inbox's store.
+    /// Creates a web UI that can view and change **all groups** in the inbox's store.
     pub fn new(inbox: Inbox<S>) -> Self {
         let options = Options {
             mode: Mode::ReadWrite,
@@ -54,34 +54,34 @@ impl<S: Upkeep + Pending> Ui<S> {
         Self { inbox, options }
     }
 
-    /// Leaves out the buttons that change messages or pause a group, and refuses their requests with the status 403.
-    /// Viewers still see payloads and headers, and can export them.
+    /// Hides the buttons that change messages or pause a group, and rejects those requests with status 403. Users can
+    /// still view and export payloads and headers.
     pub fn read_only(mut self) -> Self {
         self.options.mode = Mode::ReadOnly;
         self
     }
 
-    /// Shows and changes only this group. Requests for other groups get the status 404.
+    /// Restricts the UI to this group. Requests for other groups get a 404 response.
     pub fn only_group(mut self, group: ConsumerGroup) -> Self {
         self.options.group = Some(group);
         self
     }
 
-    /// Sets how long the page waits for a simple look-up in the store. The default is 5 seconds. Counts, searches and each
-    /// batch of a change can take 2 minutes.
+    /// Sets the timeout for simple store lookups. The default is 5 seconds. Counts, searches and each batch of a change
+    /// have a fixed timeout of 2 minutes.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.timeout = timeout;
         self
     }
 
-    /// Returns the page as a router to mount in your own axum service.
+    /// Returns the web UI as a router to mount in your own axum service.
     ///
     /// **The router does not authenticate anyone.** Add your own authentication as a layer.
     pub fn router(self) -> Router {
         routes::all(App::new(self.inbox, self.options))
     }
 
-    /// Serves the page until `shutdown` completes, as [`serve`](crate::serve) describes.
+    /// Serves the web UI until `shutdown` completes. See [`serve`](crate::serve) for details.
     ///
     /// # Errors
     ///
@@ -92,7 +92,7 @@ impl<S: Upkeep + Pending> Ui<S> {
         password: Option<String>,
         shutdown: impl Future<Output = ()> + Send + 'static,
     ) -> io::Result<()> {
-        /// Browsers keep connections open, so do not wait for all of them.
+        /// How long shutdown waits for open connections. Browsers keep connections alive, so the wait must be bounded.
         const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
         let access = Access::new(password.as_deref(), listener.local_addr()?.ip())?;
         let pages = self

@@ -1,4 +1,4 @@
-//! Time limits for calls of the store.
+//! Timeouts for store calls.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use inbox_core::{Error, ErrorKind, Result};
 use tokio::task::JoinError;
 use tokio::time::timeout;
 
-/// Waits for a call that may read all messages, or wait for locks.
+/// Applies a two-minute timeout to a store call that may scan all messages or wait for locks.
 pub(crate) fn with_long_timeout<T>(call: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
     timeout_after(Duration::from_secs(120), call)
 }
@@ -18,7 +18,7 @@ pub(crate) async fn timeout_after<T>(limit: Duration, call: impl Future<Output =
     })
 }
 
-/// Returns the result of a task.
+/// Returns a spawned task's result, converting a panic or cancellation into an error.
 pub(crate) fn flatten_join<T>(task: Result<Result<T>, JoinError>) -> Result<T> {
     task.unwrap_or_else(|error| {
         let message = "the page failed because of a bug in the store or in inbox-ui; look at the log of its process";

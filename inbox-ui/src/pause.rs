@@ -1,4 +1,4 @@
-//! Shows the pause of a group or its timers, and has the buttons that begin and end it.
+//! Banners, buttons and handlers for pausing and resuming a group or its timers.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -20,7 +20,7 @@ pub(crate) struct GroupForm {
     group: String,
 }
 
-/// Shows the button that pauses a running group.
+/// Renders the button that pauses a running group.
 pub(crate) fn button(group: &str) -> Markup {
     html! {
         form #pause method="post" action="pause" {
@@ -30,7 +30,7 @@ pub(crate) fn button(group: &str) -> Markup {
     }
 }
 
-/// Says that a group is paused.
+/// Renders the banner for a paused group.
 pub(crate) fn banner(group: &str, since: SystemTime, mode: Mode) -> Markup {
     html! {
         div #paused .state.bad {
@@ -46,7 +46,7 @@ pub(crate) fn banner(group: &str, since: SystemTime, mode: Mode) -> Markup {
     }
 }
 
-/// Shows the button that pauses only timers and schedules.
+/// Renders the button that pauses only timers and schedules.
 pub(crate) fn timers_button(group: &str) -> Markup {
     html! {
         form #pause method="post" action="pause-timers" {
@@ -56,7 +56,7 @@ pub(crate) fn timers_button(group: &str) -> Markup {
     }
 }
 
-/// Says that a group's timers and schedules are paused.
+/// Renders the banner for a group whose timers and schedules are paused.
 pub(crate) fn timers_banner(group: &str, since: SystemTime, mode: Mode) -> Markup {
     html! {
         div #timers-paused .state.bad {
@@ -79,7 +79,7 @@ pub(crate) async fn pause<S: Upkeep + Pending>(
     if app.with_timeout(inbox.pause()).await.map_err(change_failed)? {
         tracing::info!(group = %input::printable(&group), change = "pause", "an operator paused the group");
     }
-    // If this fails, the list of groups is only a little late.
+    // Ignore errors: the group list just stays stale until the cache expires.
     let _ = app.with_timeout(app.refresh_counts(&inbox)).await;
     Ok(Redirect::to(&link("group", &[("name", &group)])))
 }
@@ -118,7 +118,8 @@ pub(crate) async fn resume_timers<S: Upkeep + Pending>(
     Ok(Redirect::to(&link("timers", &[("group", &group)])))
 }
 
-/// No list would show the pause of a misspelled group.
+/// Returns the group's inbox, or a 404 page if the group has no messages, timers or checkpoints. Without this check, a
+/// misspelled name would pause a group that appears in no list.
 async fn existing_inbox<S: Upkeep + Pending>(app: &App<S>, group: &str) -> Result<Inbox<S>, Problem> {
     let inbox = app.inbox_for(group)?;
     let is_known = app.group_names().await.map_err(change_failed)?.contains(inbox.group())

@@ -1,4 +1,4 @@
-//! Shows payloads as JSON, text or bytes.
+//! Formats payloads as JSON, text or a hex dump.
 
 use std::fmt::Write as _;
 
@@ -9,10 +9,10 @@ use serde::de::IgnoredAny;
 const LIMIT: usize = 64 << 10;
 const BINARY_LIMIT: usize = 512;
 
-/// The beginning of a payload as text for people, as the page shows it.
+/// A human-readable preview of a payload, as shown in the web UI.
 ///
-/// JSON is indented, and otherwise unchanged: long numbers stay exact, and fields keep their order. A byte order mark
-/// is left out. Payloads that are not text are shown in hexadecimal.
+/// JSON is indented but otherwise unchanged: long numbers stay exact, and fields keep their order. A byte order mark is
+/// omitted. Binary payloads are shown as a hex dump.
 ///
 /// ```
 /// let payload = inbox_ui::PayloadText::new(br#"{"order":17}"#);
@@ -44,7 +44,7 @@ impl PayloadText {
     }
 }
 
-/// Shows bytes as text if they are text, and otherwise as escaped ASCII.
+/// Returns the bytes as a string if they are valid UTF-8, and otherwise as escaped ASCII.
 pub(crate) fn bytes_as_text(bytes: &[u8]) -> String {
     std::str::from_utf8(bytes).map_or_else(|_| bytes.escape_ascii().to_string(), str::to_owned)
 }
@@ -53,7 +53,7 @@ fn is_binary(c: char) -> bool {
     c.is_control() && !matches!(c, '\n' | '\r' | '\t')
 }
 
-/// Returns at most the first [`LIMIT`] bytes, and whether there are more.
+/// Truncates `text` to at most [`LIMIT`] bytes, and also returns whether anything was removed.
 pub(crate) fn truncate(text: &str) -> (String, bool) {
     let end = (0..=LIMIT.min(text.len()))
         .rev()
@@ -62,10 +62,10 @@ pub(crate) fn truncate(text: &str) -> (String, bool) {
     (beginning.into(), beginning.len() < text.len())
 }
 
-/// Puts each value of a JSON text on its own line. Changes nothing but white space, so that long numbers stay exact and
-/// fields keep their order. Stops after [`LIMIT`].
+/// Pretty-prints JSON by changing only whitespace, so long numbers stay exact and fields keep their order. Stops once
+/// the output exceeds [`LIMIT`] bytes.
 fn indented(json: &str) -> String {
-    // Deeper levels would need too much space.
+    // Stop indenting at this depth, so that deeply nested JSON does not fill the output with spaces.
     const MAX_INDENT_DEPTH: usize = 20;
     let new_line = |text: &mut String, depth: usize| {
         text.push('\n');
@@ -114,7 +114,7 @@ fn indented(json: &str) -> String {
     text
 }
 
-/// Shows 16 bytes per line: their position, their values, and the ASCII characters among them.
+/// Formats a hex dump with 16 bytes per line: offset, hex values and printable ASCII.
 fn hex_dump(bytes: &[u8]) -> String {
     let mut text = String::new();
     for (index, line) in bytes.chunks(16).enumerate() {

@@ -16,12 +16,12 @@ pub(crate) struct Problem {
     pub(crate) title: String,
     pub(crate) details: String,
     pub(crate) advice: &'static str,
-    /// Whether the script replaces the page when the problem is over.
+    /// Whether the page auto-refreshes, so that the real content replaces it once the problem is resolved.
     pub(crate) live: bool,
 }
 
 impl Problem {
-    /// Describes an error that interrupted a change.
+    /// Returns the error page for a change that failed partway, and may therefore be partially applied.
     pub(crate) fn from_change_error(error: Error) -> Self {
         let mut problem = Self::from(error);
         if problem.status == StatusCode::SERVICE_UNAVAILABLE {
@@ -51,7 +51,7 @@ impl Problem {
         }
     }
 
-    /// Describes a request for a group that the page's options leave out.
+    /// Returns the 404 page for a group that the `only_group` option excludes.
     pub(crate) fn other_group(name: &str) -> Self {
         Self {
             status: StatusCode::NOT_FOUND,
@@ -63,7 +63,7 @@ impl Problem {
     }
 }
 
-/// Turns the bare text with which axum refuses a form or an address into a page.
+/// Converts axum's plain-text rejection of an invalid form or URL into an HTML error page.
 pub(crate) async fn explain_rejection(response: Response) -> Response {
     let (status, content_type) = (response.status(), response.headers().get(CONTENT_TYPE));
     if !status.is_client_error()
@@ -93,7 +93,7 @@ pub(crate) async fn explain_rejection(response: Response) -> Response {
     problem.into_response()
 }
 
-/// Answers requests for pages that do not exist.
+/// Handles requests for unknown paths.
 pub(crate) async fn not_found(Path(page): Path<String>) -> Problem {
     Problem {
         status: StatusCode::NOT_FOUND,
@@ -154,7 +154,7 @@ impl From<Error> for Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        // These details repeat the request, which can have any length.
+        // Truncate the details of client errors, because they echo request input, which can be arbitrarily long.
         let details = if self.status.is_client_error() {
             short(&self.details)
         } else {

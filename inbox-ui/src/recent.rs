@@ -1,5 +1,5 @@
-//! What this process remembers between requests. The pages also work without it, because the process can restart, and
-//! another one can answer the next request.
+//! In-memory caches of recent selections and jobs. Pages must also work on a cache miss, because this instance may
+//! restart or another instance may serve the next request.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,15 +10,16 @@ use uuid::Uuid;
 
 const MAX_ENTRIES: usize = 100;
 
-/// The most messages in all entries, unless the newest one alone has more.
+/// Maximum total number of messages across all entries. The newest entry is kept even if it alone exceeds the limit.
 const MAX_MESSAGES: usize = 1_000_000;
 
-/// The messages that confirmations have counted, and those that were changed.
+/// Recent sets of messages: those listed on a confirmation page, and those that a job changed (for Undo and retry
+/// results).
 pub(crate) type Selections = Recent<Arc<Selection>>;
 
 pub(crate) type Jobs = Recent<watch::Receiver<Job>>;
 
-/// A change of messages, which continues if its viewer leaves.
+/// The progress of a retry, discard or restore. The job runs in the background, even if the user leaves the page.
 #[derive(Clone)]
 pub(crate) struct Job {
     pub(crate) selected: u64,
@@ -29,12 +30,12 @@ pub(crate) struct Job {
 #[derive(Clone)]
 pub(crate) enum Stage {
     Running,
-    /// With the number of the changed messages' entry in [`Selections`].
+    /// Finished. Holds the handle under which [`Selections`] stores the changed messages.
     Done(u64),
     Failed(Error),
 }
 
-/// The newest values, each with a random number for links and forms.
+/// A bounded FIFO cache. Each value gets a random handle that links and forms use to refer to it.
 pub(crate) struct Recent<T>(Mutex<VecDeque<Entry<T>>>);
 
 struct Entry<T> {
@@ -45,7 +46,8 @@ struct Entry<T> {
 }
 
 impl<T: Clone> Recent<T> {
-    /// Remembers a value that holds this many messages, and returns its number.
+    /// Inserts a value and returns its handle, evicting the oldest entries if necessary. `messages` is the value's
+    /// size, counted against [`MAX_MESSAGES`].
     pub(crate) fn add(&self, group: &ConsumerGroup, messages: usize, value: T) -> u64 {
         let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut total = messages + entries.iter().map(|entry| entry.messages).sum::<usize>();

@@ -21,14 +21,14 @@ use crate::names::{link_to, message_url};
 use crate::patience::with_long_timeout;
 use crate::problem::Problem;
 
-/// The largest form. Browsers send up to six bytes for one: `%0D%0A` for a line break.
+/// Maximum size of the submitted form. Encoding can expand one payload byte to six: a line break becomes `%0D%0A`.
 pub(crate) const MAX_FORM_BYTES: usize = 6 * input::MAX_PAYLOAD + input::MAX_TEXT;
 
 #[derive(Deserialize)]
 pub(crate) struct Correction {
     payload: String,
     base64: bool,
-    /// The [`revision`] of the message that the operator saw.
+    /// The message's [`revision`] when the form was rendered, used to detect concurrent changes.
     shown: String,
 }
 
@@ -42,10 +42,12 @@ fn revision(message: &PendingMessage) -> String {
     )
 }
 
-/// Returns a text that shows all of a payload, and means the same when a browser sends it back.
+/// Returns the payload as text for a `<textarea>`, with invisible characters escaped. Returns `None` if a round trip
+/// through the browser would change the payload's meaning.
 fn editable(payload: &str) -> Option<String> {
     let shown = input::printable_lines(payload);
-    // In JSON, an escape means the same as its character. But browsers change a carriage return.
+    // Escaping is harmless in JSON, where `\uXXXX` is equivalent to the character itself. Carriage returns are still
+    // unsafe, because browsers normalize them.
     let is_json = || serde_json::from_str::<IgnoredAny>(payload).is_ok();
     (shown == payload || !payload.contains('\r') && is_json()).then_some(shown)
 }
@@ -59,7 +61,7 @@ impl Correction {
             advice: "Go back, load the form again, and use its button.",
             live: false,
         };
-        // The parser would silently replace what is not UTF-8.
+        // Reject invalid UTF-8 first, because `serde_urlencoded` would silently replace it.
         let bytes: Vec<u8> = percent_decode(form).collect();
         input::decode("the form", &bytes).map_err(|error| rejected(StatusCode::BAD_REQUEST, error.to_string()))?;
         serde_urlencoded::from_bytes(form)
@@ -80,7 +82,7 @@ impl Correction {
     fn bytes(&self, previous: &[u8]) -> Result<Vec<u8>> {
         if !self.base64 {
             let text = self.payload.replace("\r\n", "\n");
-            // The form does not show a byte order mark, but the consumer may expect it.
+            // The form hides the payload's byte order mark, so restore it in case the consumer expects it.
             let needs_bom = previous.starts_with(UTF_8_MARK) && !text.is_empty() && !text.starts_with('\u{feff}');
             return Ok([if needs_bom { UTF_8_MARK } else { &[] }, text.as_bytes()].concat());
         }
@@ -88,10 +90,12 @@ impl Correction {
         decoded.map_err(|error| Error::new(ErrorKind::InvalidInput, format!("the text is not Base64: {error}")))
     }
 
-    /// Returns `false` if the message is no longer as it was shown.
+    /// Saves the corrected payload and retries the message. Returns `false` if the message has changed since the form
+    /// was rendered.
     async fn apply<S: Pending>(&self, inbox: &Inbox<S>, message: &PendingMessage) -> Result<bool> {
         let payload = self.bytes(&message.message.payload)?;
-        // Compared with the original, so that a wrong repair can always be taken back.
+        // Validate against the original payload, not the latest correction, so that a bad correction can always be
+        // reverted.
         input::check_payload(&payload, message.original_payload().unwrap_or(&message.message.payload))?;
         Ok(self.shown == revision(message) && with_long_timeout(inbox.repair(message, payload)).await?)
     }
@@ -110,7 +114,8 @@ impl Correction {
                     span.quiet {
                         "Payload" @if self.base64 { " in Base64" } ", at most " (input::MAX_PAYLOAD >> 20) " MiB"
                     }
-                    // Browsers drop the first line break.
+                    // Browsers strip one leading newline from a `<textarea>`. Add one, in case the payload starts with
+                    // a newline.
                     textarea name="payload" rows="12" required spellcheck="false" { "\n" (self.payload) }
                 }
                 div.buttons {
@@ -147,7 +152,7 @@ pub(crate) async fn repair<S: Upkeep + Pending>(
     let inbox = app.inbox_for(&query.group)?;
     let (status, problem) = match correction.apply(&inbox, &message).await {
         Ok(true) => {
-            // If this fails, the numbers are only a little late.
+            // Ignore errors: the cached counts just stay stale until they expire.
             let _ = app.with_timeout(app.refresh_counts(&inbox)).await;
             return Ok(Redirect::to(&(message_url(&message, "message") + "&did=repair")).into_response());
         }
@@ -159,6 +164,6 @@ pub(crate) async fn repair<S: Upkeep + Pending>(
         Err(error) if error.kind() == ErrorKind::InvalidInput => (StatusCode::BAD_REQUEST, error.to_string()),
         Err(error) => return Err(Problem::from_change_error(error)),
     };
-    // The operator keeps what they have typed.
+    // Show the form again with the operator's input, so that their edits are not lost.
     Ok((status, correction.page(&message, Some(&problem))).into_response())
 }

@@ -1,10 +1,12 @@
-//! Makes invisible characters visible. This sees each whole page, so that no field can be forgotten.
+//! Escapes invisible characters so that operators can see them. This runs on each fully rendered page, so no field can
+//! be missed.
 
 use std::fmt::Write;
 
 use inbox_core::input::{is_invisible, printable, printable_lines};
 
-/// Escapes the invisible characters in a page of maud, in which each `<` begins a tag, and each `>` ends one.
+/// Escapes the invisible characters in HTML rendered by maud. Because maud escapes `<` and `>` in content, every
+/// remaining `<` starts a tag and every `>` ends a tag.
 pub(crate) fn reveal(page: &str) -> String {
     let (mut revealed, mut is_multiline) = (String::with_capacity(page.len()), false);
     for piece in page.split_inclusive('>') {
@@ -24,7 +26,8 @@ pub(crate) fn reveal(page: &str) -> String {
     revealed
 }
 
-/// Keeps the exact value of a hidden field, such as the name of a group. Control characters have no references.
+/// Encodes invisible characters in a hidden input as HTML character references, so that the form submits the exact
+/// value (such as a group name). Control characters have no valid references and are left unchanged.
 fn with_char_references(tag: &str) -> String {
     tag.chars().fold(String::new(), |mut tag, character| {
         if is_invisible(character) && !character.is_control() {

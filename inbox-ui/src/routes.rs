@@ -1,4 +1,4 @@
-//! The addresses of the pages.
+//! The web UI's routing table.
 
 use std::sync::Arc;
 
@@ -40,7 +40,7 @@ pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
         .layer(middleware::from_fn(guard::protect))
 }
 
-/// All that changes messages or groups, and the forms that lead to it.
+/// Returns the routes that modify messages or groups, and their forms. In read-only mode, they all respond with 403.
 fn changes<S: Upkeep + Pending>(mode: Mode) -> Router<Arc<App<S>>> {
     let repair = get(repair::form).post(repair::repair);
     let routes = change::routes()
@@ -57,8 +57,8 @@ fn changes<S: Upkeep + Pending>(mode: Mode) -> Router<Arc<App<S>>> {
     }
 }
 
-/// Redirects to the first page. All pages are in the same folder, so that relative links work wherever the router is
-/// mounted.
+/// Redirects to the group list. All pages live directly under the mount point, so relative links work wherever the
+/// router is mounted.
 async fn index(OriginalUri(uri): OriginalUri) -> Redirect {
     let segment = uri.path().rsplit('/').next().unwrap_or_default();
     Redirect::to(&if segment.is_empty() {

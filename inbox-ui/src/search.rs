@@ -29,7 +29,7 @@ pub(crate) async fn search<S: Upkeep + Pending>(
     State(app): State<Arc<App<S>>>,
     Query(search): Query<Search>,
 ) -> Result<Response, Problem> {
-    input::ids(&search.id)?; // also if there is no group
+    input::ids(&search.id)?; // validate the id even if there are no groups to search
     let groups = app.group_names().await?;
     let mut found = Vec::new();
     for group in &groups {
@@ -116,10 +116,11 @@ async fn groups_with_timers<'g, S: Upkeep + Pending>(
     Ok(found)
 }
 
-/// Finds the first pending messages to which producers gave this id, although the inbox has derived another one.
+/// Finds pending messages by the producer's original id, for cases where the inbox derived a different message id.
+/// Returns only the first few matches.
 async fn find_by_original_id<S: Pending>(inbox: &Inbox<S>, id: &str) -> Result<Vec<PendingMessage>> {
     const MAX_RESULTS: u32 = 20;
-    // There is no index, and a misspelled id must not take minutes.
+    // The original id is not indexed. Skip large groups, or searching for a misspelled id could take minutes.
     let counts = with_long_timeout(inbox.count_pending()).await?;
     if counts.waiting + counts.dead + counts.discarded > MAX_SCAN_ROWS {
         return Ok(Vec::new());
@@ -127,7 +128,7 @@ async fn find_by_original_id<S: Pending>(inbox: &Inbox<S>, id: &str) -> Result<V
     with_long_timeout(inbox.search(&PendingFilter::new().original_id(id), None, MAX_RESULTS)).await
 }
 
-/// Shows what a group did with the message.
+/// Renders the message's state in one group, for a row of the search results.
 fn state(found: &Found) -> Markup {
     let since = |pending: &PendingMessage| match pending.state {
         PendingState::Discarded => pending.available_at.unwrap_or(pending.created_at),

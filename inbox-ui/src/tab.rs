@@ -1,8 +1,9 @@
-//! [`Tab`], one list of the pending messages of a group.
+//! [`Tab`], which selects the pending messages that the group page lists.
 
 use inbox_core::{PendingMessage, PendingState};
 
-/// The messages in one state. Scheduled ones are apart from the others that wait, so that nobody retries them by mistake.
+/// A tab on the group page, listing the messages in one state. Scheduled messages are separated from other waiting
+/// messages so that nobody retries them by mistake.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tab {
     State(PendingState),
@@ -38,7 +39,8 @@ impl Tab {
         }
     }
 
-    /// Returns whether the tab is shown without messages. Most groups never have any in the others.
+    /// Returns whether the tab is shown even when empty. The other tabs are hidden when empty, because most groups
+    /// never use them.
     pub(crate) const fn is_always_shown(self) -> bool {
         matches!(
             self,

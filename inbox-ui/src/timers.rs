@@ -1,4 +1,4 @@
-//! The page of a group's timers and schedules, with the buttons that run or cancel one.
+//! The page that lists a group's timers and schedules, with buttons to run or cancel them.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -22,19 +22,19 @@ use crate::problem::Problem;
 
 const PAGE_SIZE: usize = 50;
 
-/// The list reads at most this many timers, so that the page stays fast with millions.
+/// Maximum number of timers that the list scans, so that the page stays fast with millions of timers.
 pub(crate) const MAX_SCANNED_TIMERS: usize = 10_000;
 
 #[derive(Deserialize)]
 pub(crate) struct TimersQuery {
     group: String,
-    /// A whole name, or a part of some.
+    /// An exact timer name, or a substring to search for.
     #[serde(default)]
     name: String,
-    /// How many rows the earlier pages have.
+    /// The pagination offset, in rows.
     #[serde(default)]
     skip: usize,
-    /// On the page, this asks for a confirmation.
+    /// If set, the page asks the operator to confirm this action.
     request: Option<TimerRequest>,
 }
 
@@ -52,7 +52,7 @@ pub(crate) async fn timers<S: Upkeep + Pending>(
     }): Query<TimersQuery>,
 ) -> Result<Page, Problem> {
     let (inbox, mode, skip) = (app.inbox_for(&group)?, app.options.mode, skip.min(MAX_SCANNED_TIMERS));
-    // The exact name is also found among millions.
+    // Look up the exact name directly, so that it is found even beyond the scan limit.
     let exact = app.with_timeout(find(&inbox, &name)).await?;
     let mut found = match request {
         Some(_) if !name.is_empty() => TimerPage::default(),
@@ -104,7 +104,7 @@ pub(crate) async fn timers<S: Upkeep + Pending>(
     Ok(Page::new(format!("Timers of {group}"), content))
 }
 
-/// Returns the timer or schedule with exactly this name. Any text can be asked for.
+/// Returns the timer or schedule with exactly this name. An invalid name returns `None` rather than an error.
 pub(crate) async fn find<S: Pending>(inbox: &Inbox<S>, name: &str) -> Result<Option<TimerInfo>> {
     match Timer::new(name, []) {
         Ok(_) => inbox.find_timer(name).await,
@@ -182,7 +182,7 @@ fn summary(group: &str, timer: &TimerInfo, runs: Option<&ScheduleRuns>, definiti
     }
 }
 
-/// Neither request can be undone, so each needs a second click.
+/// Renders a timer's run and cancel buttons. Neither action can be undone, so both require a second click to confirm.
 fn buttons(group: &str, timer: &TimerInfo, to_confirm: Option<TimerRequest>) -> Markup {
     let fields =
         |request: TimerRequest| hidden(&[("group", group), ("name", &timer.name), ("request", request.as_str())]);

@@ -1,4 +1,4 @@
-//! The buttons that change messages.
+//! The Retry, Restore and Discard buttons.
 
 use inbox_core::{PendingChange, PendingMessage, PendingState};
 use maud::{Markup, html};
@@ -11,7 +11,8 @@ use crate::tab::Tab;
 
 pub(super) const CHANGES: [PendingChange; 3] = [PendingChange::Retry, PendingChange::Restore, PendingChange::Discard];
 
-/// Returns the label of a button. `object` is empty, or begins with a space. A scheduled message has had no try to repeat.
+/// Returns a button label such as `Retry all`. `object` must be empty or start with a space. Scheduled messages have
+/// never run, so their retry button says `Run now`.
 pub(super) fn label(change: PendingChange, filter: &Filter, object: &str) -> String {
     if change == PendingChange::Retry && filter.is_scheduled() {
         format!("Run{object} now")
@@ -32,11 +33,12 @@ fn changes_from(state: PendingState) -> impl Iterator<Item = PendingChange> {
     CHANGES.into_iter().filter(move |change| change.starts_from(state))
 }
 
-/// Shows the buttons for `amount` messages in this state. `description` describes the messages to screen readers. If the
-/// messages are poison, a retry probably does not help.
+/// Renders the action buttons for `amount` messages in `state`. `description` identifies the messages to screen
+/// readers. `is_poison` de-emphasizes the buttons, because retrying a poison message is unlikely to help.
 pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, description: &str, is_poison: bool) -> Markup {
-    // If the form cannot say exactly which messages were counted, a confirmation counts them again.
-    // It also warns before many messages run early.
+    // Apply the change in one click only if the form identifies the exact messages, by id or by snapshot. Otherwise, go
+    // through a confirmation page that recounts them. Bulk changes to scheduled messages always need confirmation, to
+    // warn that they will run early.
     let is_exact = target.shown.is_some() && !target.filter.is_scheduled() || !target.messages.is_empty();
     let amount = if target.messages.is_empty() {
         format!(" {}", number(amount))
@@ -68,7 +70,7 @@ pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, descrip
     }
 }
 
-/// Shows the buttons for one message.
+/// Renders the action buttons for a single message.
 pub(crate) fn message_buttons(message: &PendingMessage, back: &str) -> Markup {
     let target = Target {
         messages: vec![link_id(message)],
@@ -77,7 +79,7 @@ pub(crate) fn message_buttons(message: &PendingMessage, back: &str) -> Markup {
     buttons(&target, message.state, 1, &display_name(message), message.is_poison())
 }
 
-/// Shows the form `selected`, to which the checkboxes of a list belong.
+/// Renders the `selected` form with its bulk action buttons. The checkboxes in the message list submit to this form.
 pub(crate) fn selection_buttons(group: &str, tab: Tab, back: &str) -> Markup {
     let target = tab_target(group, tab, back);
     html! {

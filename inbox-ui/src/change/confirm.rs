@@ -1,4 +1,4 @@
-//! The page that asks before a change. Its button changes the messages that it has counted, and no others.
+//! The confirmation page for a change. Confirming affects exactly the messages that the page counted.
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use crate::app::App;
 use crate::html::{Page, count, number};
 use crate::names::link_to;
 
-/// The number of messages to name.
+/// Maximum number of messages that the confirmation page links to individually.
 const MAX_LISTED: usize = 10;
 
 pub(super) async fn page<S: Pending>(
@@ -77,7 +77,7 @@ pub(super) async fn page<S: Pending>(
             }
         }
     };
-    // Do not update the content while somebody reads it.
+    // Disable auto-refresh, so that the selection does not change while the operator is reading it.
     Ok(Page {
         live: false,
         ..Page::new(action + "?", content)

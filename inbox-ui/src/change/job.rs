@@ -11,7 +11,8 @@ use crate::app::App;
 use crate::patience::with_long_timeout;
 use crate::recent::{Job, Stage};
 
-/// Starts a change. The channel is closed when it has ended, and the shared counts are up to date.
+/// Spawns a task that applies the change, and returns a channel with its progress. The channel closes once the change
+/// has ended and the cached counts have been refreshed.
 pub(super) fn start<S: Upkeep + Pending>(
     app: Arc<App<S>>,
     inbox: Inbox<S>,
@@ -32,15 +33,16 @@ pub(super) fn start<S: Upkeep + Pending>(
             }
         };
         job.send_modify(|job| job.stage = stage);
-        // If this fails, the numbers are only a little late.
+        // Ignore errors: the cached counts just stay stale until they expire.
         let _ = app.refresh_counts(&inbox).await;
     };
-    // The span of the service's authentication can say who made the change.
+    // Keep the current span, because the application's authentication layer may have recorded the user in it.
     tokio::spawn(task.in_current_span());
     progress
 }
 
-/// Limits the time for each batch, because the whole change can take any time.
+/// Applies the change in batches. The timeout restarts after each batch, because a bulk change can take arbitrarily
+/// long.
 async fn apply<S: Pending>(
     inbox: &Inbox<S>,
     change: PendingChange,

@@ -1,4 +1,5 @@
-//! Retries, discards and restores messages. A button changes the messages that were shown, and never later ones.
+//! Retries, discards and restores messages. A button affects only the messages that the operator saw, never messages
+//! that arrived after the page was rendered.
 
 mod buttons;
 mod confirm;
@@ -26,7 +27,7 @@ use crate::html::Page;
 use crate::problem::Problem;
 use crate::recent::Stage;
 
-/// If a change takes longer than this, the page shows its progress.
+/// How long a request waits for its change to finish before redirecting to a page that shows the progress.
 const INLINE_WAIT: Duration = Duration::from_secs(3);
 
 pub(crate) fn routes<S: Upkeep + Pending>() -> Router<Arc<App<S>>> {
@@ -74,7 +75,8 @@ async fn apply<S: Upkeep + Pending>(
         None => target.select(&app, &inbox).await?,
     };
     let is_different = target.shown.is_some_and(|shown| shown != selection.snapshot());
-    // Scripts send no state. They cannot answer a question, so their retry just leaves such messages out.
+    // A request without a `state` field comes from a script, which cannot use a confirmation page. A script's retry
+    // simply skips messages whose effects may already be committed.
     let can_confirm = !target.filter.state.is_empty() && target.confirmed.is_none();
     if is_different || can_confirm && change == PendingChange::Retry && selection.may_have_effects() > 0 {
         let mut page = confirm::page(&app, &inbox, change, target, selection).await?;

@@ -1,4 +1,4 @@
-//! [`Notice`] says what the last button did.
+//! [`Notice`], the banner that reports the result of the operator's last action.
 
 use inbox_core::{Inbox, Pending, PendingChange, PendingState, Result, Selection, Snapshot};
 use maud::{Markup, html};
@@ -12,20 +12,21 @@ use crate::patience::with_long_timeout;
 use crate::recent::{Job, Stage};
 use crate::tab::Tab;
 
-/// The query parameters that say what the last button did.
+/// The query parameters that describe the last action, added to the redirect that follows it.
 #[derive(Deserialize)]
 pub(crate) struct Notice {
     did: Option<String>,
-    /// The number of changed messages, for processes that do not know the job. Missing if it was still running.
+    /// The number of changed messages, for use by an instance that does not have the job in memory. Absent if the job
+    /// was still running at the time of the redirect.
     changed: Option<u64>,
-    /// The changed message.
+    /// The message id, if the action targeted a single message.
     which: Option<String>,
-    /// The number of the job.
+    /// The job's handle in `App::jobs`.
     #[serde(alias = "retry")]
     job: Option<u64>,
 }
 
-/// Returns the link that shows the notice for a job.
+/// Returns the URL to redirect to after starting a job: the originating page plus the [`Notice`] parameters.
 pub(super) fn link_for(target: &Target, change: PendingChange, job: &Job, handle: u64) -> String {
     let (back, is_done) = (target.back(), matches!(job.stage, Stage::Done(_)));
     let mut fields = vec![("did", change.as_str().to_owned())];
@@ -44,7 +45,7 @@ pub(super) fn link_for(target: &Target, change: PendingChange, job: &Job, handle
 }
 
 impl Notice {
-    /// Shows the progress or the result of the change. `here` is the page without the notice.
+    /// Renders the progress or result of the change. `here` is the current page's URL without the notice parameters.
     pub(crate) async fn text<S: Pending>(&self, app: &App<S>, inbox: &Inbox<S>, here: &str) -> Result<Option<Markup>> {
         let did = self.did.as_deref().unwrap_or_default();
         let Some(change) = CHANGES.into_iter().find(|change| change.as_str() == did) else {
@@ -126,7 +127,8 @@ impl Notice {
     }
 }
 
-/// Returns the state that all these messages had, for another process. The store does not keep it.
+/// Returns the state that the messages had before the discard, or `None` if their states differed. The store does not
+/// record this state, so the Undo form carries it in case another instance handles the request.
 fn earlier_state(discarded: &Selection) -> Option<PendingState> {
     match discarded.count_waiting() {
         0 => Some(PendingState::Dead),
@@ -134,12 +136,14 @@ fn earlier_state(discarded: &Selection) -> Option<PendingState> {
     }
 }
 
-/// The snapshot of waiting messages changes when they are discarded. So only their ids can name them for another process.
+/// Returns the snapshot for the Undo form. Discarding a waiting message changes its snapshot, so if any message was
+/// waiting, we omit the snapshot and let other instances rely on the ids, provided that those fit in the form.
 fn snapshot_for_form(discarded: &Selection) -> Option<Snapshot> {
     (discarded.count_waiting() == 0 || discarded.len() > MAX_IDS).then(|| discarded.snapshot())
 }
 
-/// Returns the ids, so that another process finds the same messages. If they do not fit, that process has to ask.
+/// Returns the ids for the Undo form, so that another instance can find the same messages. Returns no ids if there are
+/// too many; another instance may then have to ask for confirmation.
 fn ids_for_form(selection: &Selection) -> Vec<String> {
     if selection.len() > MAX_IDS {
         return Vec::new();

@@ -13,33 +13,37 @@ use crate::html::{hidden, link};
 use crate::patience::with_long_timeout;
 use crate::problem::Problem;
 
-/// The most ids in one form.
+/// Maximum number of message ids in one form.
 pub(super) const MAX_IDS: usize = 1_000;
 
-/// The messages to change, as the fields of a form.
+/// The messages that an action applies to, as submitted in a form.
 #[derive(Clone, Default)]
 pub(crate) struct Target {
     pub(crate) group: String,
-    /// Changes only these messages, if they still have the filter's state.
+    /// Explicit message ids. If not empty, only these messages are changed, and only if they are still in the filter's
+    /// state.
     pub(crate) messages: Vec<String>,
-    /// Changes all messages that match the filter. If it has no state, these are dead letters. Scheduled messages are
-    /// left out, unless the filter asks for them.
+    /// Whether to change every message that matches the filter. A filter without a state matches dead letters.
+    /// Scheduled messages are excluded unless the filter asks for them.
     pub(crate) all: bool,
     pub(crate) filter: Filter,
-    /// The messages that the page has counted. Any process can check this.
+    /// A snapshot (checksum) of the messages that the page counted. Any instance can use it to detect that the set has
+    /// changed.
     pub(crate) shown: Option<Snapshot>,
-    /// The number under which the process that asked for confirmation remembers these messages.
+    /// The handle of the confirmed selection in `App::selections`. Only the instance that rendered the confirmation
+    /// page has that entry.
     pub(crate) confirmed: Option<u64>,
-    /// Whether to retry messages whose effects may be stored.
+    /// Whether the operator agreed to retry messages whose effects may already be committed.
     pub(crate) effects_checked: bool,
-    /// The state to which a restore returns the messages, if the page knows it.
+    /// The messages' state before they were discarded, if known. A restore returns them to this state.
     pub(crate) discarded_from: Option<PendingState>,
     /// The page to return to.
     pub(crate) back: String,
 }
 
 impl Target {
-    /// Reads a list of fields, because checkboxes repeat the name `message`.
+    /// Parses a submitted form. Takes a list of pairs rather than a struct, because checkboxes repeat the `message`
+    /// field.
     fn read(fields: Vec<(String, String)>) -> Result<Self, Problem> {
         let mut target = Self::default();
         for (name, value) in fields {
@@ -71,7 +75,7 @@ impl Target {
         })
     }
 
-    /// Returns the fields of a form.
+    /// Renders the target as hidden form fields.
     pub(super) fn inputs(&self) -> Markup {
         html! {
             (hidden(&[("group", &self.group), ("back", &self.back)]))
@@ -84,10 +88,11 @@ impl Target {
         }
     }
 
-    /// Returns a link to the page with the button. It cannot lead to another website, whatever the form contains.
+    /// Returns the URL of the page that submitted the form. Falls back to the group page unless `back` is a group or
+    /// message URL, which prevents open redirects.
     pub(super) fn back(&self) -> String {
         let is_internal = ["group?", "message?"].iter().any(|page| self.back.starts_with(page));
-        // A redirect to other characters would fail after the change.
+        // Require printable ASCII. Other characters could make the redirect fail after the change was already applied.
         if is_internal && self.back.bytes().all(|byte| byte.is_ascii_graphic()) {
             self.back.clone()
         } else {
@@ -95,7 +100,8 @@ impl Target {
         }
     }
 
-    /// Returns the messages that the fields describe now, without those that are newer than all that were shown.
+    /// Queries the messages that currently match the target. A filter with a `shown` snapshot excludes messages that
+    /// are newer than the snapshot.
     pub(super) async fn select<S: Pending>(&self, app: &App<S>, inbox: &Inbox<S>) -> Result<Selection> {
         let selection = self.find(app, inbox).await?;
         Ok(match self.discarded_from {
@@ -113,7 +119,8 @@ impl Target {
             } else {
                 filter.state(PendingState::Dead)
             };
-            // A scheduled message would run early after a retry, and also after a discard that is undone.
+            // Exclude scheduled messages unless they were requested explicitly. A retry would run them early, and so
+            // would discarding them and then undoing the discard.
             let filter = filter.scheduled(self.filter.is_scheduled());
             let selection = with_long_timeout(inbox.select(&filter)).await?;
             return Ok(match self.shown {
@@ -125,7 +132,7 @@ impl Target {
         for id in &self.messages {
             let found = app.with_timeout(inbox.find_pending(MessageId::new(id)?)).await?;
             if let Some(mut found) = found.filter(|found| !has_state || filter.states.contains(&found.state)) {
-                found.message.payload = Vec::new(); // it can be large
+                found.message.payload = Vec::new(); // payloads can be large, and the selection does not need them
                 messages.push(found);
             }
         }

@@ -1,4 +1,4 @@
-//! How far the group has got in each partition of the broker's log.
+//! Renders a group's checkpoints: its progress in each partition of the broker's log.
 
 use inbox_core::operators::Unsurveyed;
 use inbox_core::{Checkpoint, Result};
@@ -6,10 +6,10 @@ use maud::{Markup, html};
 
 use crate::html::{count, number, relative, short};
 
-/// The number of checkpoints to show.
+/// Maximum number of checkpoints to list.
 const MAX_CHECKPOINTS: usize = 50;
 
-/// The number of ranges to show of each.
+/// Maximum number of finished ranges to list per checkpoint.
 const MAX_RANGES: usize = 3;
 
 pub(super) fn section(checkpoints: Result<Vec<Checkpoint>>) -> Markup {
@@ -24,7 +24,7 @@ pub(super) fn section(checkpoints: Result<Vec<Checkpoint>>) -> Markup {
 fn table(mut checkpoints: Vec<Checkpoint>) -> Markup {
     let left_out = checkpoints.len().saturating_sub(MAX_CHECKPOINTS);
     if left_out > 0 {
-        // The oldest open ones may need attention.
+        // Keep the oldest open checkpoints, which may indicate a crashed or stuck consumer.
         checkpoints.sort_by_key(|checkpoint| (!checkpoint.is_open || checkpoint.is_released, checkpoint.complete_at));
         checkpoints.truncate(MAX_CHECKPOINTS);
     }

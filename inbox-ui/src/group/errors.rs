@@ -1,4 +1,4 @@
-//! The dead letters by error.
+//! Renders a group's dead letters, grouped by error pattern.
 
 use inbox_core::{ErrorCount, ErrorGroups, Fingerprint, input};
 use maud::{Markup, html};
@@ -8,7 +8,7 @@ use crate::change::buttons;
 use crate::filter::Filter;
 use crate::html::{count, relative};
 
-/// The number of errors to show.
+/// Maximum number of error patterns to list.
 const MAX_ERRORS: usize = 20;
 
 pub(super) fn section(errors: &ErrorGroups, view: &View) -> Markup {
@@ -34,14 +34,14 @@ pub(super) fn section(errors: &ErrorGroups, view: &View) -> Markup {
 }
 
 fn row(error: &ErrorCount, view: &View) -> Markup {
-    // Browsers change control characters in forms.
+    // Escape control characters, because browsers alter them when submitting a form.
     let pattern = &input::printable(&error.pattern);
     let filter = Filter {
         error: Some(pattern.into()),
         ..view.filter.clone()
     };
     html! {
-        // Without an id, an update of the page could give a focused button to another error.
+        // Auto-refresh matches rows by id. Without an id, it could reuse a focused button for a different error.
         li id={ "error-" (Fingerprint::of(&error.pattern)) } {
             div {
                 a.error href=(view.first_page(&filter)) { @if pattern.is_empty() { "No error text" } @else { (pattern) } }

@@ -1,4 +1,4 @@
-//! One page of the messages that match.
+//! Renders the paginated list of messages that match the filter.
 
 use std::time::Duration;
 
@@ -87,7 +87,8 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
     html! {
         li id={ "message-" (message.message.id) } {
             @if view.has_buttons() && PendingChange::Retry.applies_to(message) {
-                // Without `autocomplete`, a reload could restore the tick to the message that has moved to this row.
+                // Turn `autocomplete` off. Otherwise, after a reload, the browser could restore the checkmark onto a
+                // different message that has moved into this row.
                 input type="checkbox" form="selected" name="message" value=(message.message.id) autocomplete="off"
                     aria-label={ "Select " (display_name(message)) };
             }
@@ -110,13 +111,13 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
     }
 }
 
-/// Converts the position of a message in a list to text for a link.
+/// Encodes a message's sort key (creation time and id) as a pagination cursor.
 fn to_cursor(message: &PendingMessage) -> String {
     let time = to_ticks(message.created_at, Duration::from_nanos(1));
     format!("{time}.{}", message.message.id)
 }
 
-/// Parses the text of [`to_cursor`]. The message has only the fields that [`Inbox::search`] needs.
+/// Decodes a cursor from [`to_cursor`] into a placeholder message with only the fields that [`Inbox::search`] needs.
 fn from_cursor<S: Pending>(inbox: &Inbox<S>, text: &str) -> Option<PendingMessage> {
     let (time, id) = text.split_once('.')?;
     let message = Message::new(MessageId::new(id).ok()?, []);

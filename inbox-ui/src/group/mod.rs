@@ -1,4 +1,4 @@
-//! The page of a group: its pending messages, by state and by error, and its checkpoints.
+//! The group page: a group's pending messages by state and by error, and its checkpoints.
 
 mod checkpoints;
 mod errors;
@@ -42,12 +42,13 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     let inbox = app.inbox_for(&query.name)?;
     let groups = app.groups().await?;
     let checkpoints = app.with_timeout(inbox.checkpoints()).await;
-    // Not from the shared counts, because another process may just have changed it.
+    // Bypass the cache, because another process may have just paused or resumed the group.
     let pause = app.with_timeout(inbox.paused_since()).await;
     let is_paused = matches!(pause, Ok(Some(_)));
     let group = match groups.into_iter().find(|group| group.stats.group == *inbox.group()) {
         Some(group) => group,
-        // The store lists only groups with messages.
+        // The store lists only groups with messages or timers, but an unlisted group can still be paused or have
+        // checkpoints.
         None if is_paused || checkpoints.as_ref().is_ok_and(|all| !all.is_empty()) => {
             with_long_timeout(GroupSummary::load(&inbox)).await?
         }
@@ -71,7 +72,7 @@ pub(crate) async fn group<S: Upkeep + Pending>(
         ),
     };
     let can_pause = view.mode == Mode::ReadWrite && matches!(pause, Ok(None)) && inbox.store().checkpoints().is_some();
-    // If the store fails, the rest of the page says so.
+    // Skip these queries if the store has just failed. Other parts of the page report the error.
     let (timers_pause, holds) = match pause {
         Ok(_) => (
             app.with_timeout(inbox.timers_paused_since()).await,
@@ -90,7 +91,7 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     let notice = notice.text(&app, &inbox, &view.link()).await?;
     Ok(Page {
         status,
-        // A search can read all payloads, so it is repeated only to show what a change does.
+        // A search may scan every payload, so auto-refresh it only while showing the outcome of a change.
         live: !view.filter.is_search() || notice.is_some(),
         notice,
         ..Page::new(view.group, content)
@@ -122,8 +123,8 @@ async fn results<S: Pending>(
     Ok(html! { (causes) (messages) })
 }
 
-/// Counts the messages that match by error, with the shared counts if possible. Returns `None` if only the total of the
-/// state is needed.
+/// Counts the matching messages by error pattern, using the cached counts if possible. Returns `None` for an unfiltered
+/// tab other than Dead, which needs only its total.
 async fn matching_errors<S: Pending>(
     inbox: &Inbox<S>,
     group: &GroupSummary,
@@ -138,7 +139,7 @@ async fn matching_errors<S: Pending>(
                 .groups
                 .retain(|error| error.pattern == *only || input::printable(&error.pattern) == *only);
             if cached.groups.is_empty() {
-                cached = app::errors(inbox, filter).await?; // the link may have the pattern of an earlier version
+                cached = app::errors(inbox, filter).await?; // the link may use an older version's error pattern
             }
             Ok(Some(cached))
         }
@@ -167,7 +168,7 @@ fn tabs(group: &GroupSummary, view: &View, has_timers: bool) -> Markup {
     }
 }
 
-/// Shows what happened so far.
+/// Renders the page header: the group's name, its processed count, the pause button and the throughput chart.
 fn history(group: &GroupSummary, can_pause: bool) -> Markup {
     let (name, records) = (group.stats.group.as_str(), &group.stats.records);
     html! {

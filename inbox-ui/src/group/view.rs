@@ -1,4 +1,4 @@
-//! [`View`], which messages the page of a group shows.
+//! [`View`], the tab, filter and pagination state of the group page.
 
 use inbox_core::{ErrorGroups, Snapshot};
 
@@ -11,7 +11,7 @@ pub(super) struct View {
     pub(super) group: String,
     pub(super) tab: Tab,
     pub(super) filter: Filter,
-    /// The position of the last message on the previous page.
+    /// The pagination cursor, which points at the last message of the previous page.
     pub(super) after: Option<String>,
     pub(super) mode: Mode,
 }
@@ -37,7 +37,8 @@ impl View {
         self.filter.link("group", &[("name", &self.group), ("after", cursor)])
     }
 
-    /// Returns the fields of a button that changes the messages that match, and returns to this page.
+    /// Returns the target for a bulk action on all messages that match `filter`. The action redirects back to this
+    /// page.
     pub(super) fn target(&self, filter: Filter, shown: Option<Snapshot>) -> Target {
         Target {
             group: self.group.clone(),
@@ -50,13 +51,13 @@ impl View {
     }
 }
 
-/// The messages that match, on all pages.
+/// The total of matching messages across all pages.
 #[derive(Clone, Copy)]
 pub(super) struct Total {
     pub(super) count: u64,
-    /// Whether `count` is that of all waiting messages, because too many wait to count the scheduled ones.
+    /// Whether `count` covers both waiting and scheduled messages, because there were too many to count separately.
     pub(super) is_upper_bound: bool,
-    /// `None` if only their number is known.
+    /// A snapshot (checksum) of the matching messages, or `None` if only their count is known.
     pub(super) shown: Option<Snapshot>,
 }
 
