@@ -71,7 +71,8 @@ impl<S: InboxStore> Inbox<S> {
         Ok(holds)
     }
 
-    /// Ends a [hold](Self::holds) early. Returns `false` if there is no active hold with this id. Cancel safe.
+    /// Ends a [hold](Self::holds) early and deletes its reason. Returns `false` if there is no active hold with this
+    /// id. Cancel safe.
     ///
     /// Within a few seconds, the held messages resume at the configured rate, and a handler can request a new hold.
     ///

@@ -25,7 +25,8 @@ pub struct LimitRow {
     pub runs: u32,
     /// When the most recent hold (a suspension requested by a handler) ends.
     pub held_until: i64,
-    /// The reason that the handler gave for the most recent hold.
+    /// The reason that the handler gave for the most recent hold. It can contain personal data, so it is cleared once
+    /// the hold has ended.
     pub held_for: String,
     /// What the rate limit applies to, such as `the consumer`.
     pub scope: String,
