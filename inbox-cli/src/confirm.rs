@@ -8,13 +8,13 @@ pub(crate) fn can_ask() -> bool {
     stdin().is_terminal() && stderr().is_terminal()
 }
 
-/// Fails with the message `otherwise` unless the answer is yes.
-pub(crate) fn ask(question: &str, otherwise: &str) -> Result<()> {
+/// Fails with the message `declined_message` unless the answer is yes.
+pub(crate) fn ask(question: &str, declined_message: &str) -> Result<()> {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();
     stdin().read_line(&mut answer)?;
     match answer.trim().to_ascii_lowercase().as_str() {
         "y" | "yes" => Ok(()),
-        _ => Err(Failure::new(code::FAILED, otherwise)),
+        _ => Err(Failure::new(code::FAILED, declined_message)),
     }
 }

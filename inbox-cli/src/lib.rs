@@ -31,19 +31,19 @@ use clap::{CommandFactory, Parser};
 use inbox::store::internal::Hooked;
 use inbox::{Inbox, Pending, Transactions, Upkeep};
 
-use crate::args::{Command, Options, TIMEOUT};
+use crate::args::{Command, DEFAULT_TIMEOUT, Options};
 use crate::change_log::Actor;
 use crate::commands::{checkpoints, forget, holds, pause, pending, setup, show, stats, timers, ui, upkeep};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, note, print};
 use crate::suggest::Suggester;
-use crate::time_limit::TimeLimit;
+use crate::time_limit::CallTimeout;
 
 /// Runs the program with the included stores, and returns its exit code.
 #[cfg(feature = "stores")]
 #[doc(hidden)]
 pub fn main() -> ExitCode {
-    run(store::run_on_included)
+    run(store::run_on_builtin)
 }
 
 /// Runs the program with a store of your own, and returns its exit code. Call it first thing in `main`, outside an async
@@ -72,8 +72,10 @@ pub fn main_with<S: Transactions + Upkeep + Pending>(open: impl AsyncFnOnce(&str
             let text = text.ok_or_else(|| Failure::usage("no store is given; set INBOX_STORE or --store"))?;
             Ok(open(&text).await?)
         };
-        let store = opened.await.map_err(|failure| failure_of(&options.command, failure))?;
-        with_log(options, None, async |suggest| run_on(store, options, suggest).await).await
+        let store = opened
+            .await
+            .map_err(|failure| adjust_exit_code(&options.command, failure))?;
+        with_change_log(options, None, async |suggest| run_on(store, options, suggest).await).await
     })
 }
 
@@ -83,7 +85,7 @@ fn run(with_store: impl AsyncFnOnce(&Options) -> Result<()>) -> ExitCode {
         return code.into();
     }
     let result = Options::try_parse().map_err(usage::explain).and_then(|options| {
-        for option in options.without_effect() {
+        for option in options.ignored_options() {
             note(&format!("{option} has no effect on this command"));
         }
         if let Command::Completions { shell } = options.command {
@@ -110,26 +112,26 @@ fn run(with_store: impl AsyncFnOnce(&Options) -> Result<()>) -> ExitCode {
 }
 
 /// Runs `work` with the log of changes, and completes the commands that its error suggests. `file` is that of SQLite.
-async fn with_log(
+async fn with_change_log(
     options: &Options,
     file: Option<&Path>,
     work: impl AsyncFnOnce(&Suggester) -> Result<()>,
 ) -> Result<()> {
     let suggest = Suggester::new(&options.global, file);
-    let (actor, usual_log) = match options.command {
+    let (actor, default_log) = match options.command {
         Command::Ui(_) => (Actor::WebUi, Some(change_log::STDERR.into())),
         // Other commands print what they change.
         _ => (Actor::OsUser, None),
     };
-    let log = options.global.log().or(usual_log);
+    let log = options.global.log().or(default_log);
     let log = log.map(|path| change_log::open(&path, actor)).transpose();
-    let _log = log.map_err(|failure| failure_of(&options.command, failure))?;
+    let _log = log.map_err(|failure| adjust_exit_code(&options.command, failure))?;
     let result = work(&suggest).await;
-    result.map_err(|Failure { code, message }| Failure::new(code, suggest.complete(&message)))
+    result.map_err(|Failure { code, message }| Failure::new(code, suggest.expand_commands(&message)))
 }
 
 /// Gives a failure of `inbox exec` its own exit code, because the others belong to the command that it runs.
-fn failure_of(command: &Command, failure: Failure) -> Failure {
+fn adjust_exit_code(command: &Command, failure: Failure) -> Failure {
     if command.is_exec() {
         Failure::new(code::EXEC_FAILED, failure.message)
     } else {
@@ -138,7 +140,7 @@ fn failure_of(command: &Command, failure: Failure) -> Failure {
 }
 
 async fn run_on<S: Store>(store: S, options: &Options, suggest: &Suggester) -> Result<()> {
-    let hook = TimeLimit(options.global.timeout.unwrap_or(TIMEOUT));
+    let hook = CallTimeout(options.global.timeout.unwrap_or(DEFAULT_TIMEOUT));
     let session = &Session {
         inbox: Inbox::new(Hooked { store, hook }, "inbox")?,
         group: options.global.group.clone(),
@@ -148,7 +150,7 @@ async fn run_on<S: Store>(store: S, options: &Options, suggest: &Suggester) -> R
     };
     if !matches!(options.command, Command::Setup(_) | Command::Check) {
         let usable = session.require_current_schema().await;
-        usable.map_err(|failure| failure_of(&options.command, failure))?;
+        usable.map_err(|failure| adjust_exit_code(&options.command, failure))?;
     }
     match &options.command {
         Command::Stats(options) => stats::stats(session, options).await,

@@ -17,24 +17,24 @@ pub(crate) struct Progress {
     /// What is changed, such as `record`.
     noun: &'static str,
     /// What happens to it, such as `deleted`.
-    result: &'static str,
+    verb: &'static str,
     done: Cell<u64>,
-    step: Notify,
+    batch_done: Notify,
 }
 
 impl Progress {
-    pub(crate) fn new(total: Option<u64>, noun: &'static str, result: &'static str) -> Self {
+    pub(crate) fn new(total: Option<u64>, noun: &'static str, verb: &'static str) -> Self {
         let (bar, template) = match total {
             Some(total) => (ProgressBar::new(total), "{pos} of {len} {msg} {wide_bar} {eta}"),
             None => (ProgressBar::new_spinner(), "{spinner} {pos} {msg}"),
         };
         let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
         Self {
-            bar: bar.with_style(style).with_message(format!("{noun}s {result}")),
+            bar: bar.with_style(style).with_message(format!("{noun}s {verb}")),
             noun,
-            result,
+            verb,
             done: Cell::new(0),
-            step: Notify::new(),
+            batch_done: Notify::new(),
         }
     }
 
@@ -44,7 +44,7 @@ impl Progress {
         move |finished| {
             self.done.set(before + finished);
             self.bar.set_position(before + finished);
-            self.step.notify_waiters();
+            self.batch_done.notify_waiters();
         }
     }
 
@@ -55,10 +55,10 @@ impl Progress {
             code = interrupts.next() => code,
         };
         // Finish the current step, so that the number is right.
-        let step = self.step.notified();
+        let batch_done = self.batch_done.notified();
         tokio::select! {
             biased;
-            () = step => {}
+            () = batch_done => {}
             result = work => return self.finish(result),
             () = tokio::time::sleep(Duration::from_secs(5)) => {}
         }
@@ -85,6 +85,6 @@ impl Progress {
 
     /// Says how much was done, such as `12 records deleted`.
     fn so_far(&self) -> String {
-        format!("{} {}", count(self.done.get(), self.noun), self.result)
+        format!("{} {}", count(self.done.get(), self.noun), self.verb)
     }
 }

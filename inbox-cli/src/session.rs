@@ -11,7 +11,7 @@ use serde::Serialize;
 
 use crate::args::Id;
 use crate::failure::{Failure, Result};
-use crate::shell::is_plain;
+use crate::shell::is_shell_safe;
 use crate::suggest::Suggester;
 use crate::text::{clean, clean_lines, echo};
 
@@ -63,7 +63,7 @@ impl<S: Store> Session<S> {
         let chosen = match &self.group {
             None => known,
             // Otherwise, a misspelled group would look like a healthy one.
-            Some(group) if !known.contains(group) => return Err(no_group(group, &known)),
+            Some(group) if !known.contains(group) => return Err(unknown_group(group, &known)),
             Some(group) => vec![group.clone()],
         };
         Ok(chosen
@@ -74,27 +74,27 @@ impl<S: Store> Session<S> {
 
     /// Chooses the first reading of a typed id that a group knows.
     pub(crate) async fn resolve(&self, typed: &Id) -> Result<Id> {
-        let known = match typed.readings[..] {
+        let known = match typed.candidates[..] {
             [_] => None,
             _ => self.first_known(typed).await?,
         };
-        Ok(typed.meaning(known))
+        Ok(typed.resolved_to(known))
     }
 
     /// Like [`resolve`](Self::resolve). If no group knows a reading, looks for the pending message to which its producer gave
     /// this id. The inbox derives another one for a CloudEvent.
     pub(crate) async fn resolve_or_search(&self, typed: &Id) -> Result<Id> {
-        const MOST: u32 = 10;
+        const MAX_MATCHES: u32 = 10;
         /// Larger groups are not searched, because there is no index, and a misspelled id must not take minutes.
-        const FEW: u64 = 10_000;
+        const MAX_GROUP_SIZE: u64 = 10_000;
         if let known @ Some(_) = self.first_known(typed).await? {
-            return Ok(typed.meaning(known));
+            return Ok(typed.resolved_to(known));
         }
         let (filter, mut ids) = (PendingFilter::new().original_id(typed.text.trim()), BTreeSet::new());
         for inbox in self.inboxes().await? {
             let counts = inbox.count_pending().await?;
-            if counts.waiting + counts.dead + counts.discarded <= FEW {
-                let found = inbox.search(&filter, None, MOST).await?;
+            if counts.waiting + counts.dead + counts.discarded <= MAX_GROUP_SIZE {
+                let found = inbox.search(&filter, None, MAX_MATCHES).await?;
                 ids.extend(found.iter().map(|pending| pending.message.id));
             }
         }
@@ -107,12 +107,12 @@ impl<S: Store> Session<S> {
                 ids.join(", ")
             )));
         }
-        Ok(typed.meaning(ids.pop_first()))
+        Ok(typed.resolved_to(ids.pop_first()))
     }
 
     async fn first_known(&self, typed: &Id) -> Result<Option<MessageId>> {
         let inboxes = self.inboxes().await?;
-        for &id in &typed.readings {
+        for &id in &typed.candidates {
             for inbox in &inboxes {
                 if inbox.find_pending(id).await?.is_some() || inbox.find(id).await?.is_some() {
                     return Ok(Some(id));
@@ -138,14 +138,14 @@ impl<S: Store> Session<S> {
             return Err(Failure::usage(format!(
                 "several groups have the message {}: {}; choose one with --group",
                 echo(&id.text),
-                names(found.iter().map(Inbox::group))
+                join_names(found.iter().map(Inbox::group))
             )));
         }
         Ok(found.pop())
     }
 
     /// Returns the failure for an id that no group knows.
-    pub(crate) async fn unknown(&self, id: &Id) -> Result<Failure> {
+    pub(crate) async fn unknown_message(&self, id: &Id) -> Result<Failure> {
         let (name, groups) = (echo(&id.text), self.inbox.groups().await?);
         Ok(Failure::not_found(
             if let Some(group) = groups.iter().find(|group| group.as_str() == id.text) {
@@ -186,24 +186,24 @@ pub(crate) async fn has_checkpoints<S: Store>(inbox: &Inbox<S>) -> inbox::Result
     }
 }
 
-fn no_group(group: &ConsumerGroup, known: &[ConsumerGroup]) -> Failure {
+fn unknown_group(group: &ConsumerGroup, known: &[ConsumerGroup]) -> Failure {
     Failure::not_found(match known {
         [] => format!("there is no group {group}, because no messages have been processed yet"),
-        known => format!("there is no group {group}; the groups are: {}", names(known)),
+        known => format!("there is no group {group}; the groups are: {}", join_names(known)),
     })
 }
 
-pub(crate) fn names<'g>(groups: impl IntoIterator<Item = &'g ConsumerGroup>) -> String {
+pub(crate) fn join_names<'g>(groups: impl IntoIterator<Item = &'g ConsumerGroup>) -> String {
     let names: Vec<&str> = groups.into_iter().map(ConsumerGroup::as_str).collect();
     names.join(", ")
 }
 
 /// Returns the producer's own id if a user can copy it into a command, and otherwise the UUID.
-pub(crate) fn name(message: &PendingMessage) -> String {
+pub(crate) fn display_id(message: &PendingMessage) -> String {
     let original = &message.message.original_id;
     match MessageId::new(original) {
         // The shell would run a command in other ids, such as `$(reboot)`.
-        Ok(same) if is_plain(original) && same == message.message.id => original.clone(),
+        Ok(derived) if is_shell_safe(original) && derived == message.message.id => original.clone(),
         _ => message.message.id.to_string(),
     }
 }
@@ -222,20 +222,23 @@ pub(crate) fn print(output: impl AsRef<[u8]>) -> Result<()> {
 
 /// Prints an object on one line, without control characters.
 pub(crate) fn print_json(object: &impl Serialize) -> Result<()> {
-    struct Clean;
-    impl serde_json::ser::Formatter for Clean {
+    struct EscapingFormatter;
+    impl serde_json::ser::Formatter for EscapingFormatter {
         fn write_string_fragment<W: ?Sized + Write>(&mut self, writer: &mut W, fragment: &str) -> io::Result<()> {
             writer.write_all(clean(fragment).as_bytes())
         }
     }
     let mut line = Vec::new();
-    object.serialize(&mut serde_json::Serializer::with_formatter(&mut line, Clean))?;
+    object.serialize(&mut serde_json::Serializer::with_formatter(
+        &mut line,
+        EscapingFormatter,
+    ))?;
     line.push(b'\n');
     print(line)
 }
 
 /// Returns the form of an id under which a group has the message. If both have a record, a pending message decides.
-pub(crate) async fn form_in<S: Store>(inbox: &Inbox<S>, id: &Id) -> inbox::Result<MessageId> {
+pub(crate) async fn id_in_group<S: Store>(inbox: &Inbox<S>, id: &Id) -> inbox::Result<MessageId> {
     let Some(ordered) = id.ordered() else {
         return Ok(id.id);
     };

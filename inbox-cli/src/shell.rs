@@ -5,14 +5,14 @@ use std::fmt::Write;
 use inbox::input::is_invisible;
 
 /// Returns whether a user can type the text into a shell without quotes.
-pub(crate) fn is_plain(text: &str) -> bool {
-    let is_plain = |c: char| c.is_alphanumeric() && !is_invisible(c) || "-_.:/@+=,".contains(c);
-    (1..=64).contains(&text.len()) && !text.starts_with(['-', '=']) && text.chars().all(is_plain)
+pub(crate) fn is_shell_safe(text: &str) -> bool {
+    let is_shell_safe = |c: char| c.is_alphanumeric() && !is_invisible(c) || "-_.:/@+=,".contains(c);
+    (1..=64).contains(&text.len()) && !text.starts_with(['-', '=']) && text.chars().all(is_shell_safe)
 }
 
 /// Returns a value as one word without invisible characters.
-pub(crate) fn word(value: &str) -> String {
-    if is_plain(value) {
+pub(crate) fn quote(value: &str) -> String {
+    if is_shell_safe(value) {
         return value.into();
     }
     if !value.contains(is_invisible) {
@@ -35,5 +35,5 @@ pub(crate) fn word(value: &str) -> String {
 pub(crate) fn flag(name: &str, value: &str) -> String {
     // After a space, such a value would count as the next option.
     let separator = if value.starts_with('-') { '=' } else { ' ' };
-    format!("--{name}{separator}{}", word(value))
+    format!("--{name}{separator}{}", quote(value))
 }

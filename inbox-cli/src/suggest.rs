@@ -7,7 +7,7 @@ use url::form_urlencoded;
 
 use crate::args::Global;
 use crate::change_log::STDERR;
-use crate::shell::{flag, word};
+use crate::shell::{flag, quote};
 
 /// Stands for the password of a URL.
 const PASSWORD: &str = r#""$INBOX_PASSWORD""#;
@@ -59,7 +59,7 @@ impl Suggester {
     }
 
     /// Completes the commands that the library names in its errors and remedies.
-    pub(crate) fn complete(&self, text: &str) -> String {
+    pub(crate) fn expand_commands(&self, text: &str) -> String {
         ["setup", "check"].into_iter().fold(text.into(), |text, command| {
             text.replace(&format!("`inbox {command}`"), &format!("`{}`", self.in_store(command)))
         })
@@ -106,12 +106,12 @@ fn without_passwords(url: &str) -> String {
     }
     let (mut text, mut written) = (String::new(), 0);
     for (secret, variable) in secrets {
-        text = text + &word(&url[written..secret.start]) + variable;
+        text = text + &quote(&url[written..secret.start]) + variable;
         written = secret.end;
     }
     match &url[written..] {
         "" => text,
-        rest => text + &word(rest),
+        rest => text + &quote(rest),
     }
 }
 

@@ -18,7 +18,7 @@ pub(crate) fn echo_path(path: &Path) -> String {
 }
 
 /// Cuts lines to the width of the terminal.
-pub(crate) fn fit(text: &str) -> String {
+pub(crate) fn fit_to_terminal(text: &str) -> String {
     let Some((_, width)) = Term::stdout().size_checked() else {
         return text.into();
     };

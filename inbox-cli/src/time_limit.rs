@@ -1,4 +1,4 @@
-//! [`TimeLimit`], which keeps every command from waiting forever for a frozen server.
+//! [`CallTimeout`], which keeps every command from waiting forever for a frozen server.
 
 use std::time::Duration;
 
@@ -10,14 +10,14 @@ use crate::session::Store;
 use crate::text::in_words;
 
 /// The time limit for each call of a store. A command can take any time, as long as the store answers.
-pub(crate) struct TimeLimit(pub(crate) Duration);
+pub(crate) struct CallTimeout(pub(crate) Duration);
 
-impl<S: Store> Hook<S> for TimeLimit {
+impl<S: Store> Hook<S> for CallTimeout {
     async fn around<T: Send>(&self, store: &S, call: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
         match call.kind {
-            CallKind::Plain => self.answer(work).await,
+            CallKind::Plain => self.with_timeout(work).await,
             CallKind::Commit => timeout(self.0, work).await.map_err(|_| {
-                self.no_answer(
+                self.timeout_error(
                     ErrorKind::OutcomeUnknown,
                     ", so the last change may or may not be stored",
                 )
@@ -25,25 +25,25 @@ impl<S: Store> Hook<S> for TimeLimit {
             // One statement of a migration can take long, so this waits while the store answers on another connection.
             CallKind::Setup => tokio::select! {
                 result = work => result,
-                error = self.silence(store) => Err(error),
+                error = self.wait_until_unresponsive(store) => Err(error),
             },
             CallKind::Listen => work.await,
         }
     }
 }
 
-impl TimeLimit {
-    async fn answer<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
+impl CallTimeout {
+    async fn with_timeout<T>(&self, work: impl Future<Output = Result<T>>) -> Result<T> {
         timeout(self.0, work)
             .await
-            .map_err(|_| self.no_answer(ErrorKind::TimedOut, ""))?
+            .map_err(|_| self.timeout_error(ErrorKind::TimedOut, ""))?
     }
 
     /// Returns when the store no longer answers.
-    async fn silence(&self, store: &impl Store) -> Error {
+    async fn wait_until_unresponsive(&self, store: &impl Store) -> Error {
         loop {
             sleep(self.0).await;
-            if let Err(error) = self.answer(store.schema_version()).await
+            if let Err(error) = self.with_timeout(store.schema_version()).await
                 && matches!(
                     error.kind(),
                     ErrorKind::TimedOut | ErrorKind::Unavailable | ErrorKind::Busy
@@ -54,7 +54,7 @@ impl TimeLimit {
         }
     }
 
-    fn no_answer(&self, kind: ErrorKind, consequence: &str) -> Error {
+    fn timeout_error(&self, kind: ErrorKind, consequence: &str) -> Error {
         let limit = in_words(self.0);
         let remedy = "check the server, or allow more time with --timeout";
         Error::new(

@@ -23,10 +23,10 @@ use self::values::{address, age, seconds};
 use crate::failure::{Failure, Result};
 
 /// The default of `--timeout`.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
+pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The most bytes in `--table`. Databases allow fewer.
-const MAX_TABLE: usize = 512;
+const MAX_TABLE_BYTES: usize = 512;
 
 /// See what happened to your messages, and retry those that failed.
 #[derive(Parser)]
@@ -42,7 +42,7 @@ pub(crate) struct Options {
 impl Options {
     /// Returns the options of all commands that are given, but mean nothing to this command. Refusing them would break
     /// scripts that pass the same options to each command.
-    pub(crate) fn without_effect(&self) -> Vec<&'static str> {
+    pub(crate) fn ignored_options(&self) -> Vec<&'static str> {
         let global = &self.global;
         let unused: &[&str] = match &self.command {
             Command::Completions { .. } => &["--store", "--table", "--group", "--json", "--timeout", "--log"],
@@ -140,17 +140,17 @@ impl Global {
     pub(crate) fn store(&self) -> Result<Option<String>> {
         self.store
             .clone()
-            .map_or_else(|| variable("INBOX_STORE"), |store| Ok(Some(store)))
+            .map_or_else(|| env_var("INBOX_STORE"), |store| Ok(Some(store)))
     }
 
     pub(crate) fn table(&self) -> Result<Option<String>> {
         match self
             .table
             .clone()
-            .map_or_else(|| variable("INBOX_TABLE"), |table| Ok(Some(table)))?
+            .map_or_else(|| env_var("INBOX_TABLE"), |table| Ok(Some(table)))?
         {
-            Some(table) if table.len() > MAX_TABLE => Err(Failure::usage(format!(
-                "the name of the table is too long; the limit is {MAX_TABLE} bytes"
+            Some(table) if table.len() > MAX_TABLE_BYTES => Err(Failure::usage(format!(
+                "the name of the table is too long; the limit is {MAX_TABLE_BYTES} bytes"
             ))),
             table => Ok(table),
         }
@@ -163,7 +163,7 @@ impl Global {
 }
 
 /// Reads an environment variable. Skipping an unreadable one would choose other data, or no password.
-pub(crate) fn variable(name: &str) -> Result<Option<String>> {
+pub(crate) fn env_var(name: &str) -> Result<Option<String>> {
     let value = env::var_os(name).map(OsString::into_string).transpose();
     value.map_err(|_| Failure::usage(format!("{name} is not UTF-8; set it again")))
 }

@@ -157,7 +157,7 @@ pub(crate) struct Conditions {
 
 impl Filter {
     /// Returns the filter, with these states unless the user has chosen one.
-    pub(crate) fn or_states(&self, usual: &[PendingState]) -> PendingFilter {
+    pub(crate) fn with_default_states(&self, default_states: &[PendingState]) -> PendingFilter {
         let Self { state, conditions } = self;
         let states = [
             (state.dead, PendingState::Dead),
@@ -173,7 +173,7 @@ impl Filter {
             .into_iter()
             .find_map(|(is_chosen, state)| is_chosen.then_some(state));
         let mut filter = PendingFilter::new();
-        filter.states = chosen.map_or_else(|| usual.into(), |state| vec![state]);
+        filter.states = chosen.map_or_else(|| default_states.into(), |state| vec![state]);
         filter.scheduled = state.scheduled.then_some(true);
         filter.text.clone_from(&conditions.text);
         filter.error.clone_from(&conditions.error);
@@ -278,7 +278,7 @@ pub(crate) struct Discard {
 pub(crate) struct Restore {
     /// The state that the messages get
     #[arg(long, value_name = "STATE")]
-    pub(crate) to: Option<Earlier>,
+    pub(crate) to: Option<RestoreState>,
 
     #[command(flatten)]
     pub(crate) choice: Choice,
@@ -286,16 +286,16 @@ pub(crate) struct Restore {
 
 /// The states from which a message can be discarded.
 #[derive(Clone, Copy, ValueEnum)]
-pub(crate) enum Earlier {
+pub(crate) enum RestoreState {
     Dead,
     Waiting,
 }
 
-impl From<Earlier> for PendingState {
-    fn from(earlier: Earlier) -> Self {
-        match earlier {
-            Earlier::Dead => Self::Dead,
-            Earlier::Waiting => Self::Waiting,
+impl From<RestoreState> for PendingState {
+    fn from(state: RestoreState) -> Self {
+        match state {
+            RestoreState::Dead => Self::Dead,
+            RestoreState::Waiting => Self::Waiting,
         }
     }
 }

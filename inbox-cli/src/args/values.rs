@@ -14,7 +14,7 @@ pub(crate) struct Id {
     #[allow(clippy::struct_field_names, reason = "it has no other name")]
     pub(crate) id: MessageId,
     /// All ids that the text can mean.
-    pub(crate) readings: Vec<MessageId>,
+    pub(crate) candidates: Vec<MessageId>,
     pub(crate) text: String,
 }
 
@@ -25,7 +25,7 @@ impl Id {
     }
 
     /// Returns this text with the id that it has turned out to mean, if any.
-    pub(crate) fn meaning(&self, id: Option<MessageId>) -> Self {
+    pub(crate) fn resolved_to(&self, id: Option<MessageId>) -> Self {
         Self {
             id: id.unwrap_or(self.id),
             ..self.clone()
@@ -37,10 +37,10 @@ impl FromStr for Id {
     type Err = inbox::Error;
 
     fn from_str(text: &str) -> inbox::Result<Self> {
-        let readings = input::ids(text)?;
+        let candidates = input::ids(text)?;
         Ok(Self {
-            id: readings[0],
-            readings,
+            id: candidates[0],
+            candidates,
             text: text.into(),
         })
     }
@@ -77,12 +77,12 @@ pub(super) fn time(text: &str) -> inbox::Result<SystemTime> {
 /// Reads `START..END` or `START..`.
 pub(super) fn period(text: &str) -> Result<Range<SystemTime>, inbox::BoxError> {
     /// The store's clock may be ahead of this machine's.
-    const FAR: Duration = Duration::from_hours(365 * 24);
+    const OPEN_END_MARGIN: Duration = Duration::from_hours(365 * 24);
     match text
         .split_once("..")
         .ok_or("write START..END or START.., such as 10m..")?
     {
-        (start, "") => Ok(time(start)?..SystemTime::now() + FAR),
+        (start, "") => Ok(time(start)?..SystemTime::now() + OPEN_END_MARGIN),
         (start, end) => Ok(time(start)?..time(end)?),
     }
 }

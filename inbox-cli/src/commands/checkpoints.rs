@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use crate::args::Checkpoints;
 use crate::confirm::{ask, can_ask};
 use crate::failure::{Failure, Result};
-use crate::session::{Session, Store, has_checkpoints, names, note, print, print_json};
-use crate::text::{clean, count, duration, fit, table, time};
+use crate::session::{Session, Store, has_checkpoints, join_names, note, print, print_json};
+use crate::text::{clean, count, duration, fit_to_terminal, table, time};
 
 pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&Checkpoints>) -> Result<()> {
     // Otherwise, a missing table or privilege would look like a group without checkpoints.
@@ -30,7 +30,7 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&Checkpo
 }
 
 /// The most ranges in a row of the table. JSON has all.
-const RANGES: usize = 3;
+const MAX_RANGES_SHOWN: usize = 3;
 
 /// Unlike [`Inbox::checkpoints`], this has the store's time, and fails if the table is missing.
 pub(super) async fn read<S: Store>(inbox: &Inbox<S>) -> inbox::Result<CheckpointTable<'_>> {
@@ -55,8 +55,8 @@ async fn list<S: Store>(session: &Session<S>) -> Result<()> {
     }
     match rows.len() {
         _ if session.json => Ok(()),
-        1 => print(nothing(session)),
-        _ => print(fit(&table(&rows))),
+        1 => print(no_checkpoints_text(session)),
+        _ => print(fit_to_terminal(&table(&rows))),
     }
 }
 
@@ -77,7 +77,7 @@ fn json(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Value 
 }
 
 fn row(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Vec<String> {
-    let earlier = checkpoint.finished.iter().count().saturating_sub(RANGES);
+    let earlier = checkpoint.finished.iter().count().saturating_sub(MAX_RANGES_SHOWN);
     let last = checkpoint.finished.iter().skip(earlier);
     let last = last.map(|range| format!("{}-{}", range.start, range.end.saturating_sub(1)));
     let earlier = (earlier > 0).then(|| format!("{earlier} earlier"));
@@ -105,7 +105,7 @@ fn unsurveyed(checkpoint: &Checkpoint) -> Option<(u64, u64)> {
     Some((positions.start, positions.end.saturating_sub(1)))
 }
 
-fn nothing<S>(session: &Session<S>) -> &'static str {
+fn no_checkpoints_text<S>(session: &Session<S>) -> &'static str {
     match session.group {
         Some(_) => "No checkpoints. Consumers of Kafka and JetStream write them.\n",
         None => "No checkpoints. If all records of a group are purged, name it with --group.\n",
@@ -123,10 +123,10 @@ async fn only_group<S: Store>(session: &Session<S>) -> Result<Option<Inbox<S>>> 
     match &found[..] {
         [_] => Ok(found.pop()),
         [] if session.json => Ok(None),
-        [] => print(nothing(session)).map(|()| None),
+        [] => print(no_checkpoints_text(session)).map(|()| None),
         several => Err(Failure::usage(format!(
             "several groups have checkpoints: {}; choose one with --group",
-            names(several.iter().map(Inbox::group))
+            join_names(several.iter().map(Inbox::group))
         ))),
     }
 }
@@ -183,12 +183,12 @@ async fn reset<S: Store>(session: &Session<S>, yes: bool) -> Result<()> {
     )
 }
 
-fn confirm(consequence: &str, question: &str, otherwise: &str) -> Result<()> {
+fn confirm(consequence: &str, question: &str, declined_message: &str) -> Result<()> {
     if !can_ask() {
         return Err(Failure::usage(format!(
             "{consequence}; this needs --yes, because nobody can confirm it here"
         )));
     }
     note(consequence);
-    ask(question, otherwise)
+    ask(question, declined_message)
 }

@@ -18,7 +18,7 @@ use crate::failure::code::EXEC_FAILED;
 use crate::failure::{Failure, Result};
 use crate::interrupts::Interrupts;
 use crate::session::{Session, Store, note};
-use crate::shell::word;
+use crate::shell::quote;
 use crate::text::{echo, time};
 
 /// The exit code if another process is running the command: `EX_TEMPFAIL` of sysexits.h.
@@ -28,18 +28,18 @@ const IN_PROGRESS: u8 = 75;
 const TERMINATED: u8 = 128 + 15;
 
 /// How long a command can take to end after SIGTERM.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// The first argument of the process that turns into the command.
-const BECOME: &str = "become-command";
+const BECOME_COMMAND_ARG: &str = "become-command";
 
 pub(crate) async fn exec<S: Store>(session: &Session<S>, options: &Exec) -> Result<()> {
     let group = session.group.as_ref().map_or("exec", |group| group.as_str());
     let inbox = session.inbox.for_group(group)?;
     let mut interrupts = Interrupts::new()?;
-    let pauses = RetryPolicy::default().with_pauses(Duration::from_millis(50), Duration::from_secs(1));
+    let backoff = RetryPolicy::default().with_pauses(Duration::from_millis(50), Duration::from_secs(1));
     let mut attempts = 0;
-    while let Some(pause) = run_once(&inbox, options, &mut interrupts).await? {
+    while let Some(retry_after) = run_once(&inbox, options, &mut interrupts).await? {
         if options.no_wait {
             return Err(Failure::new(IN_PROGRESS, "another process is running the command"));
         }
@@ -48,7 +48,7 @@ pub(crate) async fn exec<S: Store>(session: &Session<S>, options: &Exec) -> Resu
         }
         attempts += 1;
         tokio::select! {
-            () = tokio::time::sleep(pause.min(pauses.pause_after(attempts))) => {}
+            () = tokio::time::sleep(retry_after.min(backoff.pause_after(attempts))) => {}
             code = interrupts.next() => return Err(Failure::silent(code)),
         }
     }
@@ -60,15 +60,15 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
     let mut running = None;
     let mut succeeded = false;
     let work = async |lease: Lease| {
-        let command = running.insert(Running::start(options, lease).map_err(Ended::NotStarted)?);
+        let command = running.insert(RunningCommand::start(options, lease).map_err(RunError::NotStarted)?);
         let result = tokio::select! {
-            status = command.child.wait() => match status.map_err(Ended::NotStarted)? {
+            status = command.child.wait() => match status.map_err(RunError::NotStarted)? {
                 status if status.success() => Ok(()),
-                status => Err(Ended::Failed(status)),
+                status => Err(RunError::Failed(status)),
             },
             code = interrupts.next() => {
-                command.end().await;
-                Err(Ended::Interrupted(code))
+                command.terminate().await;
+                Err(RunError::Interrupted(code))
             }
         };
         running = None;
@@ -79,10 +79,10 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
     let outcome = inbox.process_leased(options.id.id, options.lease, work, record).await;
     if outcome
         .as_ref()
-        .is_err_and(|error| error.downcast_ref::<Ended>().is_some())
+        .is_err_and(|error| error.downcast_ref::<RunError>().is_some())
     {
         // If the store does not answer, the lease stays until the next run.
-        let _ = forget_run(inbox, options.id.id).await;
+        let _ = delete_lease(inbox, options.id.id).await;
     }
     match outcome {
         Ok(Outcome::Processed(())) => Ok(None),
@@ -100,7 +100,7 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
         Ok(Outcome::InFlight(in_flight)) => match running {
             None => Ok(Some(in_flight.retry_after.unwrap_or(Duration::MAX))),
             Some(mut command) => {
-                command.end().await;
+                command.terminate().await;
                 Err(Failure::new(
                     TERMINATED,
                     "ended the command, because its lease was lost, and another process may run it",
@@ -108,9 +108,11 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
             }
         },
         Err(error) => Err(match error.downcast_ref() {
-            Some(Ended::Failed(status)) => Failure::silent(code_of(*status)),
-            Some(Ended::Interrupted(code)) => Failure::new(*code, "interrupted, and ended the command"),
-            Some(Ended::NotStarted(error)) => Failure::new(EXEC_FAILED, format!("could not run the command: {error}")),
+            Some(RunError::Failed(status)) => Failure::silent(exit_code(*status)),
+            Some(RunError::Interrupted(code)) => Failure::new(*code, "interrupted, and ended the command"),
+            Some(RunError::NotStarted(error)) => {
+                Failure::new(EXEC_FAILED, format!("could not run the command: {error}"))
+            }
             None if succeeded => Failure::new(
                 EXEC_FAILED,
                 format!("the command has succeeded, but this could not be recorded, so it will run again: {error}"),
@@ -124,10 +126,10 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
 }
 
 /// Deletes the lease of a failed run, which otherwise looks like a message that still needs work.
-async fn forget_run<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<()> {
+async fn delete_lease<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<()> {
     let (store, key) = (inbox.store(), inbox.key(id));
     // The failed run has ended its lease. If another process is running the command now, this gets no lease.
-    if let Acquired::Leased(lease) = store.acquire(&key, GRACE).await? {
+    if let Acquired::Leased(lease) = store.acquire(&key, GRACE_PERIOD).await? {
         let mut tx = begin_own(store).await?;
         store.settle(&mut tx, &key, lease.token).await?;
         store.commit(tx).await?;
@@ -137,14 +139,14 @@ async fn forget_run<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<
 
 /// Why a command did not succeed.
 #[derive(Debug)]
-enum Ended {
+enum RunError {
     NotStarted(io::Error),
     Failed(ExitStatus),
     /// With the exit code for the signal.
     Interrupted(u8),
 }
 
-impl fmt::Display for Ended {
+impl fmt::Display for RunError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::NotStarted(error) => write!(f, "could not run the command: {error}"),
@@ -154,28 +156,28 @@ impl fmt::Display for Ended {
     }
 }
 
-impl std::error::Error for Ended {}
+impl std::error::Error for RunError {}
 
-impl From<Ended> for Error {
-    fn from(ended: Ended) -> Self {
-        Self::new(ErrorKind::Handler, ended.to_string()).with_source(ended)
+impl From<RunError> for Error {
+    fn from(error: RunError) -> Self {
+        Self::new(ErrorKind::Handler, error.to_string()).with_source(error)
     }
 }
 
-fn code_of(status: ExitStatus) -> u8 {
+fn exit_code(status: ExitStatus) -> u8 {
     let code = status.code().or_else(|| Some(128 + status.signal()?));
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXEC_FAILED)
 }
 
 /// A running command.
-struct Running {
+struct RunningCommand {
     child: Child,
     pid: Pid,
     /// Whether the command has its own process group. Signals then also reach the processes that it has started.
     has_group: bool,
 }
 
-impl Running {
+impl RunningCommand {
     /// Starts a process that turns into the command (see [`become_command`]).
     fn start(options: &Exec, lease: Lease) -> io::Result<Self> {
         // This also works if the file was replaced by a newer version.
@@ -186,7 +188,7 @@ impl Running {
         };
         let mut command = Command::new(program);
         command
-            .arg(BECOME)
+            .arg(BECOME_COMMAND_ARG)
             .arg(std::process::id().to_string())
             .args(&options.command);
         command.env("INBOX_MESSAGE_ID", &options.id.text);
@@ -204,15 +206,15 @@ impl Running {
     }
 
     /// Ends the command and the processes that it has started.
-    async fn end(&mut self) {
+    async fn terminate(&mut self) {
         self.signal(Signal::TERM);
-        let ended = async {
+        let exited = async {
             let _ = self.child.wait().await;
             while self.has_group && test_kill_process_group(self.pid).is_ok() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        if tokio::time::timeout(GRACE, ended).await.is_err() {
+        if tokio::time::timeout(GRACE_PERIOD, exited).await.is_err() {
             self.signal(Signal::KILL);
             let _ = self.child.wait().await;
         }
@@ -228,7 +230,7 @@ impl Running {
     }
 }
 
-/// Turns this process into the command if [`Running::start`] has started it. Otherwise, or if that is impossible,
+/// Turns this process into the command if [`RunningCommand::start`] has started it. Otherwise, or if that is impossible,
 /// returns the exit code.
 ///
 /// If `inbox` is killed, another process runs the command after the lease. So the kernel must end this process when
@@ -236,7 +238,7 @@ impl Running {
 /// `inbox`.
 pub(crate) fn become_command() -> Option<u8> {
     let mut arguments = std::env::args_os().skip(1);
-    if arguments.next()? != BECOME {
+    if arguments.next()? != BECOME_COMMAND_ARG {
         return None;
     }
     let (parent, command): (OsString, OsString) = (arguments.next()?, arguments.next()?);
@@ -252,7 +254,7 @@ pub(crate) fn become_command() -> Option<u8> {
     let typed = command.to_string_lossy();
     let command = echo(&typed);
     let hint = match typed.contains(' ') {
-        true if command == typed => format!("; to run a line of shell code, use: sh -c {}", word(&typed)),
+        true if command == typed => format!("; to run a line of shell code, use: sh -c {}", quote(&typed)),
         true => "; to run a line of shell code, write `sh -c` before it".into(),
         false => String::new(),
     };

@@ -8,18 +8,18 @@ use serde_json::json;
 use super::checkpoints;
 use crate::args::{Id, OneMessage};
 use crate::failure::{Failure, Result, code};
-use crate::session::{Session, Store, form_in, has_checkpoints, note};
+use crate::session::{Session, Store, has_checkpoints, id_in_group, note};
 use crate::text::{clean, echo};
 
 pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id: typed }: &OneMessage) -> Result<()> {
     let name = echo(&typed.text);
-    refuse_guess(session, typed).await?;
-    let is_known = async |inbox: &Inbox<S>| Ok(inbox.find(form_in(inbox, typed).await?).await?.is_some());
+    require_exact_id(session, typed).await?;
+    let is_known = async |inbox: &Inbox<S>| Ok(inbox.find(id_in_group(inbox, typed).await?).await?.is_some());
     let (inbox, had_record) = match session.inbox_with(typed, is_known).await? {
         Some(inbox) => (inbox, true),
         None => (inbox_without_record(session, typed).await?, false),
     };
-    let id = form_in(&inbox, typed).await?;
+    let id = id_in_group(&inbox, typed).await?;
     if !inbox.forget(id).await? && had_record {
         return Err(Failure::new(
             code::FAILED,
@@ -29,7 +29,7 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id: type
             ),
         ));
     }
-    forget_other_form(session, &inbox, typed, id, had_record).await?;
+    forget_second_record(session, &inbox, typed, id, had_record).await?;
     let group = inbox.group().as_str();
     tracing::info!(group = %clean(group), change = "forget", message_ids = ?[id.as_uuid()], had_record, "an operator deleted a record");
     if may_be_skipped(&inbox, id).await? {
@@ -56,21 +56,21 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id: type
 }
 
 /// Forgetting the wrong message would repeat its effect, so this command does not guess.
-async fn refuse_guess<S: Store>(session: &Session<S>, typed: &Id) -> Result<()> {
-    let similar = session.resolve(typed).await?.id;
-    if similar == typed.id || Some(similar) == typed.ordered() {
+async fn require_exact_id<S: Store>(session: &Session<S>, typed: &Id) -> Result<()> {
+    let resolved = session.resolve(typed).await?.id;
+    if resolved == typed.id || Some(resolved) == typed.ordered() {
         return Ok(());
     }
     Err(Failure::not_found(format!(
         "no message has exactly the id {}; if you mean the one that `{}` shows, run `{}`",
         echo(&typed.text),
-        session.suggest.command(&format!("show {similar}")),
-        session.suggest.command(&format!("forget {similar}"))
+        session.suggest.command(&format!("show {resolved}")),
+        session.suggest.command(&format!("forget {resolved}"))
     )))
 }
 
 /// A message from a switch to ordered ids has two records. Forgets the second one, or says how.
-async fn forget_other_form<S: Store>(
+async fn forget_second_record<S: Store>(
     session: &Session<S>,
     inbox: &Inbox<S>,
     typed: &Id,
@@ -78,7 +78,7 @@ async fn forget_other_form<S: Store>(
     had_record: bool,
 ) -> Result<()> {
     let Some(ordered) = typed.ordered() else {
-        if may_have_second_record(order_of_ids(inbox).await, forgotten) {
+        if may_have_second_record(id_order(inbox).await, forgotten) {
             note(
                 "this group has switched to ordered ids, so the message may have a second record, by which it is still \
                  skipped; also forget the id that `inbox show` now finds for its producer's id, or publish it again if its id \
@@ -90,7 +90,7 @@ async fn forget_other_form<S: Store>(
     let other = if forgotten == ordered { typed.id } else { ordered };
     if inbox.find(other).await?.is_some() {
         inbox.forget(other).await?;
-    } else if !had_record && order_of_ids(inbox).await != IdOrder::Unordered {
+    } else if !had_record && id_order(inbox).await != IdOrder::Unordered {
         let remedy = session.suggest.in_group(inbox.group(), &format!("forget {ordered}"));
         note(&format!("this group has ordered ids, so also run `{remedy}`"));
     }
@@ -107,7 +107,7 @@ fn may_have_second_record(order: IdOrder, id: MessageId) -> bool {
 }
 
 /// Returns what the group's consumers have noted, if this user can read it.
-async fn order_of_ids<S: Store>(inbox: &Inbox<S>) -> IdOrder {
+async fn id_order<S: Store>(inbox: &Inbox<S>) -> IdOrder {
     let Some(store) = inbox.store().checkpoints() else {
         return IdOrder::Unordered;
     };

@@ -4,10 +4,10 @@ use inbox::Inbox;
 use inbox::operators::Hold;
 use serde_json::json;
 
-use super::timers::when;
+use super::timers::format_due_time;
 use crate::args::HoldCommand;
 use crate::failure::{Failure, Result};
-use crate::session::{Session, Store, names, print};
+use crate::session::{Session, Store, join_names, print};
 use crate::text::{clean, echo, time};
 
 pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&HoldCommand>) -> Result<()> {
@@ -52,7 +52,7 @@ fn list<S: Store>(session: &Session<S>, holds: &[(Inbox<S>, Hold)]) -> Result<()
                 "{}: {} is held back until {}.{because}\nTo end that: {end}",
                 clean(group),
                 clean(scope),
-                when(*until)
+                format_due_time(*until)
             ),
         )?;
     }
@@ -68,7 +68,7 @@ async fn end<S: Store>(session: &Session<S>, holds: &[(Inbox<S>, Hold)], id: &st
         )));
     };
     if holds.iter().any(|(other, _)| other.group() != inbox.group()) {
-        let groups = names(holds.iter().map(|(inbox, _)| inbox.group()));
+        let groups = join_names(holds.iter().map(|(inbox, _)| inbox.group()));
         return Err(Failure::usage(format!(
             "several groups have this hold: {groups}; choose one with --group"
         )));

@@ -11,18 +11,18 @@ use inbox::{ConsumerGroup, Health, Inbox, PendingFilter, PendingMessage, Pending
 use crate::session::{Session, Store};
 use crate::text::{echo, time};
 
-const PATIENCE: Duration = Duration::from_hours(1);
+const OVERDUE_AFTER: Duration = Duration::from_hours(1);
 
 /// The check reads at most this many of a group's oldest messages, and as many of its timers.
-const MOST_READ: usize = 100_000;
+const MAX_SCANNED_ROWS: usize = 100_000;
 
 #[derive(Clone, Copy)]
-enum Work {
+enum WorkKind {
     Messages,
     Timers,
 }
 
-impl Work {
+impl WorkKind {
     /// Returns `None` if the row waits for something else than a consumer.
     fn due_time(self, row: &PendingMessage) -> Option<SystemTime> {
         match self {
@@ -37,7 +37,7 @@ impl Work {
 
 /// A message or a timer that has been due for too long.
 struct Overdue {
-    work: Work,
+    kind: WorkKind,
     name: String,
     since: SystemTime,
 }
@@ -54,10 +54,10 @@ pub(super) async fn report<S: Store>(session: &Session<S>, groups: &[ConsumerGro
                 return;
             }
         };
-        for Overdue { work, name, since } in found {
-            let (noun, list) = match work {
-                Work::Messages => ("message", "pending list"),
-                Work::Timers => ("timer or schedule", "timers"),
+        for Overdue { kind, name, since } in found {
+            let (noun, list) = match kind {
+                WorkKind::Messages => ("message", "pending list"),
+                WorkKind::Timers => ("timer or schedule", "timers"),
             };
             let problem = format!(
                 "the group {group} has overdue work: the {noun} {} has been due since {}",
@@ -77,15 +77,15 @@ pub(super) async fn report<S: Store>(session: &Session<S>, groups: &[ConsumerGro
 /// Returns at most one message and one timer.
 async fn find<S: Store>(any_inbox: &Inbox<S>, group: &ConsumerGroup) -> Result<Vec<Overdue>> {
     let inbox = any_inbox.for_group(group.clone())?;
-    let cutoff = SystemTime::now() - PATIENCE;
+    let cutoff = SystemTime::now() - OVERDUE_AFTER;
     let mut found = Vec::new();
-    if let Some(message) = first_due_before(&inbox, Work::Messages, cutoff).await?
-        && !is_limited_since(&inbox, cutoff).await?
+    if let Some(message) = first_due_before(&inbox, WorkKind::Messages, cutoff).await?
+        && !is_rate_limited_since(&inbox, cutoff).await?
     {
         found.push(message);
     }
     if let Ok(slots) = Slot::group(group)
-        && let Some(timer) = first_due_before(&inbox.for_group(slots)?, Work::Timers, cutoff).await?
+        && let Some(timer) = first_due_before(&inbox.for_group(slots)?, WorkKind::Timers, cutoff).await?
         && inbox.timers_paused_since().await?.is_none()
     {
         found.push(timer);
@@ -96,32 +96,32 @@ async fn find<S: Store>(any_inbox: &Inbox<S>, group: &ConsumerGroup) -> Result<V
     Ok(found)
 }
 
-async fn first_due_before<S: Store>(inbox: &Inbox<S>, work: Work, cutoff: SystemTime) -> Result<Option<Overdue>> {
+async fn first_due_before<S: Store>(inbox: &Inbox<S>, kind: WorkKind, cutoff: SystemTime) -> Result<Option<Overdue>> {
     // Even for an empty group, a scan can pass over the whole table.
     let counts = inbox.count_pending().await?;
     if counts.waiting + counts.running == 0 {
         return Ok(None);
     }
     let mut scan = inbox.scan(&PendingFilter::new());
-    let mut held_keys = HashSet::new();
-    for _ in 0..MOST_READ {
+    let mut seen_keys = HashSet::new();
+    for _ in 0..MAX_SCANNED_ROWS {
         let Some(row) = scan.next().await? else { break };
         let is_queued = matches!(row.state, PendingState::Waiting | PendingState::Running) || row.blocks_key;
         if !is_queued {
             continue;
         }
-        let due = work.due_time(&row);
-        let is_first = row.ordering_key.is_none_or(|key| held_keys.insert(key));
+        let due = kind.due_time(&row);
+        let is_first = row.ordering_key.is_none_or(|key| seen_keys.insert(key));
         if let Some(since) = due.filter(|due| is_first && *due <= cutoff) {
             let name = row.message.original_id;
-            return Ok(Some(Overdue { work, name, since }));
+            return Ok(Some(Overdue { kind, name, since }));
         }
     }
     Ok(None)
 }
 
 /// Under its own rate limit, a consumer takes fewer messages. So those that wait for it have no reason that says so.
-async fn is_limited_since<S: Store>(inbox: &Inbox<S>, cutoff: SystemTime) -> Result<bool> {
+async fn is_rate_limited_since<S: Store>(inbox: &Inbox<S>, cutoff: SystemTime) -> Result<bool> {
     let id = LimitRow::id(CONSUMER_SCOPE)?;
     let limit = match GroupState::of(inbox).limit(&id).await {
         Err(error) if is_refusal(&error) => return Ok(false),

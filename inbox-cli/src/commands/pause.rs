@@ -10,7 +10,7 @@ use crate::session::{Session, Store};
 use crate::text::{age, clean, time};
 
 pub(crate) async fn pause<S: Store>(session: &Session<S>) -> Result<()> {
-    let inbox = chosen(session).await?;
+    let inbox = require_group(session).await?;
     let group = clean(inbox.group().as_str());
     let (result, state) = if inbox.pause().await? {
         tracing::info!(%group, change = "pause", "an operator paused the group");
@@ -30,7 +30,7 @@ pub(crate) async fn pause<S: Store>(session: &Session<S>) -> Result<()> {
 }
 
 pub(crate) async fn resume<S: Store>(session: &Session<S>) -> Result<()> {
-    let inbox = chosen(session).await?;
+    let inbox = require_group(session).await?;
     let group = clean(inbox.group().as_str());
     let (result, state) = if inbox.resume().await? {
         tracing::info!(%group, change = "resume", "an operator resumed the group");
@@ -50,7 +50,7 @@ pub(super) fn describe(since: SystemTime) -> String {
 }
 
 /// Returns the inbox of the group in `--group`. A forgotten option must not stop or start all groups.
-pub(super) async fn chosen<S: Store>(session: &Session<S>) -> Result<Inbox<S>> {
+pub(super) async fn require_group<S: Store>(session: &Session<S>) -> Result<Inbox<S>> {
     let inbox = match session.group {
         Some(_) => session.inboxes().await?.pop(),
         None => None,

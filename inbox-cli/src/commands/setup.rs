@@ -45,15 +45,15 @@ struct MigrationLog {
 }
 
 impl MigrationLog {
-    const PAUSE: Duration = Duration::from_secs(1);
+    const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
     /// Prints the start and the first number of each step, and after that one line per pause.
     fn report(&self, progress: SetupProgress) {
         let mut last_line = self.last_line.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_repetition = last_line.is_some_and(|(last, at)| {
-            last.step == progress.step && (last.done > 0 || progress.done == 0) && at.elapsed() < Self::PAUSE
+        let is_throttled = last_line.is_some_and(|(last, at)| {
+            last.step == progress.step && (last.done > 0 || progress.done == 0) && at.elapsed() < Self::MIN_INTERVAL
         });
-        if is_repetition {
+        if is_throttled {
             return;
         }
         *last_line = Some((progress, Instant::now()));

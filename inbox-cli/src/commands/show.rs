@@ -12,12 +12,12 @@ use crate::args::{Id, Show};
 use crate::commands::pause;
 use crate::commands::pending::{self, blocks_key};
 use crate::failure::{Failure, Result};
-use crate::session::{Session, Store, form_in, name, print, print_json};
+use crate::session::{Session, Store, display_id, id_in_group, print, print_json};
 use crate::suggest::Suggester;
 use crate::text::{age, clean, clean_lines, count, echo, time};
 
 /// What a group knows about a message.
-struct Found {
+struct MessageStatus {
     key: Key,
     record: Option<Record>,
     pending: Option<PendingMessage>,
@@ -31,16 +31,16 @@ pub(crate) async fn show<S: Store>(session: &Session<S>, options: &Show) -> Resu
     let id = &session.resolve_or_search(&options.message.id).await?;
     let mut found = Vec::new();
     for inbox in session.inboxes().await? {
-        found.extend(find(&inbox, form_in(&inbox, id).await?).await?);
+        found.extend(find(&inbox, id_in_group(&inbox, id).await?).await?);
     }
     if found.is_empty() {
-        return Err(session.unknown(id).await?);
+        return Err(session.unknown_message(id).await?);
     }
     if options.payload {
-        return print_payload(id, found.iter().filter_map(Found::payload).collect());
+        return print_payload(id, found.iter().filter_map(MessageStatus::payload).collect());
     }
     if options.original_payload {
-        return print_payload(id, found.iter().filter_map(Found::original_payload).collect());
+        return print_payload(id, found.iter().filter_map(MessageStatus::original_payload).collect());
     }
     if session.json {
         return found.iter().try_for_each(|found| print_json(&found.json(id)));
@@ -49,7 +49,7 @@ pub(crate) async fn show<S: Store>(session: &Session<S>, options: &Show) -> Resu
 }
 
 /// Shows what each group did with the message, and then the message itself.
-fn text(found: &[Found], suggest: &Suggester) -> String {
+fn text(found: &[MessageStatus], suggest: &Suggester) -> String {
     let pending = || found.iter().filter_map(|found| found.pending.as_ref());
     let is_ambiguous = pending().count() > 1;
     let mut text: String = found.iter().map(|found| found.text(is_ambiguous, suggest)).collect();
@@ -62,7 +62,7 @@ fn text(found: &[Found], suggest: &Suggester) -> String {
     text
 }
 
-async fn find<S: Store>(inbox: &Inbox<S>, id: MessageId) -> Result<Option<Found>> {
+async fn find<S: Store>(inbox: &Inbox<S>, id: MessageId) -> Result<Option<MessageStatus>> {
     // Read the record first. Otherwise, a message that fails in between would be reported as processed.
     let record = inbox.find(id).await?;
     let pending = inbox.find_pending(id).await?;
@@ -83,7 +83,7 @@ async fn find<S: Store>(inbox: &Inbox<S>, id: MessageId) -> Result<Option<Found>
         _ => None,
     };
     let key = inbox.key(id);
-    Ok((pending.is_some() || record.is_some()).then_some(Found {
+    Ok((pending.is_some() || record.is_some()).then_some(MessageStatus {
         key,
         record,
         pending,
@@ -99,7 +99,7 @@ fn print_payload(id: &Id, mut payloads: Vec<&[u8]>) -> Result<()> {
             "the payload of {} is not stored, because the message needs no more work",
             echo(&id.text)
         ))),
-        [payload] if stdout().is_terminal() && !is_harmless(payload) => Err(Failure::usage(
+        [payload] if stdout().is_terminal() && !is_printable(payload) => Err(Failure::usage(
             "the payload contains invisible characters, which could confuse the terminal; write it to a file with `> FILE`",
         )),
         [payload] => print(payload),
@@ -109,11 +109,11 @@ fn print_payload(id: &Id, mut payloads: Vec<&[u8]>) -> Result<()> {
     }
 }
 
-fn is_harmless(payload: &[u8]) -> bool {
+fn is_printable(payload: &[u8]) -> bool {
     std::str::from_utf8(payload).is_ok_and(|text| clean_lines(text) == text)
 }
 
-impl Found {
+impl MessageStatus {
     /// The payload, if the inbox stores it.
     fn payload(&self) -> Option<&[u8]> {
         let pending = self
@@ -170,13 +170,17 @@ impl Found {
         };
         let state = self.blocker().map_or_else(
             || state(pending),
-            |first| format!("waiting for the earlier message {}", name(first)),
+            |first| format!("waiting for the earlier message {}", display_id(first)),
         );
         let mut text = format!("{group}: {state}\n") + &lines("error", &pending.error);
         if let Some(BlockedKey { first, behind, .. }) = &self.blocked {
             text += &field(
                 "order",
-                &format!("{} blocks {} with its key", name(first), count(*behind, "message")),
+                &format!(
+                    "{} blocks {} with its key",
+                    display_id(first),
+                    count(*behind, "message")
+                ),
             );
         }
         if blocks_key(pending) {
@@ -185,7 +189,7 @@ impl Found {
                 "its ordering key waits until you retry, repair or discard this message",
             );
         } else if let Some(first) = self.blocker().filter(|first| blocks_key(first)) {
-            let command = suggest.in_group(self.key.group(), &format!("show {}", name(first)));
+            let command = suggest.in_group(self.key.group(), &format!("show {}", display_id(first)));
             text += &field(
                 "blocked",
                 &format!("by a dead letter, until you retry, repair or discard it: {command}"),
@@ -198,7 +202,7 @@ impl Found {
             return text + &field("warning", "a retry could repeat an effect; ask the developers");
         }
         let command = |verb: &str, more: &str| {
-            let arguments = format!("pending {verb} {}{more}", name(pending));
+            let arguments = format!("pending {verb} {}{more}", display_id(pending));
             if is_ambiguous {
                 suggest.in_group(self.key.group(), &arguments)
             } else {
@@ -211,7 +215,7 @@ impl Found {
                 field("try again", &retry) + &field("correct it", &command("repair", " --payload FILE"))
             }
             PendingState::Dead => field("try again", &command("retry", "")),
-            PendingState::Waiting if !is_over(pending) && self.blocker().is_none() => field(
+            PendingState::Waiting if !is_due(pending) && self.blocker().is_none() => field(
                 if pending.is_scheduled() { "run early" } else { "try now" },
                 &command("retry", ""),
             ),
@@ -281,7 +285,7 @@ fn lines(heading: &str, value: &str) -> String {
 }
 
 /// Returns whether the next attempt is due, or the lease has expired.
-fn is_over(pending: &PendingMessage) -> bool {
+fn is_due(pending: &PendingMessage) -> bool {
     pending.available_at.is_none_or(|until| until <= SystemTime::now())
 }
 
@@ -290,9 +294,9 @@ fn state(pending: &PendingMessage) -> String {
     let (attempt, since) = (pending.message.attempt, pending.created_at);
     // Not set for dead letters.
     let until = pending.available_at.unwrap_or(since);
-    let is_over = is_over(pending);
+    let is_due = is_due(pending);
     match pending.state {
-        PendingState::Waiting if is_over => format!(
+        PendingState::Waiting if is_due => format!(
             "waiting for attempt {}, which was due {} ago; is a consumer of this group running?",
             attempt + 1,
             age(until)
@@ -301,8 +305,8 @@ fn state(pending: &PendingMessage) -> String {
             format!("scheduled for {}, and has never failed", time(until))
         }
         PendingState::Waiting => format!("waiting for attempt {} at {}", attempt + 1, time(until)),
-        PendingState::Running if is_over => format!("attempt {attempt} was interrupted; the next one is due now"),
-        PendingState::Leased if is_over => {
+        PendingState::Running if is_due => format!("attempt {attempt} was interrupted; the next one is due now"),
+        PendingState::Leased if is_due => {
             let failed = if pending.error.is_empty() {
                 "was interrupted"
             } else {

@@ -10,7 +10,7 @@ use crate::args::Stats;
 use crate::commands::pause;
 use crate::failure::Result;
 use crate::session::{Session, Store, note, print, print_json};
-use crate::text::{age, clean, fit, hide_if_empty, table, time};
+use crate::text::{age, clean, fit_to_terminal, hide_if_empty, table, time};
 
 struct Group {
     stats: GroupStats,
@@ -87,8 +87,10 @@ pub(crate) async fn stats<S: Store>(session: &Session<S>, options: &Stats) -> Re
             // If the terminal wrapped a line, the next refresh could not replace it.
             Ok(stats) if options.watch => {
                 // Omit hints that do not fit: a truncated command could name another store or group.
-                let hints: String = hints(session, &stats).filter(|hint| fit(hint) == *hint).collect();
-                fit(&text(&stats)) + &hints
+                let hints: String = hints(session, &stats)
+                    .filter(|hint| fit_to_terminal(hint) == *hint)
+                    .collect();
+                fit_to_terminal(&text(&stats)) + &hints
             }
             Ok(stats) => text(&stats) + &hints(session, &stats).collect::<String>(),
             // Continue to watch while the database restarts.
@@ -98,7 +100,7 @@ pub(crate) async fn stats<S: Store>(session: &Session<S>, options: &Stats) -> Re
                     note(&problem);
                     String::new()
                 } else {
-                    fit(&(clean(&problem) + "\n"))
+                    fit_to_terminal(&(clean(&problem) + "\n"))
                 }
             }
             Err(error) => return Err(error.into()),
@@ -183,7 +185,7 @@ fn text(groups: &[Group]) -> String {
     for column in [5, 4] {
         hide_if_empty(&mut rows, column, "0");
     }
-    let mut text = fit(&table(&rows));
+    let mut text = fit_to_terminal(&table(&rows));
     text += "In brackets: the age of the oldest.\n";
     if groups.iter().any(|group| group.stats.records.is_estimate) {
         text += "~ marks an estimate.\n";

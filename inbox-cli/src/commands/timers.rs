@@ -8,11 +8,11 @@ use inbox::store::internal::cut_error;
 use inbox::{Inbox, PendingFilter};
 use serde_json::{Value, json};
 
-use super::pause::{chosen, describe};
+use super::pause::{describe, require_group};
 use crate::args::{TimerCommand, Timers};
 use crate::failure::{Failure, Result};
-use crate::session::{Session, Store, names, note, print, print_json};
-use crate::text::{age, clean, duration, echo, fit, hide_if_empty, table, time};
+use crate::session::{Session, Store, join_names, note, print, print_json};
+use crate::text::{age, clean, duration, echo, fit_to_terminal, hide_if_empty, table, time};
 
 pub(crate) async fn run<S: Store>(session: &Session<S>, options: &Timers) -> Result<()> {
     match &options.command {
@@ -84,12 +84,12 @@ async fn find<S: Store>(session: &Session<S>, name: &str) -> Result<Vec<(Inbox<S
         found.extend(inbox.find_timer(name).await?.map(|timer| (inbox, timer)));
     }
     if found.is_empty() {
-        return Err(unknown(session, name));
+        return Err(unknown_timer(session, name));
     }
     Ok(found)
 }
 
-fn unknown<S: Store>(session: &Session<S>, name: &str) -> Failure {
+fn unknown_timer<S: Store>(session: &Session<S>, name: &str) -> Failure {
     Failure::not_found(format!(
         "there is no timer or schedule {}; if it has fired and its message is not processed yet, `{}` shows that message",
         echo(name),
@@ -118,7 +118,7 @@ fn show<S: Store>(session: &Session<S>, timers: &[(Inbox<S>, TimerInfo)]) -> Res
         let cells = [
             inbox.group().as_str(),
             &timer.name,
-            &when(timer.next),
+            &format_due_time(timer.next),
             &timer.subject,
             timer.schedule.as_deref().unwrap_or_default(),
             &cut_error(remark.as_ref().unwrap_or(&timer.error)),
@@ -127,10 +127,10 @@ fn show<S: Store>(session: &Session<S>, timers: &[(Inbox<S>, TimerInfo)]) -> Res
     }
     hide_if_empty(&mut rows, 5, "");
     hide_if_empty(&mut rows, 4, "");
-    print(fit(&table(&rows)))
+    print(fit_to_terminal(&table(&rows)))
 }
 
-pub(super) fn when(next: SystemTime) -> String {
+pub(super) fn format_due_time(next: SystemTime) -> String {
     match next.duration_since(SystemTime::now()) {
         Ok(left) => format!("{} (in {})", time(next), duration(left)),
         Err(_) => format!("{} ({} late)", time(next), age(next)),
@@ -152,12 +152,12 @@ fn to_json<S: Store>(inbox: &Inbox<S>, timer: &TimerInfo) -> Value {
 async fn request<S: Store>(session: &Session<S>, name: &str, request: TimerRequest) -> Result<()> {
     let found = find(session, name).await?;
     let [(inbox, _)] = &found[..] else {
-        let groups = names(found.iter().map(|(inbox, _)| inbox.group()));
+        let groups = join_names(found.iter().map(|(inbox, _)| inbox.group()));
         let text = format!("several groups have {}: {groups}; choose one with --group", echo(name));
         return Err(Failure::usage(text));
     };
     let timer = inbox.request_timer(name, request).await?;
-    let mut timer = timer.ok_or_else(|| unknown(session, name))?;
+    let mut timer = timer.ok_or_else(|| unknown_timer(session, name))?;
     timer.request = Some(request);
     let (group, name) = (clean(inbox.group().as_str()), clean(name));
     let change = format!("{} timer", request.as_str());
@@ -172,7 +172,7 @@ async fn request<S: Store>(session: &Session<S>, name: &str, request: TimerReque
 }
 
 async fn pause<S: Store>(session: &Session<S>) -> Result<()> {
-    let inbox = chosen(session).await?;
+    let inbox = require_group(session).await?;
     let group = clean(inbox.group().as_str());
     let (result, state) = if inbox.pause_timers().await? {
         tracing::info!(%group, change = "pause timers", "an operator paused the timers");
@@ -189,7 +189,7 @@ async fn pause<S: Store>(session: &Session<S>) -> Result<()> {
 }
 
 async fn resume<S: Store>(session: &Session<S>) -> Result<()> {
-    let inbox = chosen(session).await?;
+    let inbox = require_group(session).await?;
     let group = clean(inbox.group().as_str());
     let (result, state) = if inbox.resume_timers().await? {
         tracing::info!(%group, change = "resume timers", "an operator resumed the timers");

@@ -4,7 +4,7 @@ use inbox::input::{self, MAX_TEXT};
 use serde_json::json;
 use tokio::net::TcpListener;
 
-use crate::args::{Ui, variable};
+use crate::args::{Ui, env_var};
 use crate::failure::{Failure, Result, code};
 use crate::file;
 use crate::interrupts::Interrupts;
@@ -18,16 +18,16 @@ pub(crate) async fn ui<S: Store>(session: &Session<S>, options: &Ui) -> Result<(
             "other computers can reach {address}, so the page needs a password; set INBOX_UI_PASSWORD or --password-file"
         )));
     }
-    let mut page = inbox::ui::Ui::new(session.inbox.clone());
+    let mut web_ui = inbox::ui::Ui::new(session.inbox.clone());
     if let Some(group) = &session.group {
         session.inboxes().await?; // refuses a misspelled group
-        page = page.only_group(group.clone());
+        web_ui = web_ui.only_group(group.clone());
     }
     if let Some(timeout) = session.timeout {
-        page = page.timeout(timeout);
+        web_ui = web_ui.timeout(timeout);
     }
     if options.read_only {
-        page = page.read_only();
+        web_ui = web_ui.read_only();
     }
     let failed = |error| {
         let problem = format!("could not serve the page at {address}: {error}; --listen selects another address");
@@ -43,12 +43,12 @@ pub(crate) async fn ui<S: Store>(session: &Session<S>, options: &Ui) -> Result<(
     let interrupted = async move {
         let _ = interrupts.next().await;
     };
-    page.serve(listener, password, interrupted).await.map_err(failed)
+    web_ui.serve(listener, password, interrupted).await.map_err(failed)
 }
 
 fn password(options: &Ui) -> Result<Option<String>> {
     let Some(path) = &options.password_file else {
-        return Ok(variable("INBOX_UI_PASSWORD")?.filter(|password| !password.is_empty()));
+        return Ok(env_var("INBOX_UI_PASSWORD")?.filter(|password| !password.is_empty()));
     };
     let password = input::decode("the password", &file::read("the password", path, MAX_TEXT)?)?;
     let problem = match password.trim_end_matches(['\r', '\n']) {

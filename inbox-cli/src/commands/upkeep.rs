@@ -16,17 +16,17 @@ use crate::session::{Session, Store, print, print_json};
 use crate::text::{clean, clean_lines, count, duration, in_words, time};
 
 /// Brokers often keep messages for this long, so a shorter age may be a slip, such as `6m` for months.
-const SHORT: Duration = Duration::from_hours(7 * 24);
+const CONFIRM_BELOW_AGE: Duration = Duration::from_hours(7 * 24);
 
 /// Running consumers always delay a purge by some seconds.
-const USUAL_DELAY: Duration = Duration::from_mins(1);
+const NORMAL_DELAY: Duration = Duration::from_mins(1);
 
 pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
     let health = health(session).await?;
-    let complete = |text: &str| session.suggest.complete(text);
+    let expand_commands = |text: &str| session.suggest.expand_commands(text);
     if session.json {
         let findings = health.findings().iter().map(|finding| {
-            let (problem, remedy) = (complete(&finding.problem), complete(&finding.remedy));
+            let (problem, remedy) = (expand_commands(&finding.problem), expand_commands(&finding.remedy));
             json!({"severity": severity(finding.severity), "problem": problem, "remedy": remedy})
         });
         let mut result = json!({"healthy": health.is_healthy(), "findings": findings.collect::<Vec<_>>()});
@@ -44,8 +44,8 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
                 Severity::Warning => severity.yellow(),
             };
             let (problem, remedy) = (
-                clean_lines(&complete(&finding.problem)),
-                clean_lines(&complete(&finding.remedy)),
+                clean_lines(&expand_commands(&finding.problem)),
+                clean_lines(&expand_commands(&finding.remedy)),
             );
             print(format!("{severity}: {problem}\n  {remedy}\n"))?;
         }
@@ -122,7 +122,7 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
             cutoff(Duration::ZERO)
         ))?;
     }
-    if options.older_than < SHORT && !options.dry_run && !options.yes && can_ask() {
+    if options.older_than < CONFIRM_BELOW_AGE && !options.dry_run && !options.yes && can_ask() {
         let question = format!("A message that is delivered again after only {age} would be processed twice. Delete?");
         ask(&question, "nothing was deleted")?;
     }
@@ -155,7 +155,7 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
             clean(group.as_str()),
             count(records, "record")
         )];
-        if delay >= USUAL_DELAY.min(options.older_than) {
+        if delay >= NORMAL_DELAY.min(options.older_than) {
             lines.push(format!(
                 "  A checkpoint keeps the records for {} longer: see `{}`",
                 duration(delay),

@@ -21,45 +21,45 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlConnection, MySqlPool, MySqlPoolOpti
 use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgPoolOptions};
 
 pub(crate) use self::location::Location;
-pub(crate) use self::run::run_on_included;
+pub(crate) use self::run::run_on_builtin;
 use self::tls::TlsReport;
 use crate::failure::{Failure, Result, code};
 use crate::text::{echo, echo_path};
 
 /// The time limits of the drivers.
 #[derive(Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct DriverTimeouts {
     /// For the first connection.
     connect: Duration,
     /// For a further connection, a request to Redis, a lock of SQLite, or a majority of MongoDB.
     request: Duration,
 }
 
-impl Patience {
-    const USUAL: Duration = Duration::from_secs(5);
+impl DriverTimeouts {
+    const DEFAULT: Duration = Duration::from_secs(5);
 
     /// `timeout` is the duration in `--timeout`.
     pub(crate) fn new(timeout: Option<Duration>) -> Self {
         /// Drivers cannot count much longer.
-        const LONGEST: Duration = Duration::from_hours(24);
-        let timeout = timeout.map(|timeout| timeout.min(LONGEST));
+        const MAX_TIMEOUT: Duration = Duration::from_hours(24);
+        let timeout = timeout.map(|timeout| timeout.min(MAX_TIMEOUT));
         Self {
-            connect: timeout.unwrap_or(Self::USUAL),
-            // `TimeLimit` ends the call first, with an error that names the option.
-            request: timeout.unwrap_or_default() + Self::USUAL,
+            connect: timeout.unwrap_or(Self::DEFAULT),
+            // `CallTimeout` ends the call first, with an error that names the option.
+            request: timeout.unwrap_or_default() + Self::DEFAULT,
         }
     }
 
     async fn connect<T>(
         self,
-        what: &str,
+        store_name: &str,
         address: &str,
         remedy: Option<&str>,
         connect: impl Future<Output = T>,
     ) -> Result<T> {
-        let limit = self.connect;
-        let connected = tokio::time::timeout(limit, connect).await;
-        connected.map_err(|_| unreachable(what, address, &format!("no answer within {limit:?}"), remedy))
+        let timeout = self.connect;
+        let connected = tokio::time::timeout(timeout, connect).await;
+        connected.map_err(|_| connect_failure(store_name, address, &format!("no answer within {timeout:?}"), remedy))
     }
 }
 
@@ -83,35 +83,35 @@ pub(crate) async fn open_postgres(
     tls: &TlsReport,
     table: Option<&str>,
     has_functions: bool,
-    patience: Patience,
+    timeouts: DriverTimeouts,
 ) -> Result<PostgresInbox> {
     let address = match options.get_socket() {
         Some(socket) => socket.display().to_string(),
         None => format!("{}:{}", options.get_host(), options.get_port()),
     };
-    answers::<PgConnection>("PostgreSQL", &address, &options, tls, patience).await?;
+    check_connection::<PgConnection>("PostgreSQL", &address, &options, tls, timeouts).await?;
     let pool = PgPoolOptions::new()
         .max_connections(4)
-        .acquire_timeout(patience.request);
+        .acquire_timeout(timeouts.request);
     Ok(postgres_table(pool.connect_lazy_with(options), table, has_functions)?)
 }
 
 /// Waits until the server answers. The pool would only report that no connection was available in time, and a pooler
 /// may accept a connection although the server does not answer.
-async fn answers<C: Connection>(
-    what: &str,
+async fn check_connection<C: Connection>(
+    store_name: &str,
     address: &str,
     options: &C::Options,
     tls: &TlsReport,
-    patience: Patience,
+    timeouts: DriverTimeouts,
 ) -> Result<()> {
     let connect = async {
         let mut connection = C::connect_with(options).await?;
         connection.ping().await?;
         connection.close().await
     };
-    let answered = patience.connect(what, address, None, connect).await?;
-    answered.map_err(|error| unreachable(what, address, &error, tls.remedy_for(&error).as_deref()))
+    let result = timeouts.connect(store_name, address, None, connect).await?;
+    result.map_err(|error| connect_failure(store_name, address, &error, tls.remedy_for(&error).as_deref()))
 }
 
 fn postgres_table(pool: PgPool, table: Option<&str>, has_functions: bool) -> inbox::Result<PostgresInbox> {
@@ -130,16 +130,16 @@ pub(crate) async fn open_mysql(
     options: MySqlConnectOptions,
     tls: &TlsReport,
     table: Option<&str>,
-    patience: Patience,
+    timeouts: DriverTimeouts,
 ) -> Result<MySqlInbox> {
     let address = match options.get_socket() {
         Some(socket) => socket.display().to_string(),
         None => format!("{}:{}", options.get_host(), options.get_port()),
     };
-    answers::<MySqlConnection>("MySQL", &address, &options, tls, patience).await?;
+    check_connection::<MySqlConnection>("MySQL", &address, &options, tls, timeouts).await?;
     let pool = MySqlPoolOptions::new()
         .max_connections(4)
-        .acquire_timeout(patience.request);
+        .acquire_timeout(timeouts.request);
     Ok(mysql_table(pool.connect_lazy_with(options), table)?)
 }
 
@@ -152,7 +152,7 @@ fn mysql_table(pool: MySqlPool, table: Option<&str>) -> inbox::Result<MySqlInbox
 pub(crate) async fn open_sqlite(
     path: &Path,
     table: Option<&str>,
-    patience: Patience,
+    timeouts: DriverTimeouts,
     create: bool,
 ) -> Result<SqliteInbox> {
     let unusable = |error| {
@@ -170,7 +170,7 @@ pub(crate) async fn open_sqlite(
             ),
         ));
     }
-    let mut store = SqliteInbox::builder().busy_timeout(patience.request);
+    let mut store = SqliteInbox::builder().busy_timeout(timeouts.request);
     if let Some(table) = table {
         store = store.table(table);
     }
@@ -182,13 +182,13 @@ pub(crate) async fn open_redis(
     servers: Box<Servers>,
     tls: &TlsReport,
     prefix: Option<&str>,
-    patience: Patience,
+    timeouts: DriverTimeouts,
 ) -> Result<Shards> {
     /// Redis keeps the records of discarded messages and of `inbox exec` for this long. The application's own retention
     /// is unknown, and a record that is deleted too early would let a message run twice.
     const RETENTION: Duration = Duration::from_hours(365 * 24);
     let address = servers.to_string();
-    let mut store = RedisInbox::builder().retention(RETENTION).timeout(patience.request);
+    let mut store = RedisInbox::builder().retention(RETENTION).timeout(timeouts.request);
     if let Some(prefix) = prefix {
         store = store.prefix(prefix);
     }
@@ -196,32 +196,32 @@ pub(crate) async fn open_redis(
     let remedy = tls.remedy();
     // Without `--timeout`, finding the shards can take several requests, each with its own limit.
     let shards = match store.find_shards(&servers) {
-        find if patience.request == Patience::USUAL => find.await,
-        find => patience.connect("Redis", &address, remedy, find).await?,
+        find if timeouts.request == DriverTimeouts::DEFAULT => find.await,
+        find => timeouts.connect("Redis", &address, remedy, find).await?,
     };
     shards.map_err(|error: Error| match error.downcast_ref::<redis::RedisError>() {
         Some(cause) if error.kind() != ErrorKind::InvalidInput => {
             let may_be_tls = cause.is_io_error() && !cause.is_connection_refusal();
-            unreachable("Redis", &address, cause, remedy.filter(|_| may_be_tls))
+            connect_failure("Redis", &address, cause, remedy.filter(|_| may_be_tls))
         }
         _ => error.into(),
     })
 }
 
-pub(crate) async fn open_mongodb(url: &str, collection: Option<&str>, patience: Patience) -> Result<MongoInbox> {
+pub(crate) async fn open_mongodb(url: &str, collection: Option<&str>, timeouts: DriverTimeouts) -> Result<MongoInbox> {
     let connect = async {
         let mut options = MongoInbox::parse_url(url).await?;
         options.app_name.get_or_insert_with(|| "inbox".into());
         // The driver gives up first, because it can say what is wrong with each server.
         options
             .server_selection_timeout
-            .get_or_insert(patience.connect * 9 / 10);
+            .get_or_insert(timeouts.connect * 9 / 10);
         MongoInbox::connect_with(options).await
     };
-    let store = patience
+    let store = timeouts
         .connect("MongoDB", "the hosts in the URL", None, connect)
         .await??;
-    Ok(mongodb_collection(store.database().clone(), collection, patience)?)
+    Ok(mongodb_collection(store.database().clone(), collection, timeouts)?)
 }
 
 async fn mongodb_script(url: &str, collection: Option<&str>) -> Result<String> {
@@ -230,19 +230,23 @@ async fn mongodb_script(url: &str, collection: Option<&str>) -> Result<String> {
     // A client with hosts would connect to them in the background.
     let client = Client::with_options(ClientOptions::builder().hosts(Vec::new()).build());
     let client = client.map_err(|error| Failure::new(code::FAILED, error.to_string()))?;
-    Ok(mongodb_collection(client.database(&name), collection, Patience::new(None))?.setup_script())
+    Ok(mongodb_collection(client.database(&name), collection, DriverTimeouts::new(None))?.setup_script())
 }
 
-fn mongodb_collection(database: Database, collection: Option<&str>, patience: Patience) -> inbox::Result<MongoInbox> {
-    let store = MongoInbox::builder(database).longest_wait(patience.request);
+fn mongodb_collection(
+    database: Database,
+    collection: Option<&str>,
+    timeouts: DriverTimeouts,
+) -> inbox::Result<MongoInbox> {
+    let store = MongoInbox::builder(database).longest_wait(timeouts.request);
     store.collection(collection.unwrap_or("inbox_events")).build()
 }
 
-fn unreachable(what: &str, address: &str, cause: &dyn Display, remedy: Option<&str>) -> Failure {
+fn connect_failure(store_name: &str, address: &str, cause: &dyn Display, remedy: Option<&str>) -> Failure {
     let remedy = remedy.unwrap_or("check the URL, and that the server is running");
     let (address, cause) = (echo(address), echo(&cause.to_string()));
     Failure::new(
         code::FAILED,
-        format!("could not connect to {what} at {address}: {cause}; {remedy}"),
+        format!("could not connect to {store_name} at {address}: {cause}; {remedy}"),
     )
 }

@@ -3,16 +3,16 @@
 use serde_json::json;
 
 use super::tls::TlsReport;
-use super::{Location, Patience, open_mongodb, open_mysql, open_postgres, open_redis, open_sqlite};
+use super::{DriverTimeouts, Location, open_mongodb, open_mysql, open_postgres, open_redis, open_sqlite};
 use crate::args::{Command, Options};
 use crate::failure::{Failure, Result};
 use crate::session::{note, print, print_json};
 use crate::suggest::Suggester;
-use crate::{failure_of, run_on, with_log};
+use crate::{adjust_exit_code, run_on, with_change_log};
 
-pub(crate) async fn run_on_included(options: &Options) -> Result<()> {
+pub(crate) async fn run_on_builtin(options: &Options) -> Result<()> {
     let location = options.global.store().and_then(|url| Location::parse(url.as_deref()));
-    let (location, tls) = location.map_err(|failure| failure_of(&options.command, failure))?;
+    let (location, tls) = location.map_err(|failure| adjust_exit_code(&options.command, failure))?;
     for warning in &tls.warnings {
         note(&format!("warning: {warning}"));
     }
@@ -20,16 +20,16 @@ pub(crate) async fn run_on_included(options: &Options) -> Result<()> {
         Location::Sqlite(path) => Some(path.clone()),
         _ => None,
     };
-    with_log(options, file.as_deref(), async |suggest| {
-        run_at(location, &tls, options, suggest).await
+    with_change_log(options, file.as_deref(), async |suggest| {
+        open_and_run(location, &tls, options, suggest).await
     })
     .await
 }
 
-async fn run_at(location: Location, tls: &TlsReport, options: &Options, suggest: &Suggester) -> Result<()> {
-    let failed = |failure| failure_of(&options.command, failure);
+async fn open_and_run(location: Location, tls: &TlsReport, options: &Options, suggest: &Suggester) -> Result<()> {
+    let failed = |failure| adjust_exit_code(&options.command, failure);
     let table = options.global.table().map_err(failed)?;
-    let (table, patience) = (table.as_deref(), Patience::new(options.global.timeout));
+    let (table, timeouts) = (table.as_deref(), DriverTimeouts::new(options.global.timeout));
     let has_functions = matches!(&options.command, Command::Setup(setup) if setup.sql_functions);
     if has_functions && !matches!(location, Location::Postgres(_)) {
         return Err(Failure::usage(
@@ -46,23 +46,23 @@ async fn run_at(location: Location, tls: &TlsReport, options: &Options, suggest:
             }
         }
         (_, Location::Postgres(url)) => {
-            let store = open_postgres(*url, tls, table, has_functions, patience).await;
+            let store = open_postgres(*url, tls, table, has_functions, timeouts).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (_, Location::MySql(url)) => {
-            let store = open_mysql(*url, tls, table, patience).await;
+            let store = open_mysql(*url, tls, table, timeouts).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (command, Location::Sqlite(path)) => {
-            let store = open_sqlite(&path, table, patience, matches!(command, Command::Setup(_))).await;
+            let store = open_sqlite(&path, table, timeouts, matches!(command, Command::Setup(_))).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (_, Location::Redis(url)) => {
-            let store = open_redis(url, tls, table, patience).await;
+            let store = open_redis(url, tls, table, timeouts).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (_, Location::MongoDb(url)) => {
-            let store = open_mongodb(&url, table, patience).await;
+            let store = open_mongodb(&url, table, timeouts).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
     }

@@ -4,7 +4,7 @@ use inbox::{Inbox, PendingChange, PendingFilter, PendingMessage, PendingState, S
 
 use crate::args::{Choice, Id};
 use crate::failure::{Failure, Result, code};
-use crate::session::{Session, Store, form_in, note, print};
+use crate::session::{Session, Store, id_in_group, note, print};
 use crate::text::{clean, count, echo, time};
 
 /// The messages to change in each group.
@@ -63,7 +63,7 @@ async fn by_ids<S: Store>(session: &Session<S>, ids: &[Id], change: PendingChang
 }
 
 async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: PendingChange) -> Result<Chosen<S>> {
-    let mut filter = choice.filter.or_states(match change {
+    let mut filter = choice.filter.with_default_states(match change {
         PendingChange::Retry | PendingChange::Discard => &[PendingState::Dead],
         PendingChange::Restore => &[PendingState::Discarded],
     });
@@ -88,7 +88,7 @@ async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: Pend
         }
     }
     if chosen.is_empty() {
-        explain_nothing(session, filter, state).await?;
+        report_no_match(session, filter, state).await?;
     }
     Ok(chosen)
 }
@@ -109,7 +109,7 @@ async fn mention_scheduled<S: Store>(session: &Session<S>, filter: &PendingFilte
 }
 
 /// Says that no message matches. With a condition, this is a failure, because it may be misspelled.
-async fn explain_nothing<S: Store>(session: &Session<S>, mut filter: PendingFilter, state: PendingState) -> Result<()> {
+async fn report_no_match<S: Store>(session: &Session<S>, mut filter: PendingFilter, state: PendingState) -> Result<()> {
     let mut all = PendingFilter::new().state(state);
     all.scheduled = filter.scheduled;
     let what = match filter.scheduled {
@@ -172,12 +172,12 @@ pub(super) async fn find_for<S: Store>(
     Err(Failure::new(code::FAILED, problem))
 }
 
-/// Finds the only group in which a message is pending. `done` completes the sentence "nothing was ..".
-pub(super) async fn find<S: Store>(session: &Session<S>, id: &Id, done: &str) -> Result<(Inbox<S>, PendingMessage)> {
+/// Finds the only group in which a message is pending. `verb` completes the sentence "nothing was ..".
+pub(super) async fn find<S: Store>(session: &Session<S>, id: &Id, verb: &str) -> Result<(Inbox<S>, PendingMessage)> {
     let (id, name) = (&session.resolve_or_search(id).await?, echo(&id.text));
-    let is_pending = async |inbox: &Inbox<S>| Ok(inbox.find_pending(form_in(inbox, id).await?).await?.is_some());
+    let is_pending = async |inbox: &Inbox<S>| Ok(inbox.find_pending(id_in_group(inbox, id).await?).await?.is_some());
     if let Some(inbox) = session.inbox_with(id, is_pending).await?
-        && let Some(pending) = inbox.find_pending(form_in(&inbox, id).await?).await?
+        && let Some(pending) = inbox.find_pending(id_in_group(&inbox, id).await?).await?
     {
         return Ok((inbox, pending));
     }
@@ -185,11 +185,11 @@ pub(super) async fn find<S: Store>(session: &Session<S>, id: &Id, done: &str) ->
         if let Some(record) = inbox.find(id.id).await? {
             let at = record.processed_at.map(|at| format!(" at {}", time(at)));
             return Err(Failure::not_found(format!(
-                "nothing was {done}, because {} has already processed the message {name}{}",
+                "nothing was {verb}, because {} has already processed the message {name}{}",
                 clean(inbox.group().as_str()),
                 at.unwrap_or_default()
             )));
         }
     }
-    Err(session.unknown(id).await?)
+    Err(session.unknown_message(id).await?)
 }

@@ -17,8 +17,8 @@ pub(crate) async fn discard<S: Store>(session: &Session<S>, Discard { yes, choic
     if choice.dry_run {
         return dry_run(session, choice, &chosen, change).await;
     }
-    let are_known = !choice.ids.is_empty() || choice.shown.is_some();
-    if !yes && !are_known && !chosen.is_empty() {
+    let is_explicit = !choice.ids.is_empty() || choice.shown.is_some();
+    if !yes && !is_explicit && !chosen.is_empty() {
         confirm(&chosen).await?;
     }
     let discarded = apply(&chosen, change).await?;

@@ -12,7 +12,7 @@ use crate::failure::Result;
 use crate::session::{Session, Store, note, print, print_json};
 use crate::text::{self, clean};
 
-const NEED_WORK: &[PendingState] = &[Waiting, Running, Dead, Leased];
+const UNFINISHED_STATES: &[PendingState] = &[Waiting, Running, Dead, Leased];
 
 pub(crate) async fn list<S: Store>(session: &Session<S>, options: &List) -> Result<()> {
     if options.by_error {
@@ -21,9 +21,9 @@ pub(crate) async fn list<S: Store>(session: &Session<S>, options: &List) -> Resu
     if options.blocked {
         return summaries::blocked(session, options).await;
     }
-    let (mut messages, mut is_cut) = (Vec::new(), false);
+    let (mut messages, mut is_truncated) = (Vec::new(), false);
     for inbox in session.inboxes().await? {
-        let mut scan = inbox.scan(&options.filter.or_states(NEED_WORK));
+        let mut scan = inbox.scan(&options.filter.with_default_states(UNFINISHED_STATES));
         for _ in 0..options.limit {
             match scan.next().await? {
                 Some(message) if session.json => print_json(&Json::from(&message))?,
@@ -31,14 +31,14 @@ pub(crate) async fn list<S: Store>(session: &Session<S>, options: &List) -> Resu
                 None => break,
             }
         }
-        is_cut |= scan.next().await?.is_some();
+        is_truncated |= scan.next().await?.is_some();
     }
     match &messages[..] {
         _ if session.json => {}
         [] => print("No messages.\n")?,
         messages => print(table_of(messages))?,
     }
-    if is_cut {
+    if is_truncated {
         note("there are more messages; use --limit");
     }
     Ok(())
@@ -48,7 +48,9 @@ pub(super) async fn count<S: Store>(session: &Session<S>, filter: &Filter) -> Re
     for inbox in session.inboxes().await? {
         let (group, count) = (
             inbox.group().as_str(),
-            inbox.count_matching(&filter.or_states(NEED_WORK)).await?,
+            inbox
+                .count_matching(&filter.with_default_states(UNFINISHED_STATES))
+                .await?,
         );
         session.print(
             &json!({"group": group, "count": count}),
@@ -66,7 +68,7 @@ pub(super) async fn export<S: Store>(session: &Session<S>, options: &Export) -> 
     }
     if options.ids.is_empty() {
         for inbox in session.inboxes().await? {
-            let mut scan = inbox.export(&options.filter.or_states(NEED_WORK));
+            let mut scan = inbox.export(&options.filter.with_default_states(UNFINISHED_STATES));
             while let Some(message) = scan.next().await? {
                 writeln!(output, "{}", message.to_json())?;
             }

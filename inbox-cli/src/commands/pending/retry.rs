@@ -12,11 +12,11 @@ use crate::args::{Repair, Retry};
 use crate::failure::{Failure, Result, code};
 use crate::file;
 use crate::interrupts::Interrupts;
-use crate::session::{Session, Store, name, note};
+use crate::session::{Session, Store, display_id, note};
 use crate::text::{clean, count};
 
 /// How long to wait for the results of a retry. Consumers look for due messages twice a second.
-const PATIENCE: Duration = Duration::from_secs(5);
+const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn retry<S: Store>(session: &Session<S>, options: &Retry) -> Result<()> {
     let change = PendingChange::Retry;
@@ -68,7 +68,7 @@ pub(super) async fn repair<S: Store>(session: &Session<S>, options: &Repair) -> 
     if !inbox.repair(&pending, payload).await? {
         let show = session
             .suggest
-            .in_group(inbox.group(), &format!("show {}", name(&pending)));
+            .in_group(inbox.group(), &format!("show {}", display_id(&pending)));
         let problem =
             format!("nothing was changed, because the message has just run or changed; look at it with `{show}`");
         return Err(Failure::new(code::FAILED, problem));
@@ -90,7 +90,7 @@ async fn report_outcome<S: Store>(
     if !session.json {
         report(session, retried, result)?;
     }
-    let outcomes = follow(retried, interrupts).await?;
+    let outcomes = wait_for_outcomes(retried, interrupts).await?;
     for ((inbox, selection), outcome) in retried.iter().zip(&outcomes) {
         if selection.is_empty() && !session.json {
             continue;
@@ -114,18 +114,18 @@ async fn report_outcome<S: Store>(
 }
 
 /// Waits until the retried messages are processed or have failed again. After Ctrl-C, returns what is known.
-async fn follow<S: Store>(retried: &Chosen<S>, mut interrupts: Interrupts) -> Result<Vec<RetryOutcome>> {
-    let end = Instant::now() + PATIENCE;
+async fn wait_for_outcomes<S: Store>(retried: &Chosen<S>, mut interrupts: Interrupts) -> Result<Vec<RetryOutcome>> {
+    let deadline = Instant::now() + OUTCOME_TIMEOUT;
     loop {
         let mut outcomes = Vec::new();
         for (inbox, selection) in retried {
             outcomes.push(inbox.retry_outcome(&selection.ids()).await?);
         }
-        if !outcomes.iter().any(RetryOutcome::is_open) || Instant::now() >= end {
+        if !outcomes.iter().any(RetryOutcome::is_open) || Instant::now() >= deadline {
             return Ok(outcomes);
         }
         tokio::select! {
-            () = sleep(PATIENCE / 20) => {}
+            () = sleep(OUTCOME_TIMEOUT / 20) => {}
             _ = interrupts.next() => return Ok(outcomes),
         }
     }

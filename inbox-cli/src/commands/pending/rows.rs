@@ -6,8 +6,8 @@ use inbox::store::internal::cut_error;
 use inbox::{PendingMessage, PendingState};
 use serde::Serialize;
 
-use crate::session::name;
-use crate::text::{age, clean, duration, fit, hide_if_empty, table, time};
+use crate::session::display_id;
+use crate::text::{age, clean, duration, fit_to_terminal, hide_if_empty, table, time};
 
 pub(super) const HEADINGS: [&str; 6] = ["ID", "GROUP", "STATE", "AGE", "NEXT", "ERROR"];
 
@@ -53,7 +53,7 @@ pub(crate) fn blocks_key(message: &PendingMessage) -> bool {
 }
 
 /// Says what to do, if one of these messages is such a dead letter.
-pub(super) fn advice<'m>(mut messages: impl Iterator<Item = &'m PendingMessage>) -> &'static str {
+pub(super) fn blocking_hint<'m>(mut messages: impl Iterator<Item = &'m PendingMessage>) -> &'static str {
     if messages.any(blocks_key) {
         "A blocking dead letter holds back its ordering key until you retry, repair or discard it.\n"
     } else {
@@ -66,7 +66,7 @@ pub(super) fn table_of(messages: &[PendingMessage]) -> String {
     rows.extend(messages.iter().map(row));
     // Only waiting messages have a next attempt.
     hide_if_empty(&mut rows, 4, "-");
-    fit(&table(&rows)) + advice(messages.iter())
+    fit_to_terminal(&table(&rows)) + blocking_hint(messages.iter())
 }
 
 pub(super) fn row(message: &PendingMessage) -> Vec<String> {
@@ -77,7 +77,7 @@ pub(super) fn row(message: &PendingMessage) -> Vec<String> {
         _ => "-".into(),
     };
     vec![
-        name(message),
+        display_id(message),
         clean(message.group.as_str()),
         if blocks_key(message) {
             "dead, blocking"

@@ -3,16 +3,16 @@
 use inbox::{ConsumerGroup, ErrorCount, PendingFilter, PendingState};
 use serde_json::json;
 
-use super::rows::{HEADINGS, Json, advice, row};
+use super::rows::{HEADINGS, Json, blocking_hint, row};
 use crate::args::List;
 use crate::failure::Result;
 use crate::session::{Session, Store, note, print, print_json};
 use crate::shell::flag;
 use crate::suggest::Suggester;
-use crate::text::{age, clean, count, exact_time, fit, table, time};
+use crate::text::{age, clean, count, exact_time, fit_to_terminal, table, time};
 
 pub(super) async fn by_error<S: Store>(session: &Session<S>, options: &List) -> Result<()> {
-    let filter = options.filter.or_states(&[PendingState::Dead]);
+    let filter = options.filter.with_default_states(&[PendingState::Dead]);
     let mut rows = vec![["COUNT", "OLDEST", "GROUP", "ERROR"].map(str::to_owned).to_vec()];
     let (mut hint, mut left_out) = (None, 0);
     for inbox in session.inboxes().await? {
@@ -84,11 +84,11 @@ fn retry_hint(
 pub(super) async fn blocked<S: Store>(session: &Session<S>, options: &List) -> Result<()> {
     let key = options.filter.conditions.ordering_key.as_deref();
     let headings = ["ORDERING KEY", "BEHIND", "BLOCKED BY"].iter().chain(&HEADINGS[1..]);
-    let (mut rows, mut is_cut) = (vec![headings.map(ToString::to_string).collect()], false);
-    let mut firsts = Vec::new();
+    let (mut rows, mut is_truncated) = (vec![headings.map(ToString::to_string).collect()], false);
+    let mut blockers = Vec::new();
     for inbox in session.inboxes().await? {
         let keys = inbox.blocked(key, options.limit.saturating_add(1)).await?;
-        is_cut |= keys.len() > options.limit as usize;
+        is_truncated |= keys.len() > options.limit as usize;
         for key in keys.into_iter().take(options.limit as usize) {
             if session.json {
                 let mut json = json!(Json::from(&key.first));
@@ -97,15 +97,15 @@ pub(super) async fn blocked<S: Store>(session: &Session<S>, options: &List) -> R
                 print_json(&json)?;
             }
             rows.push([vec![clean(&key.ordering_key), key.behind.to_string()], row(&key.first)].concat());
-            firsts.push(key.first);
+            blockers.push(key.first);
         }
     }
     match rows.len() {
         _ if session.json => {}
         1 => print("No ordering key is blocked.\n")?,
-        _ => print(fit(&table(&rows)) + advice(firsts.iter()))?,
+        _ => print(fit_to_terminal(&table(&rows)) + blocking_hint(blockers.iter()))?,
     }
-    if is_cut {
+    if is_truncated {
         note("there are more blocked keys; use --limit");
     }
     Ok(())

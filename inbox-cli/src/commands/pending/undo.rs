@@ -19,13 +19,13 @@ pub(super) async fn command<S: Store>(session: &Session<S>, discarded: &Chosen<S
         let (waiting, dead) = selection.split_by_earlier_state();
         let is_mixed = !waiting.is_empty() && !dead.is_empty();
         for (state, part) in [("dead", dead), ("waiting", waiting)] {
-            let which = match part.ids() {
+            let selector = match part.ids() {
                 ids if ids.is_empty() => None,
                 // One period would contain both kinds. Only ids that the user has typed can have different states.
                 ids if is_mixed => Some(ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")),
-                ids => period(inbox, ids.into_iter().collect()).await?,
+                ids => period_options(inbox, ids.into_iter().collect()).await?,
             };
-            let arguments = which.map(|which| format!("pending restore {which} --to {state}"));
+            let arguments = selector.map(|selector| format!("pending restore {selector} --to {state}"));
             commands.extend(arguments.map(|arguments| session.suggest.in_group(inbox.group(), &arguments)));
         }
     }
@@ -34,7 +34,7 @@ pub(super) async fn command<S: Store>(session: &Session<S>, discarded: &Chosen<S
 
 /// Returns the options that select exactly these messages. It reads when they were discarded, because this machine's
 /// clock may differ from the store's.
-async fn period<S: Store>(inbox: &Inbox<S>, ids: HashSet<MessageId>) -> Result<Option<String>> {
+async fn period_options<S: Store>(inbox: &Inbox<S>, ids: HashSet<MessageId>) -> Result<Option<String>> {
     let mut times: Vec<SystemTime> = Vec::new();
     let mut shown = Snapshot::default();
     let mut scan = inbox.scan(&PendingFilter::new().state(PendingState::Discarded));
