@@ -1,4 +1,4 @@
-//! Writes the log lines of changes, which are the events with the field `change`.
+//! The audit log (`--log`), which gets one line for each tracing event that has a `change` field.
 
 use std::env;
 use std::fs::File;
@@ -12,19 +12,20 @@ use tracing_subscriber::prelude::*;
 use crate::failure::{Failure, Result};
 use crate::text::echo_path;
 
-/// The path that means standard error.
+/// The `--log` value that selects standard error.
 pub(crate) const STDERR: &str = "-";
 
-/// Who makes the changes.
+/// Who the audit log attributes changes to.
 #[derive(Clone, Copy)]
 pub(crate) enum Actor {
-    /// The user who runs this program.
+    /// The operating system user who runs the CLI.
     OsUser,
-    /// Anyone who can open the web UI. Its shared password identifies nobody.
+    /// Anyone with access to the web UI. All its users share one password, so we cannot tell them apart.
     WebUi,
 }
 
-/// Opens the log. Until the result is dropped, its lines name the actor.
+/// Installs a global tracing subscriber that writes the audit log to `path`. Log lines include `actor` until the
+/// returned span guard is dropped.
 pub(crate) fn open(path: &Path, actor: Actor) -> Result<EnteredSpan> {
     let writer = if path == Path::new(STDERR) {
         BoxMakeWriter::new(std::io::stderr)

@@ -1,4 +1,4 @@
-//! Asks before a change that may be a mistake.
+//! Interactive confirmation prompts for risky changes.
 
 use std::io::{IsTerminal, stderr, stdin};
 
@@ -8,7 +8,7 @@ pub(crate) fn can_ask() -> bool {
     stdin().is_terminal() && stderr().is_terminal()
 }
 
-/// Fails with the message `declined_message` unless the answer is yes.
+/// Asks a yes/no question on the terminal. Fails with `declined_message` unless the user answers yes.
 pub(crate) fn ask(question: &str, declined_message: &str) -> Result<()> {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();

@@ -1,4 +1,4 @@
-//! [`Failure`]: the line on standard error, and the exit code.
+//! The CLI's error type and exit codes.
 
 use std::io;
 
@@ -12,12 +12,12 @@ pub(crate) mod code {
     pub(crate) const USAGE: u8 = 2;
     pub(crate) const NOT_FOUND: u8 = 3;
     pub(crate) const UNHEALTHY: u8 = 4;
-    /// `inbox exec` itself has failed. `env` and `timeout` use the same code, so that it differs from those of most
-    /// commands.
+    /// `inbox exec` itself failed, as opposed to its child command. `env` and `timeout` also use 125 for this, because
+    /// few commands exit with it.
     pub(crate) const EXEC_FAILED: u8 = 125;
 }
 
-/// Ends the program with an exit code and a message. Without a message, it ends silently.
+/// An error that makes the CLI print `message` to standard error and exit with `code`. An empty message prints nothing.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) code: u8,
@@ -57,18 +57,18 @@ impl From<Error> for Failure {
     }
 }
 
-/// An error of standard input or output.
+/// Converts an I/O error on standard input or output.
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Self {
         match error.kind() {
-            // The reader has ended, such as `head` in `inbox pending list | head`.
+            // The reader closed the pipe, as in `inbox pending list | head`. That is not a failure.
             io::ErrorKind::BrokenPipe => Self::silent(0),
             _ => Self::new(code::FAILED, format!("input or output failed: {error}")),
         }
     }
 }
 
-/// The error of writing JSON to standard output.
+/// Converts an error from writing JSON to standard output.
 impl From<serde_json::Error> for Failure {
     fn from(error: serde_json::Error) -> Self {
         io::Error::from(error).into()

@@ -1,4 +1,4 @@
-//! Reads the files that options name.
+//! Reads files that are named on the command line.
 
 use std::fs::File;
 use std::io::{Read, stdin};
@@ -7,10 +7,11 @@ use std::path::Path;
 use crate::failure::{Failure, Result};
 use crate::text::echo_path;
 
-/// Reads a file of at most `limit` bytes, or standard input for `-`. `what` names its content, such as `the payload`.
+/// Reads a file of at most `limit` bytes, or standard input if `path` is `-`. `what` describes the content in error
+/// messages, such as `the payload`.
 pub(crate) fn read(what: &str, path: &Path, limit: usize) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    // A device or a pipe has no size, and may never end.
+    // Bound the read instead of checking the file size, because a device or pipe has no size and may never end.
     let mut read = |source: &mut dyn Read| source.take(limit as u64 + 1).read_to_end(&mut bytes);
     let length = if path == Path::new("-") {
         read(&mut stdin())

@@ -1,8 +1,9 @@
-//! [`Interrupts`]: Ctrl-C and SIGTERM.
+//! Signal handling for Ctrl-C and SIGTERM.
 
 use std::io;
 
-/// Receives Ctrl-C and SIGTERM, which then no longer end the program.
+/// Listens for Ctrl-C (SIGINT) and SIGTERM. Once a listener has been created, these signals no longer terminate the
+/// process.
 #[cfg(unix)]
 pub(crate) struct Interrupts {
     interrupt: tokio::signal::unix::Signal,
@@ -19,7 +20,7 @@ impl Interrupts {
         })
     }
 
-    /// Waits for the next signal, and returns the usual exit code for it.
+    /// Waits for the next signal and returns its conventional exit code, which is 128 plus the signal number.
     pub(crate) async fn next(&mut self) -> u8 {
         tokio::select! {
             _ = self.interrupt.recv() => 130,
@@ -38,7 +39,7 @@ impl Interrupts {
     }
 
     pub(crate) async fn next(&mut self) -> u8 {
-        // An error means that Ctrl-C still ends the program.
+        // If the handler cannot be installed, Ctrl-C still terminates the process, so there is nothing to wait for.
         if tokio::signal::ctrl_c().await.is_err() {
             std::future::pending().await
         }

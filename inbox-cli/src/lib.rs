@@ -1,6 +1,6 @@
-//! The program `inbox`, for people who are on call: it shows what happened to messages, and retries those that failed.
+//! The `inbox` CLI, which lets on-call engineers inspect messages and retry failed ones.
 //!
-//! `inbox --help` explains how to use it. [`main_with`] builds the same program for a store of your own.
+//! See `inbox --help` for usage. To build the CLI for a custom store, use [`main_with`].
 
 #![cfg_attr(
     not(feature = "stores"),
@@ -39,18 +39,20 @@ use crate::session::{Session, Store, note, print};
 use crate::suggest::Suggester;
 use crate::time_limit::CallTimeout;
 
-/// Runs the program with the included stores, and returns its exit code.
+/// Runs the CLI with the built-in stores and returns its exit code.
 #[cfg(feature = "stores")]
 #[doc(hidden)]
 pub fn main() -> ExitCode {
     run(store::run_on_builtin)
 }
 
-/// Runs the program with a store of your own, and returns its exit code. Call it first thing in `main`, outside an async
-/// runtime. Turn the default features off, which leaves the included stores and their drivers out.
+/// Runs the CLI with a custom store and returns its exit code.
 ///
-/// `open` gets the text of `--store` or `INBOX_STORE`, whatever that means to you. The options `--table`, `--print-sql` and
-/// `--sql-functions` are refused.
+/// Call this function at the start of `main`, outside any async runtime. Disable this crate's default features to leave
+/// out the built-in stores and their drivers.
+///
+/// `open` receives the value of `--store` or `INBOX_STORE`, and can interpret it in any way. The `--table`,
+/// `--print-sql` and `--sql-functions` options are rejected.
 ///
 /// ```no_run
 /// # use inbox::MemoryInbox as MyStore;
@@ -93,10 +95,11 @@ fn run(with_store: impl AsyncFnOnce(&Options) -> Result<()>) -> ExitCode {
             clap_complete::generate(shell, &mut Options::command(), "inbox", &mut script);
             return print(script);
         }
-        // With a single thread, so that the main thread starts the command of `inbox exec`.
+        // Use a single-threaded runtime so that `inbox exec` spawns its child from the main thread. On Linux, the child
+        // is killed when the thread that spawned it exits.
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let result = runtime.block_on(with_store(&options));
-        // Do not wait for a slow name server.
+        // Dropping the runtime would wait for blocking tasks, such as a slow DNS lookup.
         runtime.shutdown_background();
         result
     });
@@ -111,7 +114,8 @@ fn run(with_store: impl AsyncFnOnce(&Options) -> Result<()>) -> ExitCode {
     }
 }
 
-/// Runs `work` with the log of changes, and completes the commands that its error suggests. `file` is that of SQLite.
+/// Opens the audit log, if any, and runs `work`. If `work` fails, adds the user's options (such as `--store`) to the
+/// commands that the error message suggests. `file` is the database path if the store is SQLite.
 async fn with_change_log(
     options: &Options,
     file: Option<&Path>,
@@ -120,7 +124,7 @@ async fn with_change_log(
     let suggest = Suggester::new(&options.global, file);
     let (actor, default_log) = match options.command {
         Command::Ui(_) => (Actor::WebUi, Some(change_log::STDERR.into())),
-        // Other commands print what they change.
+        // Other commands already print their changes, so they write no audit log by default.
         _ => (Actor::OsUser, None),
     };
     let log = options.global.log().or(default_log);
@@ -130,7 +134,8 @@ async fn with_change_log(
     result.map_err(|Failure { code, message }| Failure::new(code, suggest.expand_commands(&message)))
 }
 
-/// Gives a failure of `inbox exec` its own exit code, because the others belong to the command that it runs.
+/// Replaces the exit code with 125 if the command is `inbox exec`, so that callers can tell our own failures from the
+/// exit codes of the child command.
 fn adjust_exit_code(command: &Command, failure: Failure) -> Failure {
     if command.is_exec() {
         Failure::new(code::EXEC_FAILED, failure.message)
@@ -171,6 +176,6 @@ async fn run_on<S: Store>(store: S, options: &Options, suggest: &Suggester) -> R
         Command::Forget(message) => forget::forget(session, message).await,
         Command::Setup(_) => setup::setup(session).await,
         Command::Ui(options) => ui::ui(session, options).await,
-        Command::Completions { .. } => Ok(()), // needs no store
+        Command::Completions { .. } => Ok(()), // handled before the store is opened
     }
 }

@@ -1,4 +1,4 @@
-//! The program `inbox`, for people who are on call. `inbox --help` explains how to use it.
+//! The `inbox` CLI for on-call engineers. See `inbox --help` for usage.
 
 fn main() -> std::process::ExitCode {
     inbox_cli::main()

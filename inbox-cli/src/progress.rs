@@ -1,4 +1,4 @@
-//! [`Progress`] of long work, which can be interrupted.
+//! Progress reporting and Ctrl-C handling for long-running bulk operations.
 
 use std::cell::Cell;
 use std::pin::pin;
@@ -14,9 +14,9 @@ use crate::text::count;
 /// Shows a progress bar on a terminal. If the work is interrupted or fails, reports how much was done.
 pub(crate) struct Progress {
     bar: ProgressBar,
-    /// What is changed, such as `record`.
+    /// The kind of item being changed, such as `record`.
     noun: &'static str,
-    /// What happens to it, such as `deleted`.
+    /// What is done to each item, in the past tense, such as `deleted`.
     verb: &'static str,
     done: Cell<u64>,
     batch_done: Notify,
@@ -38,7 +38,8 @@ impl Progress {
         }
     }
 
-    /// Returns a callback for the next part of the work. It gets the number of finished items of this part.
+    /// Returns a progress callback for the next part of the work, such as one consumer group. Call it after each batch
+    /// with the number of items that this part has finished so far.
     pub(crate) fn part(&self) -> impl FnMut(u64) {
         let before = self.done.get();
         move |finished| {
@@ -54,7 +55,8 @@ impl Progress {
             result = &mut work => return self.finish(result),
             code = interrupts.next() => code,
         };
-        // Finish the current step, so that the number is right.
+        // We were interrupted. Give the current batch up to 5 seconds to finish, so that the count we report is
+        // accurate.
         let batch_done = self.batch_done.notified();
         tokio::select! {
             biased;
@@ -83,7 +85,7 @@ impl Progress {
         })
     }
 
-    /// Says how much was done, such as `12 records deleted`.
+    /// Describes the progress so far, such as `12 records deleted`.
     fn so_far(&self) -> String {
         format!("{} {}", count(self.done.get(), self.noun), self.verb)
     }

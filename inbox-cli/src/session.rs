@@ -1,4 +1,4 @@
-//! [`Session`]: the open store, with what all commands need.
+//! State and helpers that all commands share: the open store, group and message lookup, and output.
 
 use std::collections::BTreeSet;
 use std::io::{self, Write};
@@ -15,24 +15,24 @@ use crate::shell::is_shell_safe;
 use crate::suggest::Suggester;
 use crate::text::{clean, clean_lines, echo};
 
-/// What this program needs from a store.
+/// The traits that a store must implement to work with the CLI.
 pub(crate) trait Store: Transactions + Upkeep + Pending {}
 
 impl<S: Transactions + Upkeep + Pending> Store for S {}
 
 pub(crate) struct Session<S> {
-    /// An inbox of any group.
+    /// A handle to the store, bound to a placeholder group. Use `for_group` to get the inbox of a real group.
     pub(crate) inbox: Inbox<S>,
-    /// The group in `--group`.
+    /// The value of `--group`.
     pub(crate) group: Option<ConsumerGroup>,
     pub(crate) json: bool,
-    /// The duration in `--timeout`.
+    /// The value of `--timeout`.
     pub(crate) timeout: Option<Duration>,
     pub(crate) suggest: Suggester,
 }
 
 impl<S: Store> Session<S> {
-    /// Refuses data in another format, which would look empty or incomplete.
+    /// Fails if the store has a different schema version, because its data would appear empty or incomplete.
     pub(crate) async fn require_current_schema(&self) -> Result<()> {
         if let Some(version) = self.inbox.store().schema_version().await? {
             version.require_current()?;
@@ -40,13 +40,13 @@ impl<S: Store> Session<S> {
         Ok(())
     }
 
-    /// Returns all groups with messages, and the chosen one if it has only checkpoints or a pause. No store can list such
-    /// groups.
+    /// Returns the consumer groups that the store lists, plus the `--group` group if it has checkpoints or is paused.
+    /// Stores only list groups that have messages, so they would miss a group whose records were all purged.
     pub(crate) async fn groups(&self) -> inbox::Result<Vec<ConsumerGroup>> {
         let mut groups = self.inbox.groups().await?;
         if let Some(group) = self.group.as_ref().filter(|group| !groups.contains(group)) {
             let inbox = self.inbox.for_group(group.clone())?;
-            // A standby lists the groups, but refuses to read checkpoints.
+            // Ignore errors here: a standby database can list groups, but rejects reads of the checkpoint table.
             if matches!(has_checkpoints(&inbox).await, Ok(true))
                 || matches!(inbox.paused_since().await, Ok(Some(_)))
                 || matches!(inbox.timers_paused_since().await, Ok(Some(_)))
@@ -57,12 +57,12 @@ impl<S: Store> Session<S> {
         Ok(groups)
     }
 
-    /// Returns the inbox of the chosen group, or those of all groups.
+    /// Returns an inbox for the `--group` group, or one for every group if the option is not set.
     pub(crate) async fn inboxes(&self) -> Result<Vec<Inbox<S>>> {
         let known = self.groups().await?;
         let chosen = match &self.group {
             None => known,
-            // Otherwise, a misspelled group would look like a healthy one.
+            // Reject an unknown group. Otherwise a misspelled name would look like a healthy, empty group.
             Some(group) if !known.contains(group) => return Err(unknown_group(group, &known)),
             Some(group) => vec![group.clone()],
         };
@@ -72,7 +72,8 @@ impl<S: Store> Session<S> {
             .collect::<inbox::Result<_>>()?)
     }
 
-    /// Chooses the first reading of a typed id that a group knows.
+    /// Resolves an id from the command line to the first of its candidate ids that exists in the store. Falls back to
+    /// the id of the exact text.
     pub(crate) async fn resolve(&self, typed: &Id) -> Result<Id> {
         let known = match typed.candidates[..] {
             [_] => None,
@@ -81,11 +82,13 @@ impl<S: Store> Session<S> {
         Ok(typed.resolved_to(known))
     }
 
-    /// Like [`resolve`](Self::resolve). If no group knows a reading, looks for the pending message to which its producer gave
-    /// this id. The inbox derives another one for a CloudEvent.
+    /// Resolves an id from the command line to the first of its candidate ids that exists in the store. If none exists,
+    /// searches the pending messages by the producer's original id. This finds a CloudEvent by its `id` attribute
+    /// alone, although its message id is derived from both `source` and `id`.
     pub(crate) async fn resolve_or_search(&self, typed: &Id) -> Result<Id> {
         const MAX_MATCHES: u32 = 10;
-        /// Larger groups are not searched, because there is no index, and a misspelled id must not take minutes.
+        /// Groups with more pending messages than this are not searched. The original id is not indexed, and a
+        /// misspelled id must not cause a scan that takes minutes.
         const MAX_GROUP_SIZE: u64 = 10_000;
         if let known @ Some(_) = self.first_known(typed).await? {
             return Ok(typed.resolved_to(known));
@@ -122,7 +125,7 @@ impl<S: Store> Session<S> {
         Ok(None)
     }
 
-    /// Returns the inbox of the only group that `has` this message.
+    /// Returns the inbox of the group for which `has` returns `true`, if any. Fails if several groups match.
     pub(crate) async fn inbox_with(
         &self,
         id: &Id,
@@ -144,7 +147,7 @@ impl<S: Store> Session<S> {
         Ok(found.pop())
     }
 
-    /// Returns the failure for an id that no group knows.
+    /// Builds the "not found" error for an id that exists in no group, with hints about likely mistakes.
     pub(crate) async fn unknown_message(&self, id: &Id) -> Result<Failure> {
         let (name, groups) = (echo(&id.text), self.inbox.groups().await?);
         Ok(Failure::not_found(
@@ -166,7 +169,7 @@ impl<S: Store> Session<S> {
         ))
     }
 
-    /// Prints an object as JSON, or text for people.
+    /// Prints `json` if `--json` is set, and `text` otherwise.
     pub(crate) fn print(&self, json: &impl Serialize, text: &str) -> Result<()> {
         if self.json {
             print_json(json)
@@ -176,11 +179,11 @@ impl<S: Store> Session<S> {
     }
 }
 
-/// Returns whether the group has checkpoints that this user may see.
+/// Returns whether the group has checkpoints. Returns `false` if the database user may not read them.
 pub(crate) async fn has_checkpoints<S: Store>(inbox: &Inbox<S>) -> inbox::Result<bool> {
     match inbox.checkpoints().await {
         Err(error) if error.kind() == ErrorKind::Denied => Ok(false),
-        // A row is damaged. Without the table, there is no error.
+        // A schema error means that a checkpoint row exists but is corrupt. A missing table causes no error.
         Err(error) if error.kind() == ErrorKind::Schema => Ok(true),
         checkpoints => Ok(!checkpoints?.is_empty()),
     }
@@ -198,29 +201,30 @@ pub(crate) fn join_names<'g>(groups: impl IntoIterator<Item = &'g ConsumerGroup>
     names.join(", ")
 }
 
-/// Returns the producer's own id if a user can copy it into a command, and otherwise the UUID.
+/// Returns the id to show for a message: the producer's original id if it can be pasted safely into an `inbox` command
+/// and maps back to this message, and otherwise the UUID.
 pub(crate) fn display_id(message: &PendingMessage) -> String {
     let original = &message.message.original_id;
     match MessageId::new(original) {
-        // The shell would run a command in other ids, such as `$(reboot)`.
+        // Producers control this text. Pasting an id such as `$(reboot)` into a shell would run a command.
         Ok(derived) if is_shell_safe(original) && derived == message.message.id => original.clone(),
         _ => message.message.id.to_string(),
     }
 }
 
-/// Writes a line to standard error. Unlike `eprintln!`, does not panic if nobody reads it.
+/// Writes a line to standard error. Unlike `eprintln!`, this does not panic if the pipe is closed.
 pub(crate) fn note(text: &str) {
     let _ = writeln!(io::stderr(), "inbox: {}", clean_lines(text));
 }
 
-/// Writes to standard output. Unlike `println!`, does not panic if nobody reads it.
+/// Writes to standard output. Unlike `println!`, this does not panic if the pipe is closed.
 pub(crate) fn print(output: impl AsRef<[u8]>) -> Result<()> {
     let mut stdout = io::stdout().lock();
     stdout.write_all(output.as_ref())?;
     Ok(stdout.flush()?)
 }
 
-/// Prints an object on one line, without control characters.
+/// Prints an object as one line of JSON, with control characters and other invisible characters escaped.
 pub(crate) fn print_json(object: &impl Serialize) -> Result<()> {
     struct EscapingFormatter;
     impl serde_json::ser::Formatter for EscapingFormatter {
@@ -237,7 +241,9 @@ pub(crate) fn print_json(object: &impl Serialize) -> Result<()> {
     print(line)
 }
 
-/// Returns the form of an id under which a group has the message. If both have a record, a pending message decides.
+/// Returns the id under which this group stores the message: the plain id, or its ordered (sortable) form. A group that
+/// is switching to ordered ids has records under both. We use the ordered form if it has a record, unless the message
+/// is pending under the plain id.
 pub(crate) async fn id_in_group<S: Store>(inbox: &Inbox<S>, id: &Id) -> inbox::Result<MessageId> {
     let Some(ordered) = id.ordered() else {
         return Ok(id.id);

@@ -1,4 +1,4 @@
-//! Writes values so that a POSIX shell passes them on unchanged.
+//! POSIX shell quoting for the commands that the CLI suggests.
 
 use std::fmt::Write;
 
@@ -10,7 +10,8 @@ pub(crate) fn is_shell_safe(text: &str) -> bool {
     (1..=64).contains(&text.len()) && !text.starts_with(['-', '=']) && text.chars().all(is_shell_safe)
 }
 
-/// Returns a value as one word without invisible characters.
+/// Quotes a value as a single shell word. Invisible characters become `printf` escapes, so that the result is safe to
+/// print and copy.
 pub(crate) fn quote(value: &str) -> String {
     if is_shell_safe(value) {
         return value.into();
@@ -18,7 +19,8 @@ pub(crate) fn quote(value: &str) -> String {
     if !value.contains(is_invisible) {
         return format!("'{}'", value.replace('\'', r"'\''"));
     }
-    // Not all shells know `$'..'`. But `$(..)` drops the line breaks at its end.
+    // Use `$(printf ..)`, because not all shells support `$'..'`. Command substitution strips trailing newlines, so
+    // those are appended literally.
     let (start, line_breaks) = value.split_at(value.trim_end_matches('\n').len());
     let escaped = start.bytes().fold(String::new(), |mut escaped, byte| {
         if byte.is_ascii_alphanumeric() || byte == b' ' {
@@ -31,9 +33,9 @@ pub(crate) fn quote(value: &str) -> String {
     format!(r#""$(printf '{escaped}'){line_breaks}""#)
 }
 
-/// Returns an option with its value.
+/// Formats `--name value`, with the value quoted for the shell.
 pub(crate) fn flag(name: &str, value: &str) -> String {
-    // After a space, such a value would count as the next option.
+    // Use `=` if the value starts with a hyphen. After a space, it would be parsed as another option.
     let separator = if value.starts_with('-') { '=' } else { ' ' };
     format!("--{name}{separator}{}", quote(value))
 }

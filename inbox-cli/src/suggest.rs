@@ -1,4 +1,4 @@
-//! [`Suggester`]. Every command that this program suggests is made here.
+//! Builds the follow-up commands that the CLI suggests in its output.
 
 use std::path::{self, Path};
 
@@ -9,18 +9,20 @@ use crate::args::Global;
 use crate::change_log::STDERR;
 use crate::shell::{flag, quote};
 
-/// Stands for the password of a URL.
+/// The shell variable that replaces the store URL's password in suggested commands.
 const PASSWORD: &str = r#""$INBOX_PASSWORD""#;
 
-/// Stands for other secrets, such as the password of Redis Sentinel.
+/// The shell variable that replaces other secrets in the store URL, such as the Redis Sentinel password.
 const OTHER_PASSWORD: &str = r#""$INBOX_OTHER_PASSWORD""#;
 
-/// Writes commands that reach the same data as the running one, if they are pasted into the same shell.
+/// Builds `inbox` command lines that repeat the current options, so that they operate on the same store when pasted
+/// into the same shell.
 #[derive(Clone)]
 pub(crate) struct Suggester {
-    /// The given options that replace environment variables, each after a space.
+    /// The `--store`, `--table` and `--log` options that the user passed, each preceded by a space. Values from
+    /// environment variables are not repeated.
     options: String,
-    /// The group in `--group`.
+    /// The value of `--group`.
     group: Option<ConsumerGroup>,
 }
 
@@ -42,7 +44,7 @@ impl Suggester {
         }
     }
 
-    /// Returns the command with these arguments, for the groups that the user has chosen.
+    /// Builds an `inbox` command with `arguments`, including `--group` if the user passed it.
     pub(crate) fn command(&self, arguments: &str) -> String {
         match &self.group {
             Some(group) => self.in_group(group, arguments),
@@ -58,7 +60,8 @@ impl Suggester {
         format!("inbox {arguments}{}", self.options)
     }
 
-    /// Completes the commands that the library names in its errors and remedies.
+    /// Adds the user's options to each `inbox setup` and `inbox check` command in `text`. The library mentions these
+    /// commands in its error messages, but does not know the options.
     pub(crate) fn expand_commands(&self, text: &str) -> String {
         ["setup", "check"].into_iter().fold(text.into(), |text, command| {
             text.replace(&format!("`inbox {command}`"), &format!("`{}`", self.in_store(command)))
@@ -66,18 +69,19 @@ impl Suggester {
     }
 }
 
-/// The user may paste a command in another folder.
+/// Makes a path absolute, because the user may paste the suggested command in another directory. Keeps the original
+/// path if the absolute one is not UTF-8 or contains `?`, which starts the options of a SQLite URL.
 fn absolute(path: &Path) -> String {
     let absolute = path::absolute(path).ok();
     let absolute = absolute.filter(|path| path.to_str().is_some_and(|path| !path.contains('?')));
     absolute.as_deref().unwrap_or(path).display().to_string()
 }
 
-/// Returns a URL as a word for the shell, with variables instead of its passwords.
+/// Quotes a URL for the shell, replacing its passwords with references to shell variables.
 fn without_passwords(url: &str) -> String {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     let start = address.find("//").map_or(0, |slashes| slashes + 2);
-    // The positions of the passwords, with their variables.
+    // The byte range of each secret in the URL, and the variable that replaces it.
     let mut secrets = Vec::new();
     if let Some((login, _)) = address[start..].rsplit_once('@')
         && let Some((user, _)) = login.split_once(':')

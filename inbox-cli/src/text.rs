@@ -1,4 +1,4 @@
-//! Text for people: aligned, and without invisible characters from messages.
+//! Formats human-readable output: tables, times and counts. Also escapes invisible characters in untrusted text.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -8,7 +8,7 @@ use console::{Term, measure_text_width, truncate_str};
 use inbox::input::short;
 pub(crate) use inbox::input::{printable as clean, printable_lines as clean_lines};
 
-/// Repeats what the user has typed, which can have any length.
+/// Truncates and escapes user input, so that an error message can quote it safely.
 pub(crate) fn echo(typed: &str) -> String {
     clean(&short(typed))
 }
@@ -17,7 +17,7 @@ pub(crate) fn echo_path(path: &Path) -> String {
     echo(&path.to_string_lossy())
 }
 
-/// Cuts lines to the width of the terminal.
+/// Truncates each line to the width of the terminal, if standard output is a terminal.
 pub(crate) fn fit_to_terminal(text: &str) -> String {
     let Some((_, width)) = Term::stdout().size_checked() else {
         return text.into();
@@ -47,7 +47,7 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
     })
 }
 
-/// Removes a column from a table if all its cells contain `empty`.
+/// Removes a column from a table if every cell below the header equals `empty`.
 pub(crate) fn hide_if_empty(rows: &mut [Vec<String>], column: usize, empty: &str) {
     if rows.iter().skip(1).all(|row| row[column] == empty) {
         for row in rows {
@@ -56,12 +56,12 @@ pub(crate) fn hide_if_empty(rows: &mut [Vec<String>], column: usize, empty: &str
     }
 }
 
-/// A time for people and for JSON, as in RFC 3339.
+/// Formats a time as RFC 3339 with millisecond precision, for both text and JSON output.
 pub(crate) fn time(time: SystemTime) -> String {
     timestamp(&humantime::format_rfc3339_millis(time))
 }
 
-/// A time that is not rounded, for a suggested command.
+/// Formats a time as RFC 3339 without rounding, so that a suggested command filters on exactly the same time.
 pub(crate) fn exact_time(time: SystemTime) -> String {
     timestamp(&humantime::format_rfc3339(time))
 }
@@ -73,7 +73,7 @@ fn timestamp(time: &humantime::Rfc3339Timestamp) -> String {
     if printed { text } else { "unknown".into() }
 }
 
-/// A duration whose units nobody can misread, such as `1 hour 6 minutes`.
+/// Formats a duration with its units spelled out, such as `1 hour 6 minutes`, so that they cannot be misread.
 pub(crate) fn in_words(duration: Duration) -> String {
     let seconds = duration.as_secs();
     let parts = [
@@ -92,12 +92,12 @@ pub(crate) fn in_words(duration: Duration) -> String {
     }
 }
 
-/// How long ago a time was, such as `5m`.
+/// Formats the time elapsed since `time`, such as `5m`.
 pub(crate) fn age(time: SystemTime) -> String {
     duration(time.elapsed().unwrap_or_default())
 }
 
-/// A duration in its largest unit, such as `5m`.
+/// Formats a duration in a single unit, rounded down, such as `5m`.
 pub(crate) fn duration(duration: Duration) -> String {
     match duration.as_secs() {
         seconds @ 0..60 => format!("{seconds}s"),
@@ -107,7 +107,7 @@ pub(crate) fn duration(duration: Duration) -> String {
     }
 }
 
-/// A number with its noun, such as `1 message` or `2 messages`.
+/// Formats a count with a singular or plural noun, such as `1 message` or `2 messages`.
 pub(crate) fn count(amount: u64, noun: &str) -> String {
     format!("{amount} {noun}{}", if amount == 1 { "" } else { "s" })
 }

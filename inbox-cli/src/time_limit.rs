@@ -1,4 +1,4 @@
-//! [`CallTimeout`], which keeps every command from waiting forever for a frozen server.
+//! Enforces `--timeout`, so that no command hangs forever on an unresponsive server.
 
 use std::time::Duration;
 
@@ -9,7 +9,8 @@ use tokio::time::{sleep, timeout};
 use crate::session::Store;
 use crate::text::in_words;
 
-/// The time limit for each call of a store. A command can take any time, as long as the store answers.
+/// A store hook that applies a timeout to each store call. A command as a whole has no deadline, as long as the store
+/// keeps responding.
 pub(crate) struct CallTimeout(pub(crate) Duration);
 
 impl<S: Store> Hook<S> for CallTimeout {
@@ -22,7 +23,8 @@ impl<S: Store> Hook<S> for CallTimeout {
                     ", so the last change may or may not be stored",
                 )
             })?,
-            // One statement of a migration can take long, so this waits while the store answers on another connection.
+            // A single migration statement can take a long time, so setup has no timeout. Instead, we probe the store
+            // on another connection and give up when it stops responding.
             CallKind::Setup => tokio::select! {
                 result = work => result,
                 error = self.wait_until_unresponsive(store) => Err(error),
@@ -39,7 +41,8 @@ impl CallTimeout {
             .map_err(|_| self.timeout_error(ErrorKind::TimedOut, ""))?
     }
 
-    /// Returns when the store no longer answers.
+    /// Probes the store periodically, and returns the error once a probe times out or finds the store unavailable or
+    /// busy.
     async fn wait_until_unresponsive(&self, store: &impl Store) -> Error {
         loop {
             sleep(self.0).await;

@@ -1,4 +1,5 @@
-//! Says what is wrong with the arguments. They can be long, or contain a password, such as a URL without `--store`.
+//! Reports argument parsing errors. Clap quotes the offending argument, so we truncate it and mask anything that may
+//! contain a password, such as a URL that was passed without `--store`.
 
 use std::env::args_os;
 
@@ -9,7 +10,8 @@ use crate::args::Options;
 use crate::failure::{Failure, code};
 use crate::text::echo;
 
-/// Prints the help, or returns what is wrong with the arguments.
+/// Converts a clap error into a [`Failure`]. If the error is a request for help or the version, or the subcommand is
+/// missing, prints clap's output and returns a silent failure.
 pub(crate) fn explain(mut error: clap::Error) -> Failure {
     if args_os().len() == 1 {
         let _ = Options::command().print_help();
@@ -30,7 +32,7 @@ pub(crate) fn explain(mut error: clap::Error) -> Failure {
         let shown = echo(&without_passwords(typed));
         if shown != *typed {
             error.insert(kind, ContextValue::String(shown));
-            // These tips repeat the argument.
+            // Drop clap's tips, because they would repeat the original, unmasked argument.
             error.insert(ContextKind::Suggested, ContextValue::StyledStrs(Vec::new()));
         }
     }

@@ -1,4 +1,4 @@
-//! The commands and options, with their help.
+//! The CLI's commands and options. Clap generates `--help` from the doc comments on these types.
 
 #![allow(clippy::doc_markdown, reason = "the comments are the help, which is plain text")]
 
@@ -22,10 +22,10 @@ pub(crate) use self::values::Id;
 use self::values::{address, age, seconds};
 use crate::failure::{Failure, Result};
 
-/// The default of `--timeout`.
+/// The default value of `--timeout`.
 pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The most bytes in `--table`. Databases allow fewer.
+/// The maximum length of `--table`, in bytes. The databases have lower limits of their own.
 const MAX_TABLE_BYTES: usize = 512;
 
 /// See what happened to your messages, and retry those that failed.
@@ -40,8 +40,8 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Returns the options of all commands that are given, but mean nothing to this command. Refusing them would break
-    /// scripts that pass the same options to each command.
+    /// Returns the global options that the user passed but this command ignores. We only warn about them, because
+    /// rejecting them would break scripts that pass the same options to every command.
     pub(crate) fn ignored_options(&self) -> Vec<&'static str> {
         let global = &self.global;
         let unused: &[&str] = match &self.command {
@@ -135,7 +135,8 @@ pub(crate) struct Global {
     pub(crate) log: Option<PathBuf>,
 }
 
-// The parser could read these variables too, but would then show `--store` as a required option in its messages.
+// These methods fall back to environment variables. Clap could do that itself, but its error messages would then show
+// `--store` as a required option.
 impl Global {
     pub(crate) fn store(&self) -> Result<Option<String>> {
         self.store
@@ -162,7 +163,8 @@ impl Global {
     }
 }
 
-/// Reads an environment variable. Skipping an unreadable one would choose other data, or no password.
+/// Reads an environment variable, and fails if it is not UTF-8. Treating such a value as unset could silently select
+/// the wrong table, or serve the web UI without a password.
 pub(crate) fn env_var(name: &str) -> Result<Option<String>> {
     let value = env::var_os(name).map(OsString::into_string).transpose();
     value.map_err(|_| Failure::usage(format!("{name} is not UTF-8; set it again")))
@@ -182,7 +184,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Pending(Pending),
 
-    // People guess these commands.
+    // Hidden shortcuts for `inbox pending` subcommands, because users often guess these names.
     #[command(hide = true, alias = "dead")]
     List(List),
     #[command(hide = true)]

@@ -156,7 +156,7 @@ pub(crate) struct Conditions {
 }
 
 impl Filter {
-    /// Returns the filter, with these states unless the user has chosen one.
+    /// Builds the store filter from the options. Uses `default_states` unless an option selects or implies a state.
     pub(crate) fn with_default_states(&self, default_states: &[PendingState]) -> PendingFilter {
         let Self { state, conditions } = self;
         let states = [
@@ -284,7 +284,7 @@ pub(crate) struct Restore {
     pub(crate) choice: Choice,
 }
 
-/// The states from which a message can be discarded.
+/// The states to which `restore --to` can return a discarded message.
 #[derive(Clone, Copy, ValueEnum)]
 pub(crate) enum RestoreState {
     Dead,

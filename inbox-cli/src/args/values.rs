@@ -1,4 +1,4 @@
-//! The values of options. `inbox::input` reads those that the page also has.
+//! Parsers for argument values. The parsers that the web UI also needs are in `inbox::input`.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -7,24 +7,26 @@ use std::time::{Duration, SystemTime};
 
 use inbox::{MessageId, input};
 
-/// A message id, and the text that the user wrote.
+/// A message id from the command line, together with the text that the user typed.
 #[derive(Clone)]
 pub(crate) struct Id {
-    /// The id of the exact text, until [`Session::resolve`](crate::session::Session::resolve) finds a better one.
+    /// The id of the exact text, unless [`Session::resolve`](crate::session::Session::resolve) has replaced it with a
+    /// candidate that exists in the store.
     #[allow(clippy::struct_field_names, reason = "it has no other name")]
     pub(crate) id: MessageId,
-    /// All ids that the text can mean.
+    /// Every id that the text could stand for (for example, with quotes or whitespace removed), in lookup order.
     pub(crate) candidates: Vec<MessageId>,
     pub(crate) text: String,
 }
 
 impl Id {
-    /// Returns the id that the same message has in a group with ordered ids.
+    /// Returns the id that this message has in a group that uses ordered (sortable) ids, or `None` if the text does not
+    /// end in a number or ULID to sort by.
     pub(crate) fn ordered(&self) -> Option<MessageId> {
         input::ordered_form(&self.text, self.id)
     }
 
-    /// Returns this text with the id that it has turned out to mean, if any.
+    /// Returns a clone that refers to `id`, or an unchanged clone if `id` is `None`.
     pub(crate) fn resolved_to(&self, id: Option<MessageId>) -> Self {
         Self {
             id: id.unwrap_or(self.id),
@@ -61,7 +63,7 @@ pub(super) fn age(text: &str) -> Result<Duration, String> {
     Ok(age)
 }
 
-/// Reads a duration of at least one second.
+/// Parses a duration of at least one second.
 pub(super) fn seconds(text: &str) -> Result<Duration, String> {
     let duration = input::duration(text).map_err(|error| format!("{error}; write a duration such as 30s"))?;
     if duration < Duration::from_secs(1) {
@@ -74,9 +76,9 @@ pub(super) fn time(text: &str) -> inbox::Result<SystemTime> {
     input::time(text, SystemTime::now())
 }
 
-/// Reads `START..END` or `START..`.
+/// Parses a time range, written as `START..END` or `START..`.
 pub(super) fn period(text: &str) -> Result<Range<SystemTime>, inbox::BoxError> {
-    /// The store's clock may be ahead of this machine's.
+    /// An open-ended range extends this far into the future, because the store's clock may be ahead of ours.
     const OPEN_END_MARGIN: Duration = Duration::from_hours(365 * 24);
     match text
         .split_once("..")

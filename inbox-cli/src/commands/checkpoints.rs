@@ -13,7 +13,8 @@ use crate::session::{Session, Store, has_checkpoints, join_names, note, print, p
 use crate::text::{clean, count, duration, fit_to_terminal, table, time};
 
 pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&Checkpoints>) -> Result<()> {
-    // Otherwise, a missing table or privilege would look like a group without checkpoints.
+    // Check first that the checkpoint table is readable. Otherwise a missing table or privilege would look like a group
+    // without checkpoints.
     match read(&session.inbox).await {
         Err(error) if error.kind() == ErrorKind::Schema => {
             let text = "this database has no usable table for checkpoints, so consumers work without them; `inbox setup` \
@@ -29,10 +30,11 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&Checkpo
     }
 }
 
-/// The most ranges in a row of the table. JSON has all.
+/// The maximum number of finished ranges in a table row. JSON output includes all of them.
 const MAX_RANGES_SHOWN: usize = 3;
 
-/// Unlike [`Inbox::checkpoints`], this has the store's time, and fails if the table is missing.
+/// Reads the group's checkpoint table. Unlike [`Inbox::checkpoints`], this also provides the store's current time, and
+/// fails if the table is missing.
 pub(super) async fn read<S: Store>(inbox: &Inbox<S>) -> inbox::Result<CheckpointTable<'_>> {
     let unsupported = || Error::new(ErrorKind::Unsupported, "this store keeps no checkpoints");
     let store = inbox.store().checkpoints().ok_or_else(unsupported)?;
@@ -99,7 +101,8 @@ fn row(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Vec<Str
     ]
 }
 
-/// Returns the first and the last position.
+/// Returns the first and last unsurveyed position, if any. Messages in that range may have been processed, but the
+/// checkpoint does not list them as finished yet.
 fn unsurveyed(checkpoint: &Checkpoint) -> Option<(u64, u64)> {
     let positions = &checkpoint.unsurveyed.as_ref()?.positions;
     Some((positions.start, positions.end.saturating_sub(1)))
@@ -112,7 +115,8 @@ fn no_checkpoints_text<S>(session: &Session<S>) -> &'static str {
     }
 }
 
-/// Returns the one group that has checkpoints, or says that there is none.
+/// Returns the only group that has checkpoints, and fails if there are several. If there is none, tells the user
+/// (except with `--json`) and returns `None`.
 async fn only_group<S: Store>(session: &Session<S>) -> Result<Option<Inbox<S>>> {
     let mut found = Vec::new();
     for inbox in session.inboxes().await? {
@@ -171,7 +175,7 @@ async fn reset<S: Store>(session: &Session<S>, yes: bool) -> Result<()> {
             "nothing was reset",
         )?;
     }
-    // Logged first, because a reset that fails may have deleted some checkpoints.
+    // Write the audit log line first, because even a failed reset may have deleted some checkpoints.
     tracing::info!(%group, change = "reset", "an operator resets the checkpoints");
     let deleted = inbox.reset_checkpoints().await? as u64;
     session.print(

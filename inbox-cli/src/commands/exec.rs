@@ -21,16 +21,16 @@ use crate::session::{Session, Store, note};
 use crate::shell::quote;
 use crate::text::{echo, time};
 
-/// The exit code if another process is running the command: `EX_TEMPFAIL` of sysexits.h.
+/// The exit code if another process is already running the command (`EX_TEMPFAIL` in sysexits.h).
 const IN_PROGRESS: u8 = 75;
 
 /// The exit code of a command that ended because of SIGTERM.
 const TERMINATED: u8 = 128 + 15;
 
-/// How long a command can take to end after SIGTERM.
+/// How long the command has to exit after SIGTERM before we send SIGKILL.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
 
-/// The first argument of the process that turns into the command.
+/// A hidden first argument that tells a child `inbox` process to `exec` the user's command. See [`become_command`].
 const BECOME_COMMAND_ARG: &str = "become-command";
 
 pub(crate) async fn exec<S: Store>(session: &Session<S>, options: &Exec) -> Result<()> {
@@ -55,7 +55,8 @@ pub(crate) async fn exec<S: Store>(session: &Session<S>, options: &Exec) -> Resu
     Ok(())
 }
 
-/// Runs the command, unless it was already successful. If another process is running it, returns how long to wait.
+/// Runs the command under a lease, unless it has already succeeded. If another process holds the lease, returns the
+/// maximum time to wait before trying again.
 async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut Interrupts) -> Result<Option<Duration>> {
     let mut running = None;
     let mut succeeded = false;
@@ -81,7 +82,7 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
         .as_ref()
         .is_err_and(|error| error.downcast_ref::<RunError>().is_some())
     {
-        // If the store does not answer, the lease stays until the next run.
+        // Best effort: if the store is unreachable, the failed run's lease row stays until the next run.
         let _ = delete_lease(inbox, options.id.id).await;
     }
     match outcome {
@@ -125,10 +126,11 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
     }
 }
 
-/// Deletes the lease of a failed run, which otherwise looks like a message that still needs work.
+/// Deletes the lease row of a failed run. Otherwise the run would show up as a pending message.
 async fn delete_lease<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<()> {
     let (store, key) = (inbox.store(), inbox.key(id));
-    // The failed run has ended its lease. If another process is running the command now, this gets no lease.
+    // Deleting the row requires a lease, and the failed run's lease has ended, so acquire a new one. If another process
+    // has started the command in the meantime, we get no lease and leave its row alone.
     if let Acquired::Leased(lease) = store.acquire(&key, GRACE_PERIOD).await? {
         let mut tx = begin_own(store).await?;
         store.settle(&mut tx, &key, lease.token).await?;
@@ -142,7 +144,7 @@ async fn delete_lease<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Resul
 enum RunError {
     NotStarted(io::Error),
     Failed(ExitStatus),
-    /// With the exit code for the signal.
+    /// `inbox exec` received a signal. Contains the exit code for that signal.
     Interrupted(u8),
 }
 
@@ -169,18 +171,18 @@ fn exit_code(status: ExitStatus) -> u8 {
     code.and_then(|code| u8::try_from(code).ok()).unwrap_or(EXEC_FAILED)
 }
 
-/// A running command.
+/// The child process that runs the user's command.
 struct RunningCommand {
     child: Child,
     pid: Pid,
-    /// Whether the command has its own process group. Signals then also reach the processes that it has started.
+    /// Whether the command runs in its own process group, in which case our signals also reach its subprocesses.
     has_group: bool,
 }
 
 impl RunningCommand {
-    /// Starts a process that turns into the command (see [`become_command`]).
+    /// Spawns another `inbox` process, which then replaces itself with the user's command (see [`become_command`]).
     fn start(options: &Exec, lease: Lease) -> io::Result<Self> {
-        // This also works if the file was replaced by a newer version.
+        // `/proc/self/exe` still works if an upgrade has replaced our executable on disk.
         let program = if cfg!(target_os = "linux") {
             "/proc/self/exe".into()
         } else {
@@ -194,7 +196,8 @@ impl RunningCommand {
         command.env("INBOX_MESSAGE_ID", &options.id.text);
         command.env("INBOX_ATTEMPT", lease.attempt.to_string());
         command.env("INBOX_FENCING_TOKEN", lease.token.to_string());
-        // Only the terminal's foreground process group can read from it, so the command must stay in this group.
+        // Only the foreground process group can read from a terminal. If standard input is a terminal, the command must
+        // therefore stay in our process group.
         let has_group = !stdin().is_terminal();
         if has_group {
             command.process_group(0);
@@ -205,7 +208,8 @@ impl RunningCommand {
         Ok(Self { child, pid, has_group })
     }
 
-    /// Ends the command and the processes that it has started.
+    /// Sends SIGTERM to the command (or to its process group, if it has its own), and SIGKILL if it is still running
+    /// after the grace period.
     async fn terminate(&mut self) {
         self.signal(Signal::TERM);
         let exited = async {
@@ -221,7 +225,7 @@ impl RunningCommand {
     }
 
     fn signal(&self, signal: Signal) {
-        // An error means that the command has already ended.
+        // An error means that the command has already exited.
         let _ = if self.has_group {
             kill_process_group(self.pid, signal)
         } else {
@@ -230,12 +234,13 @@ impl RunningCommand {
     }
 }
 
-/// Turns this process into the command if [`RunningCommand::start`] has started it. Otherwise, or if that is impossible,
-/// returns the exit code.
+/// Replaces this process with the user's command if [`RunningCommand::start`] spawned it. Returns `None` for any other
+/// invocation of `inbox`, and an exit code if the command cannot be executed.
 ///
-/// If `inbox` is killed, another process runs the command after the lease. So the kernel must end this process when
-/// `inbox` ends. More exactly, it does so when the thread that started this process ends, which is the main thread of
-/// `inbox`.
+/// If the parent `inbox` is killed, its lease expires and another process may run the command again. To keep the two
+/// runs from overlapping, on Linux we first ask the kernel to kill this process when its parent exits
+/// (`PR_SET_PDEATHSIG`). Strictly, the signal is sent when the spawning thread exits, which is the parent's main
+/// thread.
 pub(crate) fn become_command() -> Option<u8> {
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next()? != BECOME_COMMAND_ARG {
@@ -248,7 +253,7 @@ pub(crate) fn become_command() -> Option<u8> {
         return Some(EXEC_FAILED);
     }
     if *parent != *parent_id().to_string() {
-        return Some(EXEC_FAILED); // `inbox` was killed before the line above
+        return Some(EXEC_FAILED); // the parent exited before we could request the death signal
     }
     let error = std::process::Command::new(&command).args(arguments).exec();
     let typed = command.to_string_lossy();

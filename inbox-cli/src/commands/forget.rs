@@ -55,7 +55,8 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id: type
     )
 }
 
-/// Forgetting the wrong message would repeat its effect, so this command does not guess.
+/// Fails if the typed id only matches a message after normalization, such as removing quotes. Forgetting the wrong
+/// message would let its effect be repeated, so we suggest the match instead of acting on it.
 async fn require_exact_id<S: Store>(session: &Session<S>, typed: &Id) -> Result<()> {
     let resolved = session.resolve(typed).await?.id;
     if resolved == typed.id || Some(resolved) == typed.ordered() {
@@ -69,7 +70,8 @@ async fn require_exact_id<S: Store>(session: &Session<S>, typed: &Id) -> Result<
     )))
 }
 
-/// A message from a switch to ordered ids has two records. Forgets the second one, or says how.
+/// A message that was processed while its group was switching to ordered (sortable) ids has two records, one for each
+/// form of its id. Deletes the second record, or tells the user how to if we cannot.
 async fn forget_second_record<S: Store>(
     session: &Session<S>,
     inbox: &Inbox<S>,
@@ -101,12 +103,14 @@ fn may_have_second_record(order: IdOrder, id: MessageId) -> bool {
     match order {
         IdOrder::Unordered => false,
         IdOrder::Switching { .. } => true,
-        // An id can keep less than its whole number, and an unordered one keeps none.
+        // Messages numbered below `end` may have a second record. An ordered id may store its number rounded down and a
+        // plain id stores none, so when in doubt, assume that a second record exists.
         IdOrder::Ordered { first, end } => first < end && number_of(id).is_none_or(|number| number < end),
     }
 }
 
-/// Returns what the group's consumers have noted, if this user can read it.
+/// Returns whether the group uses ordered ids, as recorded by its consumers. Assumes unordered ids if that setting
+/// cannot be read.
 async fn id_order<S: Store>(inbox: &Inbox<S>) -> IdOrder {
     let Some(store) = inbox.store().checkpoints() else {
         return IdOrder::Unordered;
@@ -116,7 +120,8 @@ async fn id_order<S: Store>(inbox: &Inbox<S>) -> IdOrder {
     row.map_or(IdOrder::Unordered, |row| row.order)
 }
 
-/// Returns the chosen group if it has checkpoints. They hold no ids, so nothing tells which group has processed the message.
+/// Picks the group in which to forget a message that has no record, but that a checkpoint may still skip. This requires
+/// `--group`, because checkpoints store no message ids and so cannot tell us which group processed the message.
 async fn inbox_without_record<S: Store>(session: &Session<S>, id: &Id) -> Result<Inbox<S>> {
     let name = echo(&id.text);
     for inbox in session.inboxes().await? {
@@ -132,11 +137,13 @@ async fn inbox_without_record<S: Store>(session: &Session<S>, id: &Id) -> Result
     Err(Failure::not_found(format!("no group has processed the message {name}")))
 }
 
-/// Finds out whether [`Inbox::forget`] has lacked a privilege for the checkpoints, which it only logs.
+/// Returns whether a checkpoint may still skip the forgotten message. That happens if [`Inbox::forget`] lacked the
+/// privilege to mark the message in the checkpoint table, which it logs but does not return as an error.
 async fn may_be_skipped<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<bool> {
     match checkpoints::read(inbox).await {
         Ok(table) if table.checkpoints().is_ok_and(|all| all.is_empty()) => Ok(false),
-        // A consumer removes the mark when it has processed the message again.
+        // A missing "forgotten" marker is fine if the message has a record again: a consumer removes the marker after
+        // reprocessing the message.
         Ok(table) => Ok(!table.forgotten().await?.contains(&id) && inbox.find(id).await?.is_none()),
         Err(error) => Ok(error.kind() == ErrorKind::Denied),
     }

@@ -1,4 +1,5 @@
-//! The part of `inbox check` that finds work which nobody does, as after the renaming of a group.
+//! The part of `inbox check` that warns about overdue messages and timers, such as those left behind when a consumer
+//! group is renamed.
 
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
@@ -13,7 +14,7 @@ use crate::text::{echo, time};
 
 const OVERDUE_AFTER: Duration = Duration::from_hours(1);
 
-/// The check reads at most this many of a group's oldest messages, and as many of its timers.
+/// The maximum number of pending messages to scan per group, oldest first. The same limit applies to its timers.
 const MAX_SCANNED_ROWS: usize = 100_000;
 
 #[derive(Clone, Copy)]
@@ -23,13 +24,14 @@ enum WorkKind {
 }
 
 impl WorkKind {
-    /// Returns `None` if the row waits for something else than a consumer.
+    /// Returns when the row became due, or `None` if it is not waiting for a consumer (for example, a rate-limited
+    /// message or a timer that has already fired).
     fn due_time(self, row: &PendingMessage) -> Option<SystemTime> {
         match self {
             Self::Messages if waits_for_a_limit(&row.error) => None,
             Self::Messages => row.available_at,
             Self::Timers if row.message.origin == FIRED => None,
-            // A timer with a fixed time has that as its time of publication.
+            // A timer that is set for a fixed time stores that time in `published_at`.
             Self::Timers => row.available_at.into_iter().chain(row.message.published_at).min(),
         }
     }
@@ -42,12 +44,13 @@ struct Overdue {
     since: SystemTime,
 }
 
-/// Adds only warnings, also if the store fails, because scripts depend on the exit code.
+/// Adds a warning to `health` for overdue work in each group. Never adds a fault, even if the store fails, because that
+/// would change the exit code of `inbox check`, which scripts depend on.
 pub(super) async fn report<S: Store>(session: &Session<S>, groups: &[ConsumerGroup], health: &mut Health) {
     for group in groups {
         let found = match find(&session.inbox, group).await {
             Ok(found) => found,
-            // The store's own check has said why.
+            // The store's health check has already reported the cause.
             Err(error) if is_refusal(&error) || !health.is_healthy() => return,
             Err(error) => {
                 health.warning(format!("cannot look for overdue work: {error}"), "check again");
@@ -74,7 +77,8 @@ pub(super) async fn report<S: Store>(session: &Session<S>, groups: &[ConsumerGro
     }
 }
 
-/// Returns at most one message and one timer.
+/// Returns the group's first overdue message and first overdue timer, if any. Paused or rate-limited work does not
+/// count.
 async fn find<S: Store>(any_inbox: &Inbox<S>, group: &ConsumerGroup) -> Result<Vec<Overdue>> {
     let inbox = any_inbox.for_group(group.clone())?;
     let cutoff = SystemTime::now() - OVERDUE_AFTER;
@@ -97,7 +101,7 @@ async fn find<S: Store>(any_inbox: &Inbox<S>, group: &ConsumerGroup) -> Result<V
 }
 
 async fn first_due_before<S: Store>(inbox: &Inbox<S>, kind: WorkKind, cutoff: SystemTime) -> Result<Option<Overdue>> {
-    // Even for an empty group, a scan can pass over the whole table.
+    // Count first, because a scan can read the whole table even if this group has no rows.
     let counts = inbox.count_pending().await?;
     if counts.waiting + counts.running == 0 {
         return Ok(None);
@@ -120,7 +124,8 @@ async fn first_due_before<S: Store>(inbox: &Inbox<S>, kind: WorkKind, cutoff: Sy
     Ok(None)
 }
 
-/// Under its own rate limit, a consumer takes fewer messages. So those that wait for it have no reason that says so.
+/// Returns whether the consumer-wide rate limit has been in use since `cutoff`. A consumer enforces that limit by
+/// dequeuing fewer messages, so the delayed messages carry no wait reason and would look overdue.
 async fn is_rate_limited_since<S: Store>(inbox: &Inbox<S>, cutoff: SystemTime) -> Result<bool> {
     let id = LimitRow::id(CONSUMER_SCOPE)?;
     let limit = match GroupState::of(inbox).limit(&id).await {

@@ -44,12 +44,13 @@ pub(crate) async fn resume<S: Store>(session: &Session<S>) -> Result<()> {
     )
 }
 
-/// Describes a pause, as in "billing is …".
+/// Formats a pause as "paused since TIME (AGE ago)".
 pub(super) fn describe(since: SystemTime) -> String {
     format!("paused since {} ({} ago)", time(since), age(since))
 }
 
-/// Returns the inbox of the group in `--group`. A forgotten option must not stop or start all groups.
+/// Returns the inbox of the `--group` group. The option is required, so that omitting it by mistake cannot pause or
+/// resume every group.
 pub(super) async fn require_group<S: Store>(session: &Session<S>) -> Result<Inbox<S>> {
     let inbox = match session.group {
         Some(_) => session.inboxes().await?.pop(),

@@ -19,12 +19,12 @@ pub(crate) async fn setup<S: Store>(session: &Session<S>) -> Result<()> {
             "migrating the inbox; if this is interrupted, run `{again}` again to continue"
         ));
     }
-    // Logged first, because a migration that is interrupted has also changed data.
+    // Write the audit log line first, because even an interrupted migration changes data.
     let migrates_from = older.map(SchemaVersion::get);
     tracing::info!(change = "setup", migrates_from, "an operator sets up the inbox");
     let log = MigrationLog::default();
     let report = |progress: SetupProgress| {
-        // The steps of a new store have nothing to migrate.
+        // Stay quiet when setting up a new store, whose migration steps have no rows to process.
         if older.is_some() || progress.done > 0 {
             log.report(progress);
         }
@@ -38,7 +38,8 @@ pub(crate) async fn setup<S: Store>(session: &Session<S>) -> Result<()> {
     )
 }
 
-/// Prints progress as lines instead of a bar, because people often watch a migration in the log of a deployment.
+/// Prints migration progress as lines instead of a progress bar, because migrations are often watched in deployment
+/// logs.
 #[derive(Default)]
 struct MigrationLog {
     last_line: Mutex<Option<(SetupProgress, Instant)>>,
@@ -47,7 +48,8 @@ struct MigrationLog {
 impl MigrationLog {
     const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
-    /// Prints the start and the first number of each step, and after that one line per pause.
+    /// Prints the start of each migration step and its first nonzero count, and after that at most one line per
+    /// `MIN_INTERVAL`.
     fn report(&self, progress: SetupProgress) {
         let mut last_line = self.last_line.lock().unwrap_or_else(PoisonError::into_inner);
         let is_throttled = last_line.is_some_and(|(last, at)| {

@@ -16,14 +16,14 @@ use crate::session::{Session, Store, display_id, id_in_group, print, print_json}
 use crate::suggest::Suggester;
 use crate::text::{age, clean, clean_lines, count, echo, time};
 
-/// What a group knows about a message.
+/// The status of a message in one consumer group.
 struct MessageStatus {
     key: Key,
     record: Option<Record>,
     pending: Option<PendingMessage>,
-    /// Its ordering key, if the message blocks others or waits for one.
+    /// The state of the message's ordering key, if the message blocks later messages or waits for an earlier one.
     blocked: Option<BlockedKey>,
-    /// The pause of the group, if the message waits.
+    /// When the group was paused. Only set if the message is waiting.
     paused_since: Option<SystemTime>,
 }
 
@@ -48,12 +48,12 @@ pub(crate) async fn show<S: Store>(session: &Session<S>, options: &Show) -> Resu
     print(text(&found, &session.suggest))
 }
 
-/// Shows what each group did with the message, and then the message itself.
+/// Formats the message's status in each group, followed by its metadata and payload.
 fn text(found: &[MessageStatus], suggest: &Suggester) -> String {
     let pending = || found.iter().filter_map(|found| found.pending.as_ref());
     let is_ambiguous = pending().count() > 1;
     let mut text: String = found.iter().map(|found| found.text(is_ambiguous, suggest)).collect();
-    // Usually the same for all groups.
+    // Groups usually store identical messages, so remove the duplicates.
     let mut messages: Vec<String> = pending().filter_map(message).collect();
     messages.dedup();
     for message in messages {
@@ -63,7 +63,8 @@ fn text(found: &[MessageStatus], suggest: &Suggester) -> String {
 }
 
 async fn find<S: Store>(inbox: &Inbox<S>, id: MessageId) -> Result<Option<MessageStatus>> {
-    // Read the record first. Otherwise, a message that fails in between would be reported as processed.
+    // Read the record before the pending row. A failed message gets both at once, so in the other order, a failure
+    // between the two reads would leave us with only the record, which means "processed".
     let record = inbox.find(id).await?;
     let pending = inbox.find_pending(id).await?;
     let is_queued = |pending: &&PendingMessage| {
@@ -78,7 +79,7 @@ async fn find<S: Store>(inbox: &Inbox<S>, id: MessageId) -> Result<Option<Messag
         _ => None,
     };
     let paused_since = match pending.as_ref().map(|pending| pending.state) {
-        // Not everybody who can read messages can read the pause.
+        // Ignore errors: a database user who can read messages may lack the privilege to read the pause state.
         Some(PendingState::Waiting) => inbox.paused_since().await.unwrap_or_default(),
         _ => None,
     };
@@ -127,7 +128,7 @@ impl MessageStatus {
         self.pending.as_ref()?.original_payload().or(self.payload())
     }
 
-    /// The earlier message that this one waits for.
+    /// The earlier message with the same ordering key that this message is waiting for.
     fn blocker(&self) -> Option<&PendingMessage> {
         let first = &self.blocked.as_ref()?.first;
         (first.message.id != self.key.id()).then_some(first)
@@ -157,14 +158,16 @@ impl MessageStatus {
         json
     }
 
-    /// What the group did with the message. `is_ambiguous` if other groups also have it.
+    /// Formats the message's status in this group, with suggested next steps. `is_ambiguous` means that the message is
+    /// pending in several groups, so suggested commands need `--group`.
     fn text(&self, is_ambiguous: bool, suggest: &Suggester) -> String {
         let group = clean(self.key.group().as_str());
         let Some(pending) = &self.pending else {
             let at = self
                 .processed_at()
                 .map(|at| format!(" at {} ({} ago)", time(at), age(at)));
-            // With `IdSource::from_fn`, the logs have only this id.
+            // Print the UUID too. If the application derives ids with `IdSource::from_fn`, its logs contain no other
+            // id.
             return format!("{group}: processed{}\n", at.unwrap_or_default())
                 + &field("id", &self.key.id().to_string());
         };
@@ -238,7 +241,7 @@ fn headers(pending: &PendingMessage) -> impl Iterator<Item = (&str, Cow<'_, str>
     headers.map(|(name, value)| (name, String::from_utf8_lossy(value)))
 }
 
-/// The message itself, if the inbox stores it.
+/// Formats the message's metadata and payload. Returns `None` for a leased message, whose content is not stored.
 fn message(pending: &PendingMessage) -> Option<String> {
     if pending.state == PendingState::Leased {
         return None;
@@ -270,12 +273,12 @@ fn message(pending: &PendingMessage) -> Option<String> {
     Some(text + clean_lines(&payload.text).trim_end() + "\n")
 }
 
-/// Aligns a value beside its heading. Returns nothing if there is no value.
+/// Formats a heading and a single-line value as aligned columns. Returns an empty string if the value is empty.
 fn field(heading: &str, value: &str) -> String {
     lines(heading, &clean(value))
 }
 
-/// Like [`field`], for a value that can have several lines.
+/// Formats a heading and a multi-line value as aligned columns. Returns an empty string if the value is empty.
 fn lines(heading: &str, value: &str) -> String {
     if value.is_empty() {
         return String::new();
@@ -292,7 +295,7 @@ fn is_due(pending: &PendingMessage) -> bool {
 /// Describes the state of a message, as in "waiting for attempt 3".
 fn state(pending: &PendingMessage) -> String {
     let (attempt, since) = (pending.message.attempt, pending.created_at);
-    // Not set for dead letters.
+    // Dead letters have no `available_at`.
     let until = pending.available_at.unwrap_or(since);
     let is_due = is_due(pending);
     match pending.state {

@@ -14,7 +14,8 @@ use crate::text::{age, clean, fit_to_terminal, hide_if_empty, table, time};
 
 struct Group {
     stats: GroupStats,
-    /// An error leaves the numbers usable: a standby, or a user without the privilege, cannot read the pause.
+    /// When the group was paused. An error here does not fail the command, because the counts are still useful on a
+    /// standby database or for a user who may not read the pause state.
     paused_since: inbox::Result<Option<SystemTime>>,
 }
 
@@ -77,14 +78,15 @@ pub(crate) async fn stats<S: Store>(session: &Session<S>, options: &Stats) -> Re
     loop {
         let stats = count_groups(session).await;
         if session.group.is_some() && stats.as_ref().is_ok_and(Vec::is_empty) {
-            session.inboxes().await?; // explains which groups there are
+            session.inboxes().await?; // fails with an error that lists the existing groups
         }
         let text = match stats {
             Ok(stats) if session.json => {
                 stats.iter().try_for_each(|stats| print_json(&Json::from(stats)))?;
                 String::new()
             }
-            // If the terminal wrapped a line, the next refresh could not replace it.
+            // Truncate lines to the terminal width. The next refresh erases by line count, so a wrapped line would
+            // leave text behind.
             Ok(stats) if options.watch => {
                 // Omit hints that do not fit: a truncated command could name another store or group.
                 let hints: String = hints(session, &stats)
@@ -199,7 +201,7 @@ fn text(groups: &[Group]) -> String {
     text
 }
 
-/// A number of messages, and the age of the oldest.
+/// Formats a message count with the age of the oldest message, such as `3 (5m)`.
 fn count(messages: u64, oldest: Option<SystemTime>) -> String {
     match oldest {
         Some(oldest) if messages > 0 => format!("{messages} ({})", age(oldest)),

@@ -36,7 +36,7 @@ async fn list<S: Store>(session: &Session<S>, limit: usize) -> Result<()> {
                 "{group} has more than {limit} timers; raise --limit to see them"
             ));
         }
-        // A standby refuses to read the pause, but lists the timers.
+        // Ignore errors: a standby database can list timers, but rejects reads of the pause state.
         if let Ok(Some(since)) = inbox.timers_paused_since().await {
             let (group, resume) = (
                 clean(inbox.group().as_str()),
@@ -54,7 +54,8 @@ async fn list<S: Store>(session: &Session<S>, limit: usize) -> Result<()> {
 
 async fn export<S: Store>(session: &Session<S>) -> Result<()> {
     for inbox in session.inboxes().await? {
-        // A group whose name is too long for the suffix cannot have timers.
+        // Timers are stored under the group's name plus a suffix. If that name would be too long, the group cannot have
+        // timers.
         let Ok(slots) = Slot::group(inbox.group()) else {
             continue;
         };
@@ -77,7 +78,7 @@ async fn export<S: Store>(session: &Session<S>) -> Result<()> {
     Ok(())
 }
 
-/// Returns the timers and schedules with this name, which are at least one.
+/// Returns the timer or schedule with this name from each group that has one. Fails if no group does.
 async fn find<S: Store>(session: &Session<S>, name: &str) -> Result<Vec<(Inbox<S>, TimerInfo)>> {
     let mut found = Vec::new();
     for inbox in session.inboxes().await? {

@@ -20,7 +20,7 @@ pub(crate) async fn ui<S: Store>(session: &Session<S>, options: &Ui) -> Result<(
     }
     let mut web_ui = inbox::ui::Ui::new(session.inbox.clone());
     if let Some(group) = &session.group {
-        session.inboxes().await?; // refuses a misspelled group
+        session.inboxes().await?; // fails if the group does not exist
         web_ui = web_ui.only_group(group.clone());
     }
     if let Some(timeout) = session.timeout {
@@ -53,7 +53,7 @@ fn password(options: &Ui) -> Result<Option<String>> {
     let password = input::decode("the password", &file::read("the password", path, MAX_TEXT)?)?;
     let problem = match password.trim_end_matches(['\r', '\n']) {
         "" => "contains no password",
-        // Nobody could type it into a browser.
+        // A password with control characters could not be typed into a browser.
         password if password.contains(char::is_control) => "must contain only the password, in one line",
         password => return Ok(Some(password.into())),
     };

@@ -15,10 +15,12 @@ use crate::progress::Progress;
 use crate::session::{Session, Store, print, print_json};
 use crate::text::{clean, clean_lines, count, duration, in_words, time};
 
-/// Brokers often keep messages for this long, so a shorter age may be a slip, such as `6m` for months.
+/// A purge with a shorter `--older-than` asks for confirmation. Brokers often retain messages for this long, so a
+/// shorter age may be a mistake, such as `6m` (minutes) for six months.
 const CONFIRM_BELOW_AGE: Duration = Duration::from_hours(7 * 24);
 
-/// Running consumers always delay a purge by some seconds.
+/// A running consumer's checkpoint always moves the purge cutoff back by a few seconds. We don't mention delays below
+/// this threshold, unless `--older-than` is even shorter.
 const NORMAL_DELAY: Duration = Duration::from_mins(1);
 
 pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
@@ -56,7 +58,7 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
     if session.json {
         return Ok(());
     }
-    // Scripts compare the output with `healthy`.
+    // Print notes only on a terminal, because scripts compare the output with `healthy`.
     if stdout().is_terminal() {
         for note in health.notes() {
             print(format!("note: {}\n", clean(note)))?;
@@ -76,18 +78,19 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
     }
 }
 
-/// Checks the store, and what the consumers of the chosen group, or of all groups, have noted or left undone in it.
+/// Checks the store itself, and then each group (or only the `--group` group) for problems that its consumers have
+/// recorded and for overdue work.
 async fn health<S: Store>(session: &Session<S>) -> inbox::Result<Health> {
     let group = session.group.as_ref().unwrap_or(session.inbox.group());
     let inbox = session.inbox.for_group(group.clone())?;
-    // The session limits each call of the store.
+    // The check needs no overall timeout, because `--timeout` already applies to each store call.
     let mut health = inbox.check_without_limit().await?;
     let groups = match &session.group {
         Some(chosen) => vec![chosen.clone()],
         None => match inbox.groups().await {
-            // Consumers do not need this privilege, so the store is healthy without it.
+            // Consumers don't need the privilege to list groups, so lacking it does not make the store unhealthy.
             Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
-            // The fault says more than the error that it causes.
+            // The check has already found a fault. Report that instead of this error, which is only a symptom.
             Err(_) if !health.is_healthy() => Vec::new(),
             groups => groups?,
         },
@@ -133,14 +136,15 @@ pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Re
         for inbox in &inboxes {
             let mut part = progress.part();
             let delay = match inbox.purge_delay().await {
-                // A standby can count records, but refuses to read checkpoints.
+                // Allow a dry run on a standby database, which can count records but rejects reads of the checkpoint
+                // table.
                 Err(error) if options.dry_run && error.kind() == ErrorKind::Unavailable => Duration::ZERO,
                 delay => delay?,
             };
             let count = if options.dry_run {
                 inbox.count_old(options.older_than).await?
             } else {
-                // Logged first, because a purge that is interrupted has also deleted records.
+                // Write the audit log line first, because even an interrupted purge deletes records.
                 tracing::info!(group = %clean(inbox.group().as_str()), change = "purge", cutoff = cutoff(delay), "an operator deletes old records");
                 inbox.purge_with(purge.clone(), |so_far| part(so_far.removed)).await?
             };

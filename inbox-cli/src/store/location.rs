@@ -1,4 +1,5 @@
-//! Reads the URL of a store, also as other tools write it. Errors contain neither the URL nor its password.
+//! Parses store URLs, including variants from other tools, such as JDBC URLs. Error messages never contain the URL or
+//! its password.
 
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -17,13 +18,13 @@ use crate::text::echo;
 const EXAMPLES: &str = "use postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH, redis://HOST or \
                         mongodb://HOST/DATABASE";
 
-/// Where a store is.
+/// A parsed store URL.
 pub(crate) enum Location {
     Postgres(Box<PgConnectOptions>),
     MySql(Box<MySqlConnectOptions>),
     Sqlite(PathBuf),
     Redis(Box<Servers>),
-    /// The store reads this URL, because that may need a name server.
+    /// The unparsed URL. The MongoDB store parses it later, because that may require a DNS lookup.
     MongoDb(String),
 }
 
@@ -41,9 +42,10 @@ impl Location {
         let (scheme, rest) = url.trim_start_matches("jdbc:").split_once(':').unwrap_or_default();
         let scheme = scheme.to_ascii_lowercase();
         let untranslated = |location| (location, TlsReport::default());
-        // After a plus comes a way to find the servers, or a driver, as in `postgresql+asyncpg`.
+        // Ignore the scheme's `+` suffix when matching. It names a discovery method (`redis+sentinel`) or a driver
+        // (`postgresql+asyncpg`).
         match scheme.split('+').next().unwrap_or_default() {
-            // With a driver, the URL is from SQLAlchemy, where only a fourth slash makes the path absolute.
+            // A driver suffix indicates a SQLAlchemy URL, in which `///path` is relative and `////path` is absolute.
             "sqlite" if scheme.contains('+') => {
                 let path = sqlite_path(rest.strip_prefix("///").unwrap_or(rest))?;
                 Ok(untranslated(Self::Sqlite(path)))
@@ -75,7 +77,8 @@ impl Location {
 }
 
 fn sqlite_path(rest: &str) -> Result<PathBuf> {
-    // Other tools write `sqlite://PATH?OPTIONS`. But a file can also have a question mark in its name.
+    // Other tools write `sqlite://PATH?OPTIONS`, but a file name can also contain `?`. Treat the `?` as part of the
+    // name only if that file exists and the shorter path does not.
     let whole = rest.strip_prefix("//").unwrap_or(rest);
     let (path, options) = match whole.split_once('?') {
         Some((path, options)) if Path::new(path).exists() || !Path::new(whole).exists() => (path, options),
@@ -96,14 +99,15 @@ fn sqlite_path(rest: &str) -> Result<PathBuf> {
 fn redis_servers(url: &str) -> Result<Servers> {
     url.parse()
         .map_err(|error: inbox::Error| match error.downcast_ref::<std::io::Error>() {
-            // The URL is valid, but a certificate file is not.
+            // An I/O error means that the URL is valid, but names a certificate file that cannot be loaded.
             Some(_) => Failure::usage(echo(&error.to_string())),
             None => invalid(error),
         })
 }
 
 fn sql_url(scheme: &str, rest: &str) -> Result<Url> {
-    // The driver would connect to its default server, with the rest as the name of the database.
+    // Without `//`, the driver would connect to its default host and treat the rest of the URL, including the
+    // credentials, as the database name.
     if !rest.starts_with("//") && rest.contains('@') {
         return Err(invalid("`//` is missing before the user"));
     }
@@ -117,8 +121,8 @@ fn sql_url(scheme: &str, rest: &str) -> Result<Url> {
     Url::parse(&format!("{scheme}:{rest}")).map_err(invalid)
 }
 
-/// Refuses a password with a character that ends the host of a URL. Its parts would count as host, port and database, and
-/// appear in errors.
+/// Rejects a URL whose password contains an unescaped `/`, `?` or `#`. These characters end the URL's authority, so
+/// parts of the credentials would be parsed as the host, port and database, and leak into error messages.
 fn check_password(rest: &str) -> Result<()> {
     let rest = rest.strip_prefix("//").unwrap_or(rest);
     let (authority, tail) = rest.split_at(rest.find(['/', '?', '#']).unwrap_or(rest.len()));
@@ -135,7 +139,7 @@ fn check_password(rest: &str) -> Result<()> {
     ))
 }
 
-/// Recognizes `//A,B/DATABASE` and `?host=A,B`.
+/// Returns whether the URL lists several hosts, as in `//A,B/DATABASE` or `?host=A,B`.
 fn has_several_hosts(url: &str) -> bool {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
     let authority = address.split('/').nth(2).unwrap_or_default();
@@ -156,7 +160,7 @@ mod tests {
 
     use super::*;
 
-    /// Returns where a URL leads, or why it is refused.
+    /// Parses a URL and returns its address or path, or the error message.
     fn read(url: &str) -> String {
         match Location::parse(Some(url)).map(|(location, _)| location) {
             Ok(Location::Postgres(options)) => format!("{}:{}", options.get_host(), options.get_port()),

@@ -1,4 +1,4 @@
-//! Opens the store that a URL names. Errors contain neither the URL nor its password.
+//! Opens the built-in store that a URL selects. Error messages never contain the URL or its password.
 
 mod location;
 mod run;
@@ -26,26 +26,27 @@ use self::tls::TlsReport;
 use crate::failure::{Failure, Result, code};
 use crate::text::{echo, echo_path};
 
-/// The time limits of the drivers.
+/// Timeouts for the database drivers, derived from `--timeout`.
 #[derive(Clone, Copy)]
 pub(crate) struct DriverTimeouts {
-    /// For the first connection.
+    /// The timeout for the initial connection.
     connect: Duration,
-    /// For a further connection, a request to Redis, a lock of SQLite, or a majority of MongoDB.
+    /// The timeout for acquiring a pooled connection, a Redis request, a SQLite lock, or a MongoDB majority commit.
     request: Duration,
 }
 
 impl DriverTimeouts {
     const DEFAULT: Duration = Duration::from_secs(5);
 
-    /// `timeout` is the duration in `--timeout`.
+    /// `timeout` is the value of `--timeout`, if the user passed it.
     pub(crate) fn new(timeout: Option<Duration>) -> Self {
-        /// Drivers cannot count much longer.
+        /// An upper bound for `--timeout`, because the drivers cannot handle much longer timeouts.
         const MAX_TIMEOUT: Duration = Duration::from_hours(24);
         let timeout = timeout.map(|timeout| timeout.min(MAX_TIMEOUT));
         Self {
             connect: timeout.unwrap_or(Self::DEFAULT),
-            // `CallTimeout` ends the call first, with an error that names the option.
+            // Exceed `--timeout`, so that `CallTimeout` fires before the driver does. Its error message tells the user
+            // which option to raise.
             request: timeout.unwrap_or_default() + Self::DEFAULT,
         }
     }
@@ -96,8 +97,9 @@ pub(crate) async fn open_postgres(
     Ok(postgres_table(pool.connect_lazy_with(options), table, has_functions)?)
 }
 
-/// Waits until the server answers. The pool would only report that no connection was available in time, and a pooler
-/// may accept a connection although the server does not answer.
+/// Opens a connection and pings the server, to fail early with a useful error. The pool would only report an acquire
+/// timeout, and connecting is not enough, because a connection pooler may accept connections while the server is
+/// unresponsive.
 async fn check_connection<C: Connection>(
     store_name: &str,
     address: &str,
@@ -115,7 +117,7 @@ async fn check_connection<C: Connection>(
 }
 
 fn postgres_table(pool: PgPool, table: Option<&str>, has_functions: bool) -> inbox::Result<PostgresInbox> {
-    // Some poolers do not support prepared statements.
+    // Some connection poolers do not support prepared statements.
     let mut store = PostgresInbox::builder(pool).prepared_statements(false);
     if let Some(table) = table {
         store = match table.split_once('.') {
@@ -147,8 +149,8 @@ fn mysql_table(pool: MySqlPool, table: Option<&str>) -> inbox::Result<MySqlInbox
     MySqlInbox::builder(pool).table(table.unwrap_or("inbox_events")).build()
 }
 
-/// Opens a SQLite database. If the file is missing, creates it only if `create` is `true`, because the path may be
-/// misspelled.
+/// Opens a SQLite database. A missing file is an error unless `create` is `true`, so that a misspelled path does not
+/// create an empty database.
 pub(crate) async fn open_sqlite(
     path: &Path,
     table: Option<&str>,
@@ -177,24 +179,26 @@ pub(crate) async fn open_sqlite(
     Ok(store.open(path).await?)
 }
 
-/// Opens all shards of an inbox on Redis. Most have one.
+/// Opens all shards of a Redis inbox. Most inboxes have a single shard.
 pub(crate) async fn open_redis(
     servers: Box<Servers>,
     tls: &TlsReport,
     prefix: Option<&str>,
     timeouts: DriverTimeouts,
 ) -> Result<Shards> {
-    /// Redis keeps the records of discarded messages and of `inbox exec` for this long. The application's own retention
-    /// is unknown, and a record that is deleted too early would let a message run twice.
+    /// How long Redis keeps the records that the CLI writes, for discarded messages and `inbox exec` runs. We don't
+    /// know the application's retention, so this is generous: a record that expires too early would let a message run
+    /// twice.
     const RETENTION: Duration = Duration::from_hours(365 * 24);
     let address = servers.to_string();
     let mut store = RedisInbox::builder().retention(RETENTION).timeout(timeouts.request);
     if let Some(prefix) = prefix {
         store = store.prefix(prefix);
     }
-    // A port without TLS may not answer the handshake at all, so a timeout can also be a TLS problem.
+    // A plaintext port may never respond to a TLS handshake, so include the TLS hint in timeout errors too.
     let remedy = tls.remedy();
-    // Without `--timeout`, finding the shards can take several requests, each with its own limit.
+    // Finding the shards can take several requests, each with its own timeout. Apply an overall deadline only if the
+    // user passed `--timeout`.
     let shards = match store.find_shards(&servers) {
         find if timeouts.request == DriverTimeouts::DEFAULT => find.await,
         find => timeouts.connect("Redis", &address, remedy, find).await?,
@@ -212,7 +216,7 @@ pub(crate) async fn open_mongodb(url: &str, collection: Option<&str>, timeouts: 
     let connect = async {
         let mut options = MongoInbox::parse_url(url).await?;
         options.app_name.get_or_insert_with(|| "inbox".into());
-        // The driver gives up first, because it can say what is wrong with each server.
+        // Let the driver time out before we do, because its error says what is wrong with each server.
         options
             .server_selection_timeout
             .get_or_insert(timeouts.connect * 9 / 10);
@@ -227,7 +231,7 @@ pub(crate) async fn open_mongodb(url: &str, collection: Option<&str>, timeouts: 
 async fn mongodb_script(url: &str, collection: Option<&str>) -> Result<String> {
     let name = MongoInbox::parse_url(url).await?.default_database;
     let name = name.ok_or_else(|| Failure::usage("the URL names no database; use mongodb://HOST/DATABASE"))?;
-    // A client with hosts would connect to them in the background.
+    // Give the client no hosts. Otherwise it would connect in the background, and we only need to print a script.
     let client = Client::with_options(ClientOptions::builder().hosts(Vec::new()).build());
     let client = client.map_err(|error| Failure::new(code::FAILED, error.to_string()))?;
     Ok(mongodb_collection(client.database(&name), collection, DriverTimeouts::new(None))?.setup_script())

@@ -1,4 +1,4 @@
-//! Runs a command on the included store that a URL names.
+//! Opens the built-in store that the URL selects, and runs the command against it.
 
 use serde_json::json;
 

@@ -1,4 +1,4 @@
-//! What retrying, discarding and restoring have in common.
+//! Code shared by `inbox pending retry`, `discard` and `restore`.
 
 use inbox::{MessageId, PendingChange};
 use serde_json::json;
@@ -11,7 +11,8 @@ use crate::progress::Progress;
 use crate::session::{Session, Store, note, print};
 use crate::text::{clean, count, exact_time};
 
-/// Shows what a change would do.
+/// Implements `--dry-run`: prints the messages that `change` would affect, and the `--shown` code that selects exactly
+/// those.
 pub(super) async fn dry_run<S: Store>(
     session: &Session<S>,
     choice: &Choice,
@@ -34,7 +35,8 @@ pub(super) async fn dry_run<S: Store>(
         )?;
     }
     if is_text {
-        // An age such as `2h` would mean a later time in the next command.
+        // Suggest an absolute `--since`, because a relative value such as `2h` would mean a later time when the user
+        // runs the next command.
         let since = choice.filter.conditions.since.map(exact_time);
         let since = since
             .map(|since| format!("write --since {since} and "))
@@ -62,7 +64,7 @@ pub(super) async fn examples<S: Store>(chosen: &Chosen<S>) -> Result<String> {
     })
 }
 
-/// Changes the messages, and returns those that were changed.
+/// Applies `change` to the chosen messages with a progress bar, and returns the messages that it actually changed.
 pub(super) async fn apply<S: Store>(chosen: &Chosen<S>, change: PendingChange) -> Result<Chosen<S>> {
     let expected = chosen
         .iter()

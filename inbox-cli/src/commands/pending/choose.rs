@@ -1,4 +1,4 @@
-//! Finds the messages that the arguments name. Changes nothing.
+//! Resolves ids and filter options to the pending messages that a command should act on. This module only reads.
 
 use inbox::{Inbox, PendingChange, PendingFilter, PendingMessage, PendingState, Selection, Snapshot};
 
@@ -48,7 +48,7 @@ async fn by_ids<S: Store>(session: &Session<S>, ids: &[Id], change: PendingChang
     for id in ids {
         messages.push(find_for(session, id, change).await?.1);
     }
-    // The oldest first, so that retried messages of an ordering key do not overtake each other.
+    // Sort oldest first, so that retried messages with the same ordering key stay in order.
     messages.sort_by_key(|pending| (pending.group.clone(), pending.created_at, pending.message.id));
     messages.dedup_by_key(|pending| pending.key());
     let groups = messages.chunk_by(|a, b| a.group == b.group);
@@ -93,7 +93,8 @@ async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: Pend
     Ok(chosen)
 }
 
-/// Says how many messages a retry leaves out, because it would run them before their time.
+/// Tells the user how many scheduled messages `retry --waiting` skips. Retrying those would run them before they are
+/// due.
 async fn mention_scheduled<S: Store>(session: &Session<S>, filter: &PendingFilter) -> Result<()> {
     let (filter, mut scheduled) = (filter.clone().scheduled(true), 0);
     for inbox in session.inboxes().await? {
@@ -108,7 +109,8 @@ async fn mention_scheduled<S: Store>(session: &Session<S>, filter: &PendingFilte
     Ok(())
 }
 
-/// Says that no message matches. With a condition, this is a failure, because it may be misspelled.
+/// Reports that no message matches. This is an error only if the user gave a condition such as `--error`, which may
+/// contain a typo.
 async fn report_no_match<S: Store>(session: &Session<S>, mut filter: PendingFilter, state: PendingState) -> Result<()> {
     let mut all = PendingFilter::new().state(state);
     all.scheduled = filter.scheduled;
@@ -152,7 +154,7 @@ fn noun(state: PendingState) -> String {
     }
 }
 
-/// Finds a message to which `change` applies.
+/// Looks up a pending message by id, and fails if its state does not allow `change`.
 pub(super) async fn find_for<S: Store>(
     session: &Session<S>,
     id: &Id,
@@ -161,7 +163,7 @@ pub(super) async fn find_for<S: Store>(
     let (inbox, pending) = find(session, id, "changed").await?;
     let reason = match pending.state {
         state if change.starts_from(state) => return Ok((inbox, pending)),
-        // Scripts may discard a message twice.
+        // Discarding a discarded message is not an error, so that scripts can safely repeat the command.
         PendingState::Discarded => return Ok((inbox, pending)),
         PendingState::Running | PendingState::Leased => {
             "a consumer is processing it, or the broker still has it".into()
@@ -172,7 +174,8 @@ pub(super) async fn find_for<S: Store>(
     Err(Failure::new(code::FAILED, problem))
 }
 
-/// Finds the only group in which a message is pending. `verb` completes the sentence "nothing was ..".
+/// Looks up a pending message by id, and fails unless exactly one group has it. `verb` completes the error message
+/// "nothing was ...", as in `exported`.
 pub(super) async fn find<S: Store>(session: &Session<S>, id: &Id, verb: &str) -> Result<(Inbox<S>, PendingMessage)> {
     let (id, name) = (&session.resolve_or_search(id).await?, echo(&id.text));
     let is_pending = async |inbox: &Inbox<S>| Ok(inbox.find_pending(id_in_group(inbox, id).await?).await?.is_some());

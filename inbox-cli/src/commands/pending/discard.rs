@@ -66,7 +66,7 @@ pub(super) async fn restore<S: Store>(session: &Session<S>, Restore { to, choice
     explain(&restored, "now")
 }
 
-/// Counts the messages that wait after a restore.
+/// Counts the messages that a restore puts back in the waiting state, as opposed to making them dead letters.
 fn waiting<S>(chosen: &Chosen<S>) -> u64 {
     chosen
         .iter()

@@ -15,7 +15,7 @@ use crate::interrupts::Interrupts;
 use crate::session::{Session, Store, display_id, note};
 use crate::text::{clean, count};
 
-/// How long to wait for the results of a retry. Consumers look for due messages twice a second.
+/// How long to wait for the outcome of a retry. By default, consumers poll for due messages twice a second.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn retry<S: Store>(session: &Session<S>, options: &Retry) -> Result<()> {
@@ -59,7 +59,8 @@ pub(super) async fn repair<S: Store>(session: &Session<S>, options: &Repair) -> 
     if pending.may_have_effects() {
         return Err(Failure::new(code::FAILED, held_back_text(1)));
     }
-    // Compared with the original, so that a wrong repair can always be taken back.
+    // Validate the new payload against the original one instead of the previous repair, so that a bad repair can always
+    // be reverted.
     let payload = input::payload(payload, pending.original_payload().unwrap_or(&pending.message.payload))?;
     let chosen = vec![(inbox.clone(), Selection::from_iter([&pending]))];
     if options.dry_run {
@@ -85,7 +86,8 @@ async fn report_outcome<S: Store>(
     if no_wait {
         return report(session, retried, result);
     }
-    // Before the first line, so that no Ctrl-C after it is missed.
+    // Install the signal handler before printing anything, so that we catch a Ctrl-C that follows the first line of
+    // output.
     let interrupts = Interrupts::new()?;
     if !session.json {
         report(session, retried, result)?;
@@ -113,7 +115,8 @@ async fn report_outcome<S: Store>(
     Ok(())
 }
 
-/// Waits until the retried messages are processed or have failed again. After Ctrl-C, returns what is known.
+/// Polls until every retried message has been processed or has failed again. On timeout or Ctrl-C, returns the outcomes
+/// so far.
 async fn wait_for_outcomes<S: Store>(retried: &Chosen<S>, mut interrupts: Interrupts) -> Result<Vec<RetryOutcome>> {
     let deadline = Instant::now() + OUTCOME_TIMEOUT;
     loop {

@@ -1,4 +1,4 @@
-//! Pending messages as rows of a table, and as JSON.
+//! Formats pending messages as table rows and as JSON.
 
 use std::time::SystemTime;
 
@@ -11,11 +11,11 @@ use crate::text::{age, clean, duration, fit_to_terminal, hide_if_empty, table, t
 
 pub(super) const HEADINGS: [&str; 6] = ["ID", "GROUP", "STATE", "AGE", "NEXT", "ERROR"];
 
-/// A pending message in JSON.
+/// The `--json` representation of a pending message.
 #[derive(Serialize)]
 pub(crate) struct Json<'a> {
     id: String,
-    /// The producer's own text, if it is known.
+    /// The producer's original id, if it is known.
     message_id: Option<&'a str>,
     group: &'a str,
     state: &'a str,
@@ -47,12 +47,13 @@ impl<'a> From<&'a PendingMessage> for Json<'a> {
     }
 }
 
-/// Returns whether the message is a dead letter that holds back the later messages with its ordering key.
+/// Returns whether the message is a dead letter that blocks later messages with the same ordering key.
 pub(crate) fn blocks_key(message: &PendingMessage) -> bool {
     message.state == PendingState::Dead && message.blocks_key
 }
 
-/// Says what to do, if one of these messages is such a dead letter.
+/// Returns a hint on how to unblock an ordering key if any of the messages is a blocking dead letter, and otherwise an
+/// empty string.
 pub(super) fn blocking_hint<'m>(mut messages: impl Iterator<Item = &'m PendingMessage>) -> &'static str {
     if messages.any(blocks_key) {
         "A blocking dead letter holds back its ordering key until you retry, repair or discard it.\n"
@@ -64,7 +65,7 @@ pub(super) fn blocking_hint<'m>(mut messages: impl Iterator<Item = &'m PendingMe
 pub(super) fn table_of(messages: &[PendingMessage]) -> String {
     let mut rows = vec![HEADINGS.map(str::to_owned).to_vec()];
     rows.extend(messages.iter().map(row));
-    // Only waiting messages have a next attempt.
+    // Hide the NEXT column if no message is waiting, because only waiting messages have a next attempt.
     hide_if_empty(&mut rows, 4, "-");
     fit_to_terminal(&table(&rows)) + blocking_hint(messages.iter())
 }

@@ -53,7 +53,8 @@ pub(super) async fn by_error<S: Store>(session: &Session<S>, options: &List) -> 
     Ok(())
 }
 
-/// Suggests the command that retries exactly the dead letters of one row, if that can help.
+/// Suggests a command that retries exactly the dead letters in one `--by-error` row. Returns `None` for poison errors,
+/// which a retry cannot fix, for blank errors, and for states other than dead.
 fn retry_hint(
     suggest: &Suggester,
     group: &ConsumerGroup,

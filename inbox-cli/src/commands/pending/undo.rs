@@ -1,4 +1,4 @@
-//! The command that undoes a discard.
+//! Builds the `inbox pending restore` command that undoes a discard.
 
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
@@ -11,8 +11,8 @@ use crate::session::{Session, Store};
 use crate::shell::flag;
 use crate::text::time;
 
-/// Returns the commands that restore exactly these messages. The store has not kept their earlier states, so the
-/// commands name them.
+/// Returns a command line that restores exactly the `discarded` messages. The store does not keep their previous
+/// states, so each restore command passes the state with `--to`.
 pub(super) async fn command<S: Store>(session: &Session<S>, discarded: &Chosen<S>) -> Result<Option<String>> {
     let mut commands = Vec::new();
     for (inbox, selection) in discarded {
@@ -21,7 +21,8 @@ pub(super) async fn command<S: Store>(session: &Session<S>, discarded: &Chosen<S
         for (state, part) in [("dead", dead), ("waiting", waiting)] {
             let selector = match part.ids() {
                 ids if ids.is_empty() => None,
-                // One period would contain both kinds. Only ids that the user has typed can have different states.
+                // A time range would match both the dead and the waiting messages, so list their ids. The list is
+                // short, because states can only be mixed if the user typed the ids.
                 ids if is_mixed => Some(ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")),
                 ids => period_options(inbox, ids.into_iter().collect()).await?,
             };
@@ -32,8 +33,8 @@ pub(super) async fn command<S: Store>(session: &Session<S>, discarded: &Chosen<S
     Ok((!commands.is_empty()).then(|| commands.join(" && ")))
 }
 
-/// Returns the options that select exactly these messages. It reads when they were discarded, because this machine's
-/// clock may differ from the store's.
+/// Returns `--discarded-at` and `--shown` options that select exactly the messages in `ids`. The discard times are read
+/// from the store, because its clock may differ from ours.
 async fn period_options<S: Store>(inbox: &Inbox<S>, ids: HashSet<MessageId>) -> Result<Option<String>> {
     let mut times: Vec<SystemTime> = Vec::new();
     let mut shown = Snapshot::default();
@@ -45,7 +46,8 @@ async fn period_options<S: Store>(inbox: &Inbox<S>, ids: HashSet<MessageId>) -> 
         }
     }
     Ok(times.iter().min().zip(times.iter().max()).map(|(&first, &last)| {
-        // Printed times are rounded down to milliseconds, and the end of a period does not belong to it.
+        // Add a millisecond, because printed times are rounded down to milliseconds and the end of the range is
+        // exclusive.
         let period = format!("{}..{}", time(first), time(last + Duration::from_millis(1)));
         format!("{} --shown {shown}", flag("discarded-at", &period))
     }))
