@@ -28,7 +28,7 @@ pub(crate) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The maximum length of `--table`, in bytes. The databases have lower limits of their own.
 const MAX_TABLE_BYTES: usize = 512;
 
-/// See what happened to your messages, and retry those that failed.
+/// Inspect messages and retry the ones that failed.
 #[derive(Parser)]
 #[command(name = "inbox", version, after_help = OVERVIEW, max_term_width = 100)]
 pub(crate) struct Options {
@@ -68,45 +68,45 @@ impl Options {
 }
 
 const OVERVIEW: &str = "\
-What you need most:
+Common tasks:
   export INBOX_STORE=postgres://billing@db.example.com/shop
 
-  inbox stats                      Is anything stuck? A dead letter needs your help
-  inbox show order-17              Was order 17 processed? If not, why?
-  inbox pending list --by-error    Why did messages fail?
-  inbox pending list --text 1042   Which failed message contains this order number?
-  inbox pending retry --all        After you have fixed the cause: process them again
-  inbox pause --group billing      Stop a group's work in all its processes, until `inbox resume`
-  inbox ui                         The same in a browser
+  inbox stats                      Check for stuck messages. Dead letters need your attention
+  inbox show order-17              See whether a message was processed, and if not, why
+  inbox pending list --by-error    See why messages failed
+  inbox pending list --text 1042   Find failed messages that contain an order number
+  inbox pending retry --all        Retry all dead letters after fixing the cause
+  inbox pause --group billing      Pause a group on all instances, until `inbox resume`
+  inbox ui                         Do all of this in a browser
 
-Words:
-  group        A consumer, such as `billing`. Each group processes every message once
-  waiting      The message failed, or waits for an earlier one. The consumer will try it by itself
-  scheduled    The message waits for its time, and has never failed. A reminder is an example
-  running      The consumer is processing a message that it has stored, such as a retry
-  dead letter  The message failed too often. Nobody tries again until you retry it
-  discarded    Somebody decided not to process the message. `inbox pending restore` undoes this
-  leased       `inbox exec`, or a consumer that uses leases, is working or was interrupted
-  checkpoint   How far a group has got in the log of Kafka or JetStream, as its database knows it
-  ID           The id that the producer gave the message, or the UUID that this program
-               prints. Write an ID that begins with a hyphen after `--`
+Terms:
+  group        A consumer group, such as `billing`. Each group processes every message once
+  waiting      The message failed, or is queued behind an earlier one. It runs automatically
+  scheduled    The message is not due yet and has never failed, such as a reminder
+  running      A consumer is processing a stored message, such as a retry
+  dead letter  The message failed too often, and does not run again until you retry it
+  discarded    An operator chose not to process the message. Undo with `inbox pending restore`
+  leased       `inbox exec` or a lease-based consumer is working on it, or was interrupted
+  checkpoint   A group's progress through a Kafka or JetStream log, as stored in its database
+  ID           The producer's message id, or the UUID that `inbox` prints. Put `--` before an
+               ID that starts with a hyphen
 
 Passwords:
-  Other users of this machine can read the arguments of a program. So write a URL that
-  contains a password into INBOX_STORE. For PostgreSQL, PGPASSWORD and ~/.pgpass also work.
-  If --store has a password, suggested commands have $INBOX_PASSWORD in its place.
+  Other users on this machine can see command-line arguments, so put a URL that contains a
+  password in INBOX_STORE. For PostgreSQL, PGPASSWORD and ~/.pgpass also work.
+  If --store contains a password, suggested commands replace it with $INBOX_PASSWORD.
 
 Exit codes:
-  0    Done
-  1    Failed, for example because the database does not answer, or a retried message failed again
-  2    Wrong usage
-  3    There is no such message, timer, hold or group
-  4    `inbox check` has found a fault
-  130  Interrupted with Ctrl-C (143: with SIGTERM)
-  `inbox exec` has others; see `inbox exec --help`";
+  0    Success
+  1    Failure, such as an unreachable database or a retried message that failed again
+  2    Invalid usage
+  3    No such message, timer, hold or group
+  4    `inbox check` found a fault
+  130  Interrupted by Ctrl-C (143 for SIGTERM)
+  `inbox exec` has its own exit codes; see `inbox exec --help`";
 
 #[derive(Args)]
-#[command(next_help_heading = "Options of all commands")]
+#[command(next_help_heading = "Options for all commands")]
 pub(crate) struct Global {
     /// postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH, redis://HOST,
     /// redis+sentinel://HOST,HOST/NAME, redis+cluster://HOST,HOST, mongodb://HOST,HOST/DATABASE or
@@ -114,11 +114,11 @@ pub(crate) struct Global {
     #[arg(long, global = true, value_name = "URL")]
     pub(crate) store: Option<String>,
 
-    /// The table or SCHEMA.TABLE; on Redis, the key prefix; on MongoDB, the collection [default: INBOX_TABLE]
+    /// The table or SCHEMA.TABLE, Redis key prefix, or MongoDB collection [default: INBOX_TABLE]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) table: Option<String>,
 
-    /// Only this consumer group. Without it, exec uses the group exec [default: all groups]
+    /// Act only on this consumer group. If omitted, `exec` uses a group named exec [default: all groups]
     #[arg(long, global = true, value_name = "NAME")]
     pub(crate) group: Option<ConsumerGroup>,
 
@@ -126,11 +126,11 @@ pub(crate) struct Global {
     #[arg(long, global = true)]
     pub(crate) json: bool,
 
-    /// How long to wait for each answer of the store [default: 30s]
+    /// Timeout for each request to the store [default: 30s]
     #[arg(long, global = true, value_name = "DURATION", value_parser = seconds)]
     pub(crate) timeout: Option<Duration>,
 
-    /// Append a line for each change to this file, or `-` for standard error [default: INBOX_LOG]
+    /// Append an audit log of changes to this file, or `-` for standard error [default: INBOX_LOG]
     #[arg(long, global = true, value_name = "PATH")]
     pub(crate) log: Option<PathBuf>,
 }
@@ -172,7 +172,7 @@ pub(crate) fn env_var(name: &str) -> Result<Option<String>> {
 
 #[derive(Subcommand)]
 pub(crate) enum Command {
-    /// Count the messages of each group: processed, waiting, running and dead
+    /// Count each group's processed, waiting, running and dead messages
     #[command(after_help = STATS, alias = "status")]
     Stats(Stats),
 
@@ -180,7 +180,7 @@ pub(crate) enum Command {
     #[command(after_help = SHOW)]
     Show(Show),
 
-    /// Find, export, retry, repair or discard messages that failed
+    /// List, export, retry, repair or discard failed messages
     #[command(subcommand)]
     Pending(Pending),
 
@@ -196,34 +196,34 @@ pub(crate) enum Command {
     #[command(after_help = timers::HELP, alias = "schedules")]
     Timers(Timers),
 
-    /// List the rate limits that a handler holds back, or end such a hold
+    /// List or end holds, which suspend the messages under a rate limit
     #[command(after_help = timers::HOLDS)]
     Holds {
         #[command(subcommand)]
         command: Option<HoldCommand>,
     },
 
-    /// Pause the consumers or relays of one group, in all processes
+    /// Pause a group's consumers or relays on all instances
     #[command(after_help = PAUSE)]
     Pause,
 
-    /// Let a paused group continue
+    /// Resume a paused group
     #[command(after_help = RESUME)]
     Resume,
 
-    /// Check that messages can be processed, and that the database's settings are safe
-    #[command(after_help = "Also warns of work that has been due for an hour.\n\n\
-                      Changes nothing. Exit codes: 0 if there are no faults (warnings are possible), 4 if there are.")]
+    /// Check that messages can be processed and that the database settings are safe
+    #[command(after_help = "Also warns about messages and timers that are an hour overdue.\n\n\
+                      Makes no changes. Exit codes: 4 if there are faults, otherwise 0 (even with warnings).")]
     Check,
 
-    /// Show how far each group has got in the broker's log, or reset that
+    /// Show, release or reset each group's progress through the broker's log
     #[command(after_help = CHECKPOINTS)]
     Checkpoints {
         #[command(subcommand)]
         command: Option<Checkpoints>,
     },
 
-    /// Serve a web page that shows the messages, with buttons to retry or discard them
+    /// Serve a web UI for browsing, retrying and discarding messages
     Ui(Ui),
 
     /// Run a command once per id, even if several machines start it
@@ -231,22 +231,22 @@ pub(crate) enum Command {
     #[command(after_help = EXEC)]
     Exec(Exec),
 
-    /// Delete the records of messages that were processed long ago
+    /// Delete old records of processed messages
     #[command(after_help = PURGE)]
     Purge(Purge),
 
-    /// Delete the record of one message, so that its next delivery is processed again
+    /// Delete a message's record, so that its next delivery is processed again
     #[command(after_help = FORGET)]
     Forget(OneMessage),
 
-    /// Create the tables of the inbox, or migrate those of an earlier version
+    /// Create the inbox tables, or migrate them from an earlier version
     #[command(after_help = SETUP)]
     Setup(Setup),
 
-    /// Print a script that completes commands and options when you press Tab
+    /// Print a shell completion script
     #[command(after_help = "For example, add this line to ~/.bashrc:\n  source <(inbox completions bash)")]
     Completions {
-        /// Your shell
+        /// The shell to generate completions for
         #[arg(conflicts_with = "json")]
         shell: Shell,
     },
@@ -254,17 +254,17 @@ pub(crate) enum Command {
 
 #[derive(Subcommand)]
 pub(crate) enum Checkpoints {
-    /// Let purges stop waiting for the checkpoints of one group that no consumer continues
+    /// Stop purges from waiting for a group's abandoned checkpoints
     #[command(after_help = RELEASE)]
     Release {
-        /// Only those that have been without a consumer for this long
+        /// Only release checkpoints that no consumer has updated for this long
         #[arg(long, value_name = "AGE", default_value = "1d", value_parser = age)]
         older_than: Duration,
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
     },
-    /// Delete the checkpoints of one group, so that a replay is processed again
+    /// Delete a group's checkpoints, so that replayed messages are processed again
     #[command(after_help = RESET)]
     Reset {
         /// Do not ask for confirmation
@@ -274,81 +274,86 @@ pub(crate) enum Checkpoints {
 }
 
 const CHECKPOINTS: &str = "\
-Consumers of Kafka and JetStream keep a checkpoint for each partition. With it, they skip a replay,
-and notice if the database has lost commits. A group without records is found only with --group.
+Kafka and JetStream consumers store a checkpoint for each partition. They use it to skip messages
+that the broker replays, and to detect commits that the database has lost. If a group has no
+records, pass --group to see its checkpoints.
 
-NEXT      The first position that the checkpoint does not account for
-AGE       How long ago it last accounted for all that was delivered; normally some seconds
-STATE     open: a consumer runs, or has crashed. closed: it has finished its work and stopped.
-          released: purges do not wait for it
-FINISHED  The positions that a replay skips, and the unsurveyed ones, for which purges wait
+NEXT      The first log position that the checkpoint does not account for yet
+AGE       Time since the checkpoint last accounted for every delivery; normally a few seconds
+STATE     open: a consumer is running, or crashed. closed: the consumer shut down cleanly.
+          released: purges no longer wait for this checkpoint
+FINISHED  The positions that are skipped in a replay. Unsurveyed positions may have been processed
+          but are not in the checkpoint yet, so purges keep their records
 
 JSON: group, subscription, partition, next, finished (a list of first and last), unsurveyed,
 complete_at, age_seconds, state";
 
 const RELEASE: &str = "\
-Use this after you have stopped reading a topic, or renamed a subscription. A replay still skips
-what these checkpoints cover. Their other messages can be repeated once the records are purged.
-A consumer that continues a checkpoint makes purges wait again.
+Use this after you stop consuming a topic or rename a subscription. A replay still skips the
+messages that the released checkpoints cover, but other messages can be processed again once their
+records are purged. If a consumer resumes a released checkpoint, purges wait for it again.
 
 JSON: group, result, count";
 
 const RESET: &str = "\
-After a reset, a replay repeats the effects of all messages whose records are purged, and commits
-that the database has lost before are not found. You cannot undo this. Records stay, and running
-consumers begin new checkpoints where they are.
+This cannot be undone. After a reset, a replay repeats the effects of every message whose record
+has been purged, and commits that the database lost before the reset go undetected. Records are
+kept, and running consumers start new checkpoints at their current positions.
 
 JSON: group, result, count";
 
 const PAUSE: &str = "\
-Name the group with --group. Within about two seconds, its consumers take no more messages. They
-finish those that they have begun, and the others wait. The pause outlasts restarts, until
-`inbox resume`. HTTP requests and `inbox exec` are not paused.
+Requires --group. Within about two seconds, the group's consumers stop starting new messages.
+Messages in progress finish, and the rest wait. The group stays paused across restarts, until you
+run `inbox resume`. HTTP requests and `inbox exec` are not affected.
 
 JSON: group, result (paused or unchanged), paused_since";
 
 const RESUME: &str = "\
-Name the group with --group. Its consumers continue within about two seconds.
+Requires --group. The group's consumers resume within about two seconds.
 
 JSON: group, result (resumed or unchanged), paused_since (null)";
 
 const STATS: &str = "\
-DONE counts processed messages, as long as their records are kept. LAST MINUTE counts those that
-were processed, and new ones that have failed. The age in brackets is that of the oldest message.
+DONE counts processed messages whose records have not been purged. LAST MINUTE counts the messages
+processed in the last minute, and the new messages that failed in it. The age in parentheses is the
+age of the oldest message.
 
 JSON: group, done, waiting, running, dead, discarded, leased, done_per_minute, failed_per_minute,
-per_minute (both, and messages that have not run yet), oldest_done, oldest_waiting, oldest_running,
-oldest_dead, is_estimate, is_paused (null if that cannot be read), paused_since";
+per_minute (done, failed and not yet run), oldest_done, oldest_waiting, oldest_running,
+oldest_dead, is_estimate, is_paused (null if unreadable), paused_since";
 
 const SHOW: &str = "\
-Says for each group whether it has processed the message, will try again, or has given up,
-and why. The payload is only stored until the message is processed.
+For each group, shows whether the message was processed, will be retried or is a dead letter, and
+why. The payload is stored only until the message is processed.
 
-For an HTTP request, write 'METHOD /PATH KEY' or 'METHOD /PATH KEY CALLER' as the ID.
-For a CloudEvent, write 'SOURCE ID'. Until it is processed, its id alone is usually enough.
+For an HTTP request, use 'METHOD /PATH KEY' or 'METHOD /PATH KEY CALLER' as the ID.
+For a CloudEvent, use 'SOURCE ID'. While the event is pending, its id alone usually works too.
 
-Exit codes: 0 if a group knows the message, 3 if none does.";
+Exit codes: 0 if any group has the message, 3 if none does.";
 
 const PURGE: &str = "\
-Keep records for longer than a producer can send a second copy of a message. Without checkpoints,
-also keep them for longer than the broker can deliver it again, including replays by hand.
+Keep records for longer than a producer might take to send a duplicate. Without checkpoints, also
+keep them for longer than the broker might redeliver a message, including manual replays.
 
-The records of messages that still need work are kept. If a group has an open checkpoint, the age
-counts back from it. You can press Ctrl-C and continue later. Redis deletes old records by itself.
+Records of pending messages are never deleted. If a group has an open checkpoint, the age is
+measured from that checkpoint instead of from now. It is safe to press Ctrl-C and rerun the command
+later. Redis expires old records automatically.
 
 JSON: group, records, deleted, older_than, cutoff, delay_seconds (caused by an open checkpoint)";
 
 const SETUP: &str = "\
-It is safe to interrupt this command, to repeat it, and to run it on several machines at once.
-A migration prints its progress to standard error.
+It is safe to interrupt this command, rerun it, or run it on several machines at once.
+Migration progress is printed to standard error.
 
 JSON: ready, schema_version, migrated_from. With --print-sql: sql";
 
 const FORGET: &str = "\
-This does not deliver the message; publish it again for that. To process a dead letter again,
-use `inbox pending retry` instead.
+This does not redeliver the message; you must publish it again. To reprocess a dead letter, use
+`inbox pending retry` instead.
 
-No checkpoint skips the next delivery either. If the record is already purged, add --group.";
+The next delivery is processed even if a checkpoint covers it. If the record has already been
+purged, pass --group.";
 
 impl Command {
     pub(crate) const fn is_exec(&self) -> bool {
@@ -361,7 +366,7 @@ impl Command {
 
 #[derive(Args)]
 pub(crate) struct Stats {
-    /// Refresh the numbers every two seconds, until Ctrl-C
+    /// Refresh every two seconds, until Ctrl-C
     #[arg(long)]
     pub(crate) watch: bool,
 }
@@ -371,107 +376,107 @@ pub(crate) struct Show {
     #[command(flatten)]
     pub(crate) message: OneMessage,
 
-    /// Print only the payload, unchanged
+    /// Print only the raw payload
     #[arg(long, conflicts_with = "json")]
     pub(crate) payload: bool,
 
-    /// Print only the payload that the message had before `inbox pending repair`
+    /// Print only the payload as it was before `inbox pending repair`
     #[arg(long, conflicts_with_all = ["json", "payload"])]
     pub(crate) original_payload: bool,
 }
 
 #[derive(Args)]
 pub(crate) struct OneMessage {
-    /// The message's id
+    /// The message id
     pub(crate) id: Id,
 }
 
 #[cfg(unix)]
 const EXEC: &str = "\
-Whichever machine is first runs the command, and the others wait for its result. After a
-success, the command never runs again with this id. If it fails, or if its machine crashes, the
-next `inbox exec` runs it again.
+The first machine to arrive runs the command, and the others wait for its result. Once the command
+has succeeded, it never runs again with this id. If it fails or its machine crashes, the next
+`inbox exec` runs it again.
 
 Example:
   inbox exec \"report-$(date +%F)\" -- /usr/local/bin/send-report --to sales
 
 Exit codes:
-  0       The command has succeeded, now or earlier
-  75      With --no-wait: another process is running the command
-  125     `inbox` itself has failed, for example because the database does not answer
+  0       The command succeeded, now or in an earlier run
+  75      Another process is running the command (with --no-wait)
+  125     `inbox` itself failed, for example because the database is unreachable
   126     The command is not executable
-  127     The command does not exist
-  128+N   The command was ended by signal N
-  Otherwise, the exit code is that of the command.
+  127     The command was not found
+  128+N   The command was terminated by signal N
+  Any other exit code is the command's own.
 
-The command gets these environment variables:
+Environment variables set for the command:
   INBOX_MESSAGE_ID      The id
-  INBOX_ATTEMPT         Greater than 1 if `inbox` was killed while it ran the command before
-  INBOX_FENCING_TOKEN   A number that is greater in each attempt
+  INBOX_ATTEMPT         Greater than 1 if `inbox` was killed during an earlier run of the command
+  INBOX_FENCING_TOKEN   A number that increases with each attempt
 
-`inbox` ends the command if it receives SIGTERM or Ctrl-C itself, or if it cannot renew its lease
-in the database. It sends SIGTERM, and 5 seconds later SIGKILL.
-If `inbox` itself is killed, Linux kills the command, but not the processes that the command has
-started. `inbox show ID` tells when the command succeeded. Failed runs leave no trace. --group
-separates the ids of different teams.
-On Redis, ids are remembered for a year.";
+If `inbox` receives SIGTERM or Ctrl-C, or cannot renew its lease in the database, it sends the
+command SIGTERM, followed by SIGKILL after 5 seconds. If `inbox` itself is killed, Linux kills the
+command, but not the command's subprocesses.
+
+`inbox show ID` shows when the command succeeded. Failed runs are not recorded. Use --group to keep
+different teams' ids apart. On Redis, ids expire after a year.";
 
 #[cfg(unix)]
 #[derive(Args)]
 pub(crate) struct Exec {
-    /// Identifies the run, such as `report-2026-12-01`
+    /// A unique id for the job, such as `report-2026-12-01`
     pub(crate) id: Id,
 
     /// The command and its arguments
     #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
     pub(crate) command: Vec<OsString>,
 
-    /// If another process is running the command, exit immediately
+    /// Exit immediately if another process is running the command
     #[arg(long)]
     pub(crate) no_wait: bool,
 
-    /// How long other machines wait if this one crashes. The command itself can take longer
+    /// How long other machines wait to take over if this one crashes. Does not limit the command's run time
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = seconds)]
     pub(crate) lease: Duration,
 }
 
 #[derive(Args)]
 pub(crate) struct Purge {
-    /// The minimum age, such as `30d`, `12h` or `6months`. `6m` means minutes
+    /// Delete records older than this, such as `30d`, `12h` or `6months`. Note that `6m` is 6 minutes
     #[arg(long, value_name = "AGE", value_parser = age)]
     pub(crate) older_than: Duration,
 
-    /// Only count the records, and delete nothing
+    /// Count the records without deleting them
     #[arg(long)]
     pub(crate) dry_run: bool,
 
-    /// On a terminal, do not ask for confirmation of an age below 7 days
+    /// Skip the confirmation that a terminal shows for an age below 7 days
     #[arg(long)]
     pub(crate) yes: bool,
 }
 
 #[derive(Args)]
 pub(crate) struct Setup {
-    /// Print the SQL instead, including the migration, for an administrator to run. On MongoDB, print a script for mongosh
+    /// Print the setup and migration SQL instead of running it. For MongoDB, print a mongosh script
     #[arg(long)]
     pub(crate) print_sql: bool,
 
-    /// On PostgreSQL, add functions with which triggers and other languages can enqueue and send
+    /// Also create SQL functions that let triggers and other languages enqueue and send messages (PostgreSQL only)
     #[arg(long)]
     pub(crate) sql_functions: bool,
 }
 
 #[derive(Args)]
 pub(crate) struct Ui {
-    /// The address of the page. An address that others can reach needs a password
+    /// The address to listen on. A non-loopback address requires a password
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1:8080", value_parser = address)]
     pub(crate) listen: SocketAddr,
 
-    /// A file with the page's password. You can also set INBOX_UI_PASSWORD
+    /// Read the web UI's password from this file instead of INBOX_UI_PASSWORD
     #[arg(long, value_name = "PATH")]
     pub(crate) password_file: Option<PathBuf>,
 
-    /// Only show the messages, and refuse all changes
+    /// Show messages, but reject all changes
     #[arg(long)]
     pub(crate) read_only: bool,
 }

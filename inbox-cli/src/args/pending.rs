@@ -11,63 +11,64 @@ use super::values::{Id, period, time};
 
 #[derive(Subcommand)]
 pub(crate) enum Pending {
-    /// List the messages that still need work, oldest first
+    /// List pending messages, oldest first
     List(List),
 
     /// Count the messages that `list` would show
     #[command(after_help = "JSON: group, count")]
     Count(Filter),
 
-    /// Print whole messages as lines of JSON
+    /// Export messages with their headers and payloads as JSON Lines
     Export(Export),
 
-    /// Process failed messages again, now
+    /// Retry failed messages now
     Retry(Retry),
 
     /// Retry one message with a corrected payload
     Repair(Repair),
 
-    /// Discard failed messages, so that they are no longer processed
+    /// Discard failed messages, so that they are not processed
     Discard(Discard),
 
-    /// Undo a discard: the messages are dead letters again, or wait again
+    /// Undo a discard, making the messages dead letters or waiting again
     Restore(Restore),
 }
 
 const LIST: &str = "\
-`inbox --help` explains the states.
+See `inbox --help` for the meaning of each state.
 
-JSON: id, message_id (the producer's own text), group, state, attempts, error, subject,
-available_at, created_at, is_scheduled. With --by-error: group, error, example, count, oldest,
-shown. With --blocked: the message that blocks, ordering_key, behind";
+JSON: id, message_id (the producer's original id), group, state, attempts, error, subject,
+available_at, created_at, is_scheduled, blocks_key. With --by-error: group, error, example, count,
+oldest, shown. With --blocked: the fields of the blocking message, ordering_key, behind";
 
 const RETRY: &str = "\
-The running consumers process the messages, and count their attempts from 1 again. This command
-waits for the results, for at most 5 seconds.
+Makes the messages due now, so that running consumers process them, starting again at attempt 1.
+Waits up to 5 seconds for the results.
 
-Without an ID or a state, it selects among the dead letters. Scheduled messages run early only if
-you give their IDs, --scheduled or --due-before.
+Unless you pass IDs or a state, only dead letters are selected. Scheduled messages run early only
+if you select them by ID, or with --scheduled or --due-before.
 
 JSON: group, result, count, and without --no-wait: processed, running, waiting, discarded, failed,
 error
 
-Exit codes: 0 if the messages will be processed, 1 if some have failed again or were held back,
-3 if there is no such message.";
+Exit codes: 0 if the messages were or will be processed, 1 if any failed again or were held back
+(see --effects-checked), 3 if there is no such message.";
 
 const DISCARD: &str = "\
-Without an ID or a state, this selects among the dead letters. If the messages are delivered again,
-they are skipped. It prints the command that undoes this, which works until a purge deletes them.";
+Unless you pass IDs or a state, only dead letters are selected. Redeliveries of a discarded message
+are skipped. Prints an undo command, which works until a purge deletes the messages.";
 
 const RESTORE: &str = "\
-The store does not keep the earlier state of a discarded message. Without --to, a message that has an
-error becomes a dead letter, and one that has never failed waits again. A message that waits again is
-due at once, even if it was delayed. A dead letter no longer blocks its ordering key.
+The store does not keep a discarded message's previous state. Without --to, a message with an error
+becomes a dead letter, and a message that never failed goes back to waiting. A restored waiting
+message is due immediately, even if it was delayed. A restored dead letter no longer blocks its
+ordering key.
 
 JSON: group, result, count";
 
 const EXPORT: &str = "\
-JSON: as for `list`, and origin, ordering_key, published_at, headers, payload, original_payload.
-Bytes that are not UTF-8 become {\"base64\": TEXT}.";
+JSON: the fields of `list` except is_scheduled, plus origin, ordering_key, published_at, headers,
+payload and original_payload. Values that are not UTF-8 are encoded as {\"base64\": TEXT}.";
 
 const REPAIR: &str = "\
 Example:
@@ -75,10 +76,12 @@ Example:
   edit order.json
   inbox pending repair order-17 --payload order.json
 
-The payload can have 4 MiB. If it was JSON, it must stay JSON, with at most 100 levels. If it was
-UTF-8, a file with a byte order mark is converted, and other encodings are refused. Until the
-message is processed, `inbox show ID --original-payload` prints the original. The output and the
-exit codes are those of `inbox pending retry`.";
+The new payload can be up to 4 MiB. If the original was JSON, the new payload must be JSON too,
+nested at most 100 levels deep. If the original was UTF-8, a file with a byte order mark is
+converted to UTF-8, and other encodings are rejected.
+
+Until the message is processed, `inbox show ID --original-payload` prints the original. The output
+and exit codes are the same as for `inbox pending retry`.";
 
 #[derive(Args)]
 #[command(next_help_heading = "Options that select messages")]
@@ -98,7 +101,7 @@ struct State {
     #[arg(long)]
     dead: bool,
 
-    /// Only messages that wait for their next attempt. `retry` leaves out the scheduled ones
+    /// Only messages waiting for their next attempt. `retry` excludes scheduled messages
     #[arg(long)]
     waiting: bool,
 
@@ -118,39 +121,40 @@ struct State {
 #[derive(Args)]
 #[group(id = "conditions")]
 pub(crate) struct Conditions {
-    /// The id, error or payload contains TEXT, in upper or lower case
+    /// Only messages whose id, error or payload contains TEXT (case-insensitive)
     #[arg(long, value_name = "TEXT", value_parser = input::search_text)]
     text: Option<String>,
 
-    /// The error contains TEXT
+    /// Only messages whose error contains TEXT
     #[arg(long, value_name = "TEXT", value_parser = input::search_text)]
     error: Option<String>,
 
-    /// The error belongs to exactly this row of `pending list --by-error`
+    /// Only messages in this error group, exactly as `pending list --by-error` prints it
     #[arg(long, value_name = "ERROR")]
     error_group: Option<String>,
 
-    /// The message has exactly this subject, topic or routing key
+    /// Only messages with exactly this subject, topic or routing key
     #[arg(long)]
     subject: Option<String>,
 
-    /// The message has exactly this ordering key
+    /// Only messages with exactly this ordering key
     #[arg(long, value_name = "KEY")]
     pub(crate) ordering_key: Option<String>,
 
-    /// It first failed, or began to wait, at TIME or later: `2026-12-01T14:30` (UTC), or `2h` ago
+    /// Only messages that first failed or started waiting at or after TIME, such as `2026-12-01T14:30` (UTC) or `2h`
+    /// (two hours ago)
     #[arg(long, value_name = "TIME", value_parser = time)]
     pub(crate) since: Option<SystemTime>,
 
-    /// It first failed, or began to wait, before TIME
+    /// Only messages that first failed or started waiting before TIME
     #[arg(long, value_name = "TIME", value_parser = time)]
     until: Option<SystemTime>,
 
-    /// It waits or is scheduled, and is due before TIME by the store's clock
+    /// Only waiting or scheduled messages that are due before TIME, by the store's clock
     #[arg(long, value_name = "TIME", value_parser = time)]
     due_before: Option<SystemTime>,
 
-    /// It was discarded in this period, such as `10m..` for the last ten minutes
+    /// Only messages discarded in this time range, such as `10m..` for the last ten minutes
     #[arg(long, value_name = "TIME..TIME", value_parser = period)]
     discarded_at: Option<Range<SystemTime>>,
 }
@@ -190,16 +194,17 @@ impl Filter {
 #[derive(Args)]
 #[command(after_help = LIST)]
 pub(crate) struct List {
-    /// Count the dead letters, or the messages in the state that you name, by error. A `*` replaces ids, numbers, addresses and quoted values
+    /// Count dead letters (or messages in the selected state) by error. Ids, numbers, addresses and quoted values in
+    /// errors are replaced with `*`
     #[arg(long)]
     pub(crate) by_error: bool,
 
-    /// List blocked ordering keys: which message blocks each, and how many wait for it
+    /// List blocked ordering keys, each with its blocking message and the number of messages behind it
     #[arg(long, conflicts_with_all = ["by_error", "state", "text", "error", "error_group", "subject"])]
     #[arg(conflicts_with_all = ["since", "until", "due_before", "discarded_at"])]
     pub(crate) blocked: bool,
 
-    /// Show at most N messages (or errors) of each group
+    /// Show at most N messages (or errors) per group
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) limit: u32,
 
@@ -210,7 +215,7 @@ pub(crate) struct List {
 #[derive(Args)]
 #[command(after_help = EXPORT)]
 pub(crate) struct Export {
-    /// The messages' ids [default: all that `list` would show]
+    /// Message ids [default: all that `list` would show]
     #[arg(value_name = "ID", conflicts_with_all = ["conditions", "state"])]
     pub(crate) ids: Vec<Id>,
 
@@ -220,20 +225,21 @@ pub(crate) struct Export {
 
 #[derive(Args)]
 pub(crate) struct Choice {
-    /// The messages' ids
+    /// Message ids
     #[arg(value_name = "ID", required_unless_present_any = ["all", "conditions"])]
     #[arg(conflicts_with_all = ["all", "conditions", "state"])]
     pub(crate) ids: Vec<Id>,
 
-    /// All messages in the state, without another condition
+    /// Select all messages in the state, with no further filter
     #[arg(long)]
     pub(crate) all: bool,
 
-    /// Only show which messages would change
+    /// Show which messages would change, without changing them
     #[arg(long)]
     pub(crate) dry_run: bool,
 
-    /// Change exactly the messages that --dry-run or --by-error has shown with this code, or none
+    /// Change exactly the messages for which --dry-run or --by-error printed CODE. If they have changed since, do
+    /// nothing
     #[arg(long, value_name = "CODE")]
     pub(crate) shown: Option<Snapshot>,
 
@@ -251,7 +257,8 @@ pub(crate) struct Retry {
     #[arg(long)]
     pub(crate) no_wait: bool,
 
-    /// Also retry messages whose error says that effects may be stored. You know that none is
+    /// Also retry messages whose error warns that effects may have been committed. Use this only after verifying that
+    /// none were
     #[arg(long)]
     pub(crate) effects_checked: bool,
 
@@ -276,7 +283,7 @@ pub(crate) struct Discard {
 #[derive(Args)]
 #[command(after_help = RESTORE)]
 pub(crate) struct Restore {
-    /// The state that the messages get
+    /// The state to restore the messages to
     #[arg(long, value_name = "STATE")]
     pub(crate) to: Option<RestoreState>,
 
@@ -303,14 +310,14 @@ impl From<RestoreState> for PendingState {
 #[derive(Args)]
 #[command(after_help = REPAIR)]
 pub(crate) struct Repair {
-    /// The message's id
+    /// The message id
     pub(crate) id: Id,
 
-    /// The file with the corrected payload, or `-` for standard input
+    /// The file that contains the corrected payload, or `-` for standard input
     #[arg(long, value_name = "PATH")]
     pub(crate) payload: PathBuf,
 
-    /// Only check the payload, and change nothing
+    /// Validate the payload without changing the message
     #[arg(long)]
     pub(crate) dry_run: bool,
 

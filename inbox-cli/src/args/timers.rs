@@ -3,33 +3,33 @@
 use clap::{Args, Subcommand};
 
 pub(super) const HELP: &str = "\
-Lists schedules, and then timers, with the next one first. A timer that has fired is an ordinary
-message, which `inbox pending list` shows until it is processed.
+Without a subcommand, lists schedules and then timers, soonest first. Once a timer has fired, it is
+an ordinary message, which `inbox pending list` shows until it is processed.
 
 JSON: group, name, subject, next, schedule (null for a timer), request (run, cancel or null), error";
 
 const EXPORT: &str = "\
-Prints all timers and requested runs that have not fired, whatever --limit is. Schedules have no
-payload, so they are left out.
+Exports all timers and requested runs that have not fired yet, ignoring --limit. Schedules are
+omitted, because they have no payload.
 
 JSON: group, name, message_id, subject, ordering_key, headers, payload, request, error.
-Bytes that are not UTF-8 become {\"base64\": TEXT}.";
+Values that are not UTF-8 are encoded as {\"base64\": TEXT}.";
 
 const PAUSE: &str = "\
-Name the group with --group. Its consumers fire no more timers and enqueue no more runs, but process
-all other messages. The pause outlasts restarts, until `inbox timers resume`.
+Requires --group. The group's consumers stop firing timers and enqueuing scheduled runs, but keep
+processing other messages. Timers stay paused across restarts, until you run `inbox timers resume`.
 
 JSON: group, result (paused or unchanged), paused_since";
 
 const RESUME: &str = "\
-Name the group with --group. Timers that are due then fire, and each schedule applies its policy for
-missed runs.
+Requires --group. Timers that became due during the pause fire now, and each schedule applies its
+policy for missed runs.
 
 JSON: group, result (resumed or unchanged), paused_since (null)";
 
 pub(super) const HOLDS: &str = "\
-A handler can hold back all messages under its rate limit, for example after the HTTP status 429.
-This lists the holds that have not ended.
+A handler can put its rate limit on hold, for example after an HTTP 429 response. This temporarily
+suspends all messages under that limit. Without a subcommand, lists the active holds.
 
 JSON: group, id, scope, until, reason";
 
@@ -38,7 +38,7 @@ pub(crate) struct Timers {
     #[command(subcommand)]
     pub(crate) command: Option<TimerCommand>,
 
-    /// List at most this many per group
+    /// List at most this many timers and schedules per group
     #[arg(long, value_name = "NUMBER", default_value_t = 50)]
     pub(crate) limit: usize,
 }
@@ -47,36 +47,36 @@ pub(crate) struct Timers {
 pub(crate) enum TimerCommand {
     /// Show one timer or schedule
     Show {
-        /// The name that the application gave it
+        /// The name of the timer or schedule
         name: String,
     },
-    /// Print timers with their headers and payloads as lines of JSON
+    /// Export timers with their headers and payloads as JSON Lines
     #[command(after_help = EXPORT)]
     Export,
-    /// Fire a timer now, or give a schedule an additional run
+    /// Fire a timer now, or trigger an extra run of a schedule
     Run {
-        /// The name that the application gave it
+        /// The name of the timer or schedule
         name: String,
     },
-    /// Cancel a timer, or skip the next run of a schedule. Only a deployment removes a schedule
+    /// Cancel a timer, or skip a schedule's next run. Removing a schedule requires a deployment
     Cancel {
-        /// The name that the application gave it
+        /// The name of the timer or schedule
         name: String,
     },
-    /// Pause the timers and schedules of one group, but not its other messages
+    /// Pause a group's timers and schedules, but not its other messages
     #[command(after_help = PAUSE)]
     Pause,
-    /// Let paused timers and schedules continue
+    /// Resume paused timers and schedules
     #[command(after_help = RESUME)]
     Resume,
 }
 
 #[derive(Subcommand)]
 pub(crate) enum HoldCommand {
-    /// End a hold, so that its messages run at the limit's rate again
+    /// End a hold early, so that its messages resume at the normal rate limit
     #[command(after_help = "JSON: group, id, result (ended)")]
     End {
-        /// The id that `inbox holds` shows
+        /// The hold's id, as shown by `inbox holds`
         id: String,
     },
 }
