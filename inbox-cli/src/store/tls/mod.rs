@@ -10,9 +10,9 @@ mod postgres;
 mod redis;
 
 pub(super) use self::mysql::configure_mysql;
+use self::parameters::Parameter;
 pub(super) use self::postgres::configure_postgres;
 pub(super) use self::redis::translate_redis;
-use crate::text::echo;
 
 /// What the user needs to know about the TLS settings of a URL.
 #[derive(Default)]
@@ -20,9 +20,11 @@ pub(crate) struct TlsReport {
     /// These name parameters, but never their values, which may be secrets.
     pub(super) warnings: Vec<String>,
     /// The certificate and key files that sqlx reads. Its errors do not name them.
-    files: Vec<String>,
+    files: Vec<Parameter>,
     /// What to do if the handshake fails. `None` if the connection never uses TLS.
     remedy: Option<&'static str>,
+    /// What to do if sqlx cannot use the client certificate. `None` if the URL has none.
+    certificate_remedy: Option<String>,
 }
 
 impl TlsReport {
@@ -33,15 +35,90 @@ impl TlsReport {
     /// Returns the remedy for an error of sqlx while connecting, if TLS has caused it.
     pub(super) fn remedy_for(&self, error: &sqlx::Error) -> Option<String> {
         match error {
-            sqlx::Error::Tls(_) | sqlx::Error::Configuration(_) => self.remedy.map(Into::into),
+            // The client certificate's key is missing or malformed.
+            sqlx::Error::Configuration(_) => self.certificate_remedy.clone().or(self.remedy.map(Into::into)),
+            // sqlx uses this variant both for a server without TLS and for a client certificate that rustls rejects.
+            sqlx::Error::Tls(_) => Some(match &self.certificate_remedy {
+                Some(certificate_remedy) => format!("{certificate_remedy}; also {}", self.remedy?),
+                None => self.remedy?.into(),
+            }),
             // This is how rustls reports a failed handshake.
             sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::InvalidData => self.remedy.map(Into::into),
             sqlx::Error::Io(error) => {
-                let fails_alike = |file: &&String| std::fs::read(file).is_err_and(|other| other.kind() == error.kind());
+                let fails_alike =
+                    |file: &&Parameter| std::fs::read(&file.value).is_err_and(|other| other.kind() == error.kind());
                 let file = self.files.iter().find(fails_alike)?;
-                Some(format!("check the TLS file {}", echo(file)))
+                Some(format!("check the TLS file {}", file.file_name()))
             }
             _ => None,
+        }
+    }
+}
+
+/// rustls rejects an X.509 v1 client certificate as an "invalid peer certificate", which seems to blame the server.
+fn client_certificate_remedy(certificate: &Parameter) -> String {
+    let file = certificate.file_name();
+    format!("check that the client certificate {file} is X.509 v3 and comes with its unencrypted key")
+}
+
+#[cfg(test)]
+mod tests {
+    use sqlx::mysql::MySqlConnectOptions;
+    use sqlx::postgres::{PgConnectOptions, PgSslMode};
+
+    use super::*;
+
+    fn mysql(query: &str) -> TlsReport {
+        configure_mysql(MySqlConnectOptions::new(), query, "mysql").1
+    }
+
+    fn postgres(query: &str) -> TlsReport {
+        let options = PgConnectOptions::new().host("db").ssl_mode(PgSslMode::Prefer);
+        configure_postgres(options, query, false).1
+    }
+
+    #[test]
+    fn inline_pem_is_never_quoted() {
+        const PEM: &str = "-----BEGIN PRIVATE KEY-----s3cret";
+        let errors = [
+            sqlx::Error::Io(std::fs::read(PEM).unwrap_err()),
+            sqlx::Error::Configuration("no key".into()),
+            sqlx::Error::Tls("rejected".into()),
+        ];
+        for name in ["ssl-key", "ssl-cert", "ssl-ca"] {
+            for report in [mysql, postgres].map(|configure| configure(&format!("{name}={PEM}"))) {
+                let remedies = errors.each_ref().map(|error| report.remedy_for(error).unwrap());
+                assert!(remedies[0].contains(&format!("`{name}`")), "{remedies:?}");
+                assert!(!remedies.concat().contains("s3cret"), "{remedies:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn tls_error_names_the_client_certificate_if_there_is_one() {
+        let remedy = |report: TlsReport| report.remedy_for(&sqlx::Error::Tls("rejected".into())).unwrap();
+        for report in [
+            mysql("ssl_cert=old.pem&ssl_key=a"),
+            mysql("sslcert=old.pem&sslkey=a"),
+            postgres("sslcert=old.pem&sslkey=a"),
+        ] {
+            let remedy = remedy(report);
+            assert!(remedy.contains("client certificate old.pem is X.509 v3"), "{remedy}");
+            assert!(remedy.contains("the server offers TLS"), "{remedy}");
+        }
+        assert!(!remedy(mysql("ssl_ca=a")).contains("X.509"));
+    }
+
+    #[test]
+    fn only_a_lone_sslcert_on_mysql_is_taken_for_a_ca() {
+        for (report, is_ca) in [
+            (mysql("sslaccept=strict&sslcert=a"), true),
+            (mysql("sslcert=a&sslkey=b"), false),
+            (mysql("ssl-cert=a"), false),
+            (postgres("sslcert=a"), false),
+        ] {
+            let remedy = report.remedy_for(&sqlx::Error::Configuration("no key".into())).unwrap();
+            assert_eq!(remedy.contains("rename `sslcert` to `ssl-ca`"), is_ca, "{remedy}");
         }
     }
 }

@@ -3,9 +3,9 @@
 use serde::Deserialize;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 
-use super::TlsReport;
 use super::mode::{Demand, Mode, shortfall};
 use super::parameters::{Parameter, Parameters, flag, fold};
+use super::{TlsReport, client_certificate_remedy};
 
 const OUR_SPELLING: &str = "`ssl-mode=verify_identity`, with `ssl-ca=FILE` for a private CA";
 
@@ -29,7 +29,7 @@ pub(crate) fn configure_mysql(
     let explicit = take_mode(&mut parameters);
     let implied = [
         take_jdbc_flags(&mut parameters, scheme),
-        take_python_flags(&mut parameters, &files, scheme),
+        take_python_flags(&mut parameters, &files, own_files.ca.is_some(), scheme),
         take_prisma(&mut parameters),
         take_node(&mut parameters),
         take_go(&mut parameters),
@@ -53,14 +53,17 @@ pub(crate) fn configure_mysql(
         // For Prisma, `sslcert` is the CA and turns TLS on. A client certificate would come with a key.
         let lone_certificate = files.certificate.iter().filter(|_| files.key.is_none());
         demands.extend(lone_certificate.map(|file| Demand::of_ca_file(file, false)));
+        // Some drivers require TLS if they have a client certificate, and others only prefer it.
+        let expect_tls = |file| Demand::new(file, Mode::Prefer).expecting(Mode::Require);
+        demands.extend(files.certificate.iter().map(expect_tls));
     }
     let mut warnings = Vec::from_iter(shortfall(&demands, actual, OUR_SPELLING));
     warnings.extend(parameters.into_warnings(OUR_SPELLING));
     let options = files.apply(options);
-    let files = [files.certificate, files.key, files.ca].into_iter().flatten();
     let report = TlsReport {
         warnings,
-        files: files.map(|file| file.value).collect(),
+        certificate_remedy: files.certificate_remedy(),
+        files: [files.certificate, files.key, files.ca].into_iter().flatten().collect(),
         remedy: (actual > Mode::Off).then_some(REMEDY),
     };
     (options, report)
@@ -104,6 +107,15 @@ impl Files {
             certificate: self.certificate.or(other.certificate),
             key: self.key.or(other.key),
         }
+    }
+
+    fn certificate_remedy(&self) -> Option<String> {
+        let certificate = self.certificate.as_ref()?;
+        Some(if certificate.name == "sslcert" && self.key.is_none() {
+            "rename `sslcert` to `ssl-ca` if it names the CA, as it does for Prisma, or add `ssl-key=FILE`".into()
+        } else {
+            client_certificate_remedy(certificate)
+        })
     }
 
     fn apply(&self, mut options: MySqlConnectOptions) -> MySqlConnectOptions {
@@ -150,19 +162,23 @@ fn take_jdbc_flags(parameters: &mut Parameters, scheme: &str) -> Option<Demand> 
 }
 
 /// The flags of the Python drivers, and what their file parameters imply.
-fn take_python_flags(parameters: &mut Parameters, files: &Files, scheme: &str) -> Option<Demand> {
-    let flags = [
-        "ssl_disabled",
-        "ssl_verify_cert",
-        "ssl_verify_identity",
-        "ssl_check_hostname",
-    ];
-    let [disabled, verifies, identity, hostname] = flags.map(|name| parameters.take_flag(name));
+fn take_python_flags(parameters: &mut Parameters, files: &Files, has_own_ca: bool, scheme: &str) -> Option<Demand> {
+    let flags = ["ssl_disabled", "ssl_verify_cert", "ssl_verify_identity"];
+    let [disabled, verifies, identity] = flags.map(|name| parameters.take_flag(name));
+    // SQLAlchemy parses this flag itself, and also accepts single letters.
+    let hostname = parameters.take("ssl_check_hostname", |value| match &*fold(value) {
+        "t" | "y" => Some(true),
+        "f" | "n" => Some(false),
+        _ => flag(value),
+    });
     let is_pymysql = scheme.ends_with("+pymysql");
     // `serverSslCert` does not turn TLS on.
     let ca = files.ca.as_ref().filter(|ca| fold(&ca.name) == "sslca");
-    Some(match (disabled, verifies, identity.or(hostname), ca) {
-        (Some((disabled, true)), ..) => Demand::new(&disabled, Mode::Off),
+    // PyMySQL ignores the value of `ssl_check_hostname` unless it has a CA.
+    let honors_hostname = !is_pymysql || has_own_ca || files.ca.is_some();
+    let identity = identity.or(hostname.clone().filter(|_| honors_hostname));
+    let demand = match (disabled, verifies, identity, ca) {
+        (Some((disabled, true)), ..) => return Some(Demand::new(&disabled, Mode::Off)),
         (_, _, Some((identity, true)), _) => Demand::new(&identity, Mode::VerifyFull),
         (_, Some((verifies, true)), ..) => Demand::new(&verifies, Mode::VerifyCa),
         // Connector/Python verifies only if a flag says so.
@@ -171,8 +187,16 @@ fn take_python_flags(parameters: &mut Parameters, files: &Files, scheme: &str) -
         // With PyMySQL, SQLAlchemy checks the host name by default. The C client library checks only the CA.
         (_, _, None, Some(ca)) if is_pymysql => Demand::new(ca, Mode::VerifyFull),
         (.., Some(ca)) => Demand::new(ca, Mode::VerifyCa),
-        _ if is_pymysql => Demand::new(files.certificate.as_ref()?, Mode::Require),
-        _ => return None,
+        // PyMySQL requires TLS as soon as it gets any TLS option, even `ssl_check_hostname=false`.
+        _ if is_pymysql => {
+            let option = hostname.as_ref().map(|(parameter, _)| parameter);
+            Demand::new(option.or(files.certificate.as_ref())?, Mode::Require)
+        }
+        _ => Demand::new(&hostname.as_ref()?.0, Mode::Prefer).expecting(Mode::Require),
+    };
+    Some(match hostname {
+        Some((_, true)) => demand.expecting(Mode::VerifyFull),
+        _ => demand,
     })
 }
 
@@ -256,6 +280,17 @@ mod tests {
         (from_driver(options.get_ssl_mode()), report)
     }
 
+    fn check(url: &str, expected: Mode, warns_about: Option<&str>) {
+        let (mode, report) = configure(url);
+        assert_eq!(mode, expected, "{url}");
+        let names: Vec<_> = report
+            .warnings
+            .iter()
+            .filter_map(|text| text.split('`').nth(1))
+            .collect();
+        assert_eq!(names, warns_about.as_slice(), "{url}");
+    }
+
     #[test]
     fn parameters_set_the_mode_or_cause_a_warning() {
         for (url, expected, warns_about) in [
@@ -310,6 +345,14 @@ mod tests {
             ),
             ("mysql+pymysql?ssl_cert=a&ssl_key=b", Require, None),
             ("mysql+pymysql?ssl_ca=", Prefer, None),
+            ("mysql?ssl_cert=a&ssl_key=b", Prefer, Some("ssl_cert")),
+            ("mysql+mysqldb?ssl_cert=a&ssl_key=b", Prefer, Some("ssl_cert")),
+            ("mysql+asyncmy?ssl_cert=a&ssl_key=b", Prefer, Some("ssl_cert")),
+            ("mysql+mysqlconnector?ssl_cert=a", Prefer, Some("ssl_cert")),
+            ("?ssl-cert=a&ssl-key=b", Prefer, Some("ssl-cert")),
+            ("?ssl_cert=a&ssl_mode=REQUIRED", Require, None),
+            ("?ssl_cert=a&ssl_mode=DISABLED", Prefer, None),
+            ("?ssl_cert=a&ssl-mode=disabled", Off, None),
             ("?sslaccept=strict", VerifyFull, None),
             ("?sslaccept=accept_invalid_certs", Require, None),
             ("?sslcert=a", Prefer, Some("sslcert")),
@@ -328,23 +371,44 @@ mod tests {
             ("?tls=skip-verify", Require, None),
             ("?tlsVersions=TLSv1.3", Prefer, Some("tlsVersions")),
         ] {
-            let (mode, report) = configure(url);
-            assert_eq!(mode, expected, "{url}");
-            let names: Vec<_> = report
-                .warnings
-                .iter()
-                .filter_map(|text| text.split('`').nth(1))
-                .collect();
-            assert_eq!(names, warns_about.as_slice(), "{url}");
+            check(url, expected, warns_about);
+        }
+    }
+
+    #[test]
+    fn ssl_check_hostname_depends_on_the_driver_and_the_ca() {
+        const FLAG: Option<&str> = Some("ssl_check_hostname");
+        for (driver, rest, expected, warns_about) in [
+            ("pymysql", "false", Require, None),
+            ("pymysql", "f", Require, None),
+            ("pymysql", "true", Require, FLAG),
+            ("pymysql", "true&ssl_cert=a", Require, FLAG),
+            ("pymysql", "true&ssl_verify_identity=false", Require, FLAG),
+            (
+                "pymysql",
+                "true&ssl_verify_cert=true",
+                VerifyCa,
+                Some("ssl_verify_cert"),
+            ),
+            ("pymysql", "true&ssl_ca=a", VerifyFull, None),
+            ("pymysql", "true&ssl-ca=a", VerifyFull, None),
+            ("pymysql", "true&ssl_disabled=true", Prefer, None),
+            ("asyncmy", "false", Prefer, FLAG),
+            ("asyncmy", "true", VerifyFull, None),
+        ] {
+            check(
+                &format!("mysql+{driver}?ssl_check_hostname={rest}"),
+                expected,
+                warns_about,
+            );
         }
     }
 
     #[test]
     fn own_files_win_and_disabled_tls_needs_none() {
-        assert_eq!(
-            configure("?ssl-ca=own&ssl_ca=other&ssl_cert=both").1.files,
-            ["both", "both", "own"]
-        );
+        let (_, report) = configure("?ssl-ca=own&ssl_ca=other&ssl_cert=both");
+        let paths: Vec<_> = report.files.iter().map(|file| &file.value).collect();
+        assert_eq!(paths, ["both", "both", "own"]);
         assert!(configure("?ssl_mode=DISABLED&ssl_ca=a&ssl_cert=b").1.files.is_empty());
     }
 }

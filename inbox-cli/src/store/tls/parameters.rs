@@ -10,6 +10,17 @@ pub(super) struct Parameter {
     pub(super) value: String,
 }
 
+impl Parameter {
+    /// Names the file in an error message. PEM text in place of a path may contain a private key, so it is never quoted.
+    pub(super) fn file_name(&self) -> String {
+        if self.value.contains("-----BEGIN") {
+            format!("in `{}` (give a path, not PEM text)", echo(&self.name))
+        } else {
+            echo(&self.value)
+        }
+    }
+}
+
 pub(super) struct Parameters {
     /// The TLS parameters that nobody has taken yet.
     remaining: Vec<Parameter>,

@@ -2,9 +2,9 @@
 
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 
-use super::TlsReport;
 use super::mode::{Demand, Mode, shortfall};
 use super::parameters::{Parameters, flag, fold};
+use super::{TlsReport, client_certificate_remedy};
 
 const OUR_SPELLING: &str = "`sslmode=verify-full`, with `sslrootcert=FILE` for a private CA";
 
@@ -45,11 +45,8 @@ pub(crate) fn configure_postgres(
     warnings.extend(parameters.into_warnings(OUR_SPELLING));
     let report = TlsReport {
         warnings,
-        files: [certificate, key, ca]
-            .into_iter()
-            .flatten()
-            .map(|file| file.value)
-            .collect(),
+        certificate_remedy: certificate.as_ref().map(client_certificate_remedy),
+        files: [certificate, key, ca].into_iter().flatten().collect(),
         remedy: (actual > Mode::Off).then_some(REMEDY),
     };
     (options, report)

@@ -44,6 +44,7 @@ pub(crate) fn translate_redis(scheme: &str, rest: &str) -> (String, TlsReport) {
         warnings: parameters.into_warnings(OUR_SPELLING).collect(),
         files: Vec::new(),
         remedy: uses_tls.then_some(REMEDY),
+        certificate_remedy: None,
     };
     (url, report)
 }
