@@ -105,6 +105,21 @@ fn unusable_file_is_named() {
 }
 
 #[test]
+fn inline_pem_is_never_quoted() {
+    let certificates = Certificates::new();
+    for (others, name) in [
+        ("", "ssl_ca_certs"),
+        ("", "ssl_certfile"),
+        ("ssl_certfile=DIR/client.pem&", "ssl_keyfile"),
+    ] {
+        let query = format!("{others}{name}=-----BEGIN%20PRIVATE%20KEY-----%0As3cret");
+        let error = parse("rediss://a", &query, &certificates).unwrap_err();
+        assert!(error.to_string().contains(&format!("`{name}`")), "{error}");
+        assert!(!format!("{error} {error:?}").contains("s3cret"), "{error:?}");
+    }
+}
+
+#[test]
 fn certificates_that_would_go_unused_are_rejected() {
     for (url, remedy) in [
         ("redis://a?ssl_ca_certs=ca.pem", "`rediss`"),
