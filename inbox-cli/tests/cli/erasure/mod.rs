@@ -4,12 +4,14 @@ mod raw;
 mod recipe;
 mod shop;
 
+use std::time::Duration;
+
 use inbox::mongodb::MongoInbox;
 use inbox::mysql::{MySqlInbox, sqlx::MySqlPool};
 use inbox::postgres::{PostgresInbox, sqlx::PgPool};
 use inbox::redis::RedisInbox;
 use inbox::sqlite::SqliteInbox;
-use inbox::{Pending, Transactions, Upkeep};
+use inbox::{Inbox, Pending, Timer, Transactions, Upkeep};
 use inbox_test_servers::MongoDb;
 use inbox_test_support::Wait;
 
@@ -54,6 +56,19 @@ async fn on_sqlite() {
     let path = cli.path("inbox.db");
     let store = SqliteInbox::builder().table(&cli.table).open(&path).await.unwrap();
     check(&cli, store, async || raw::sqlite(&path)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn escaped_form_finds_json_escaped_text() {
+    let cli = Store::sqlite();
+    let store = SqliteInbox::builder().table(&cli.table).open(cli.path("inbox.db"));
+    let inbox = Inbox::new(store.await.unwrap(), "billing").unwrap();
+    let timer = Timer::new("reminder", r#"{"name": "M\u00fcller"}"#).unwrap();
+    let timer = timer.after(Duration::from_hours(24));
+    let mut tx = inbox.store().begin().await.unwrap();
+    inbox.set_timer(&mut tx, timer).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
+    assert_eq!(recipe::search(&cli, r"M\\u00fcller").len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
