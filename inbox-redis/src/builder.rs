@@ -177,13 +177,13 @@ impl Builder {
     /// Creates a store that connects when it is first used.
     pub(crate) fn build(&self, servers: &Servers, prefix: String) -> RedisInbox {
         let keys = Keys::new(prefix);
-        let wait_of_url = (servers.replicas > 0).then_some(WaitFor::Replicas {
+        let wait_from_url = (servers.replicas > 0).then_some(WaitFor::Replicas {
             count: servers.replicas,
             within: Duration::from_secs(2),
         });
         let pool = Pool::new(servers, self.credentials.clone(), &keys, self.timeout);
         let db = Arc::new(Database::new(pool, keys, self.retention));
-        let guards = Arc::new(Guards::new(Arc::clone(&db), self.wait_for.or(wait_of_url)));
+        let guards = Arc::new(Guards::new(Arc::clone(&db), self.wait_for.or(wait_from_url)));
         RedisInbox {
             pending: Arc::new(PendingStore {
                 db: Arc::clone(&db),
@@ -195,7 +195,7 @@ impl Builder {
             guards,
             permits: Permits::new(self.max_transactions, self.permit_timeout),
             setup: Arc::default(),
-            passes: Arc::default(),
+            running_scans: Arc::default(),
             last_estimates: Arc::default(),
             required_fsync: self.required_fsync,
         }

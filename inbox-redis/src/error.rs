@@ -20,7 +20,7 @@ pub(crate) const NO_SCRIPT: &str = "NOSCRIPT";
 
 /// Why a server does not serve the store for the moment.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Refusal {
+pub(crate) enum Rejection {
     /// Another node of the cluster serves the hash slot now.
     SlotMoved,
     /// The keys of the hash slot are on their way to another node.
@@ -31,7 +31,7 @@ pub(crate) enum Refusal {
     Overloaded,
 }
 
-impl Refusal {
+impl Rejection {
     pub(crate) fn of(error: &RedisError) -> Option<Self> {
         Some(match error.code()? {
             "MOVED" => Self::SlotMoved,
@@ -50,8 +50,8 @@ pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
         Driver::Server(ServerErrorKind::CrossSlot) | Driver::InvalidClientConfig => ErrorKind::InvalidInput,
         // During a failover, the sentinels name no primary.
         Driver::Io | Driver::MasterNameNotFoundBySentinel => ErrorKind::Unavailable,
-        _ if Refusal::of(error).is_some() => ErrorKind::Unavailable,
-        _ if needs_login(error) || error.code() == Some(NO_TIMELINE) => ErrorKind::Denied,
+        _ if Rejection::of(error).is_some() => ErrorKind::Unavailable,
+        _ if is_auth_error(error) || error.code() == Some(NO_TIMELINE) => ErrorKind::Denied,
         _ => ErrorKind::Store,
     }
 }
@@ -62,7 +62,7 @@ pub(crate) fn is_out_of_space(error: &RedisError) -> bool {
 }
 
 /// Returns whether the credentials are missing, wrong or expired.
-pub(crate) fn needs_login(error: &RedisError) -> bool {
+pub(crate) fn is_auth_error(error: &RedisError) -> bool {
     error.kind() == redis::ErrorKind::AuthenticationFailed || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"))
 }
 
@@ -72,7 +72,7 @@ pub(crate) fn is_unknown(error: &RedisError) -> bool {
 }
 
 /// Turns an [unknown](is_unknown) error into one of the connection, for callers who know that no command is to blame.
-pub(crate) fn of_connection(error: RedisError) -> RedisError {
+pub(crate) fn into_connection_error(error: RedisError) -> RedisError {
     if !is_unknown(&error) {
         return error;
     }
@@ -81,12 +81,12 @@ pub(crate) fn of_connection(error: RedisError) -> RedisError {
 }
 
 /// Converts a driver error. `what` completes the message "could not ..".
-pub(crate) fn of_command(what: &str, error: RedisError) -> Error {
+pub(crate) fn command_error(what: &str, error: RedisError) -> Error {
     let kind = kind_of(&error);
     let remedy = match kind {
         ErrorKind::Unavailable => "nothing was written, try again",
         ErrorKind::Denied if error.code() == Some(NO_TIMELINE) => NO_TIMELINE_REMEDY,
-        ErrorKind::Denied if needs_login(&error) => "check the password; if it expires, use `Builder::credentials`",
+        ErrorKind::Denied if is_auth_error(&error) => "check the password; if it expires, use `Builder::credentials`",
         ErrorKind::Denied => "`Inbox::check` lists the commands that this user needs",
         ErrorKind::InvalidInput if error.code() == Some(CROSS_SLOT) => SAME_HASH_TAG,
         _ => return Error::new(kind, format!("could not {what}: {error}")).with_source(error),

@@ -48,7 +48,7 @@ pub struct RedisInbox {
     pub(crate) permits: Permits,
     pub(crate) pending: Arc<PendingStore>,
     pub(crate) setup: Arc<Setup>,
-    pub(crate) passes: Arc<retention::Passes>,
+    pub(crate) running_scans: Arc<retention::RunningScans>,
     pub(crate) last_estimates: Arc<Mutex<Statistics>>,
     pub(crate) required_fsync: Fsync,
 }
@@ -122,7 +122,7 @@ impl Transactions for RedisInbox {
     /// version 2 needs no migration.
     async fn ready(&self) -> Result<()> {
         self.setup.require_usable(&self.db).await?;
-        self.guards.try_transaction().await?;
+        self.guards.check_multi_support().await?;
         let mut connection = self.db.connection().await?;
         let () = connection.run(&self.guards.probe(), "write").await?;
         self.guards.confirm(&mut connection).await
@@ -302,7 +302,7 @@ impl Checkpoints for RedisInbox {
 
     /// Scans at most 200,000 keys of the database, for at most five seconds.
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
-        checkpoints::finds_processed(&self.db, group).await
+        checkpoints::has_processed_messages(&self.db, group).await
     }
 }
 
@@ -333,7 +333,7 @@ impl Upkeep for RedisInbox {
     /// If the same call is already scanning in this store, this one returns after its first step, and leaves the rest to
     /// the other. New records then have the retention.
     async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
-        retention::raise(&self.db, &self.passes, group, retention).await
+        retention::raise(&self.db, &self.running_scans, group, retention).await
     }
 
     async fn check(&self) -> Result<Health> {

@@ -14,15 +14,15 @@ use crate::schema::{Script, lua, record};
 static SCRIPT: &Script = lua!("checkpoints");
 
 /// A search for one record of a group gives up after this many keys, or this time.
-const SEARCHED_KEYS: u64 = 200_000;
-const LONGEST_SEARCH: Duration = Duration::from_secs(5);
+const MAX_SCANNED_KEYS: u64 = 200_000;
+const MAX_SCAN_TIME: Duration = Duration::from_secs(5);
 
 pub(crate) async fn read(db: &Database, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
     let read = db.script(SCRIPT, group).arg(("read", prefix));
     let (now, timeline, rows): (_, String, Vec<(String, String)>) = db.call(&read, "read the checkpoints").await?;
     db.pool.note_timeline(&timeline);
     // An idle consumer begins no transactions, but keeps reading these rows.
-    db.watch_evictions().await;
+    db.poll_evictions().await;
     Ok(CheckpointRows::new(rows, record::time(now), timeline))
 }
 
@@ -40,10 +40,10 @@ pub(crate) async fn redate(db: &Database, key: &Key, expected: SystemTime, new: 
 }
 
 /// Returns whether the group has a record without a pending message.
-pub(crate) async fn finds_processed(db: &Database, group: &ConsumerGroup) -> Result<bool> {
+pub(crate) async fn has_processed_messages(db: &Database, group: &ConsumerGroup) -> Result<bool> {
     let start = Instant::now();
     let mut scan = Scan::starting_with(db, &db.keys.prefix).await?;
-    for _ in 0..SEARCHED_KEYS / scan.step {
+    for _ in 0..MAX_SCANNED_KEYS / scan.page_size {
         let Some(names) = scan.next().await? else {
             return Ok(false);
         };
@@ -57,7 +57,7 @@ pub(crate) async fn finds_processed(db: &Database, group: &ConsumerGroup) -> Res
                 return Ok(true);
             }
         }
-        if start.elapsed() > LONGEST_SEARCH {
+        if start.elapsed() > MAX_SCAN_TIME {
             break;
         }
     }

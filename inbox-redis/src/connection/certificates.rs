@@ -41,7 +41,7 @@ pub(super) fn load(
 /// Returns `server` with these certificates.
 pub(super) fn apply(certificates: &TlsCertificates, server: ConnectionInfo) -> Result<ConnectionInfo> {
     let client = Client::build_with_tls(server, certificates.clone());
-    let client = client.map_err(|error| crate::error::of_command("use the certificates", error))?;
+    let client = client.map_err(|error| crate::error::command_error("use the certificates", error))?;
     Ok(client.get_connection_info().clone())
 }
 

@@ -8,9 +8,9 @@ use inbox_core::{ConsumerGroup, Key, Result};
 use parking_lot::{Mutex, RwLock};
 use redis::{Cmd, FromRedisValue, cmd};
 
-use super::eviction::EvictionWatch;
+use super::eviction::EvictionMonitor;
 use super::{Connection, Pool, Purpose};
-use crate::schema::{Call, Keys, OldKeys, Script};
+use crate::schema::{Keys, OldKeys, Script, ScriptCall};
 
 pub(crate) struct Database {
     pub(crate) pool: Arc<Pool>,
@@ -18,17 +18,17 @@ pub(crate) struct Database {
     /// `None` if schema version 1 could not have this prefix.
     pub(crate) v1_keys: Option<OldKeys>,
     /// `None` until the stored version has been read and accepted.
-    pub(crate) look_up: Mutex<Option<LookUp>>,
+    pub(crate) record_lookup: Mutex<Option<RecordLookup>>,
     /// The retention of the builder.
     pub(crate) retention: Duration,
     /// The retentions that consumers have asked for. None is shorter than that of the builder.
     group_retentions: RwLock<HashMap<ConsumerGroup, Duration>>,
-    evictions: Mutex<EvictionWatch>,
+    evictions: Mutex<EvictionMonitor>,
 }
 
 /// Where a record can be.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum LookUp {
+pub(crate) enum RecordLookup {
     CurrentKey,
     BothKeys,
 }
@@ -39,7 +39,7 @@ impl Database {
             pool: Arc::new(pool),
             v1_keys: OldKeys::of(&keys.prefix),
             keys,
-            look_up: Mutex::default(),
+            record_lookup: Mutex::default(),
             retention,
             group_retentions: RwLock::default(),
             evictions: Mutex::default(),
@@ -48,7 +48,7 @@ impl Database {
 
     /// Returns a connection for commands outside of a transaction.
     pub(crate) async fn connection(&self) -> Result<Connection> {
-        Connection::open_in_turn(&self.pool, &self.pool.requests, Purpose::Commands).await
+        Connection::open_limited(&self.pool, &self.pool.requests, Purpose::Commands).await
     }
 
     /// Runs one command outside of a transaction.
@@ -57,17 +57,21 @@ impl Database {
     }
 
     /// Runs one script outside of a transaction.
-    pub(crate) async fn call<T: FromRedisValue>(&self, call: &Call, what: &str) -> Result<T> {
+    pub(crate) async fn call<T: FromRedisValue>(&self, call: &ScriptCall, what: &str) -> Result<T> {
         self.connection().await?.call(None, call, what).await
     }
 
     /// Starts a call with the arguments that all scripts have.
-    pub(crate) fn script(&self, script: &'static Script, group: &ConsumerGroup) -> Call {
-        Call::new(script, &self.keys.absent).arg((&self.keys.prefix, group.as_str(), self.retention_millis(group)))
+    pub(crate) fn script(&self, script: &'static Script, group: &ConsumerGroup) -> ScriptCall {
+        ScriptCall::new(script, &self.keys.absent).arg((
+            &self.keys.prefix,
+            group.as_str(),
+            self.retention_millis(group),
+        ))
     }
 
     /// Starts a call of a script for one message.
-    pub(crate) fn script_for(&self, script: &'static Script, key: &Key) -> Call {
+    pub(crate) fn script_for(&self, script: &'static Script, key: &Key) -> ScriptCall {
         self.script(script, key.group()).arg(key.id().to_string())
     }
 
@@ -85,10 +89,10 @@ impl Database {
 
     /// Asks the server about evictions, if that is due. It never fails: `check` reports a user who may not ask, and the caller's
     /// next command an outage.
-    pub(crate) async fn watch_evictions(&self) {
-        let is_due = self.evictions.lock().take_turn();
+    pub(crate) async fn poll_evictions(&self) {
+        let is_due = self.evictions.lock().try_start_poll();
         if is_due && let Ok(info) = Box::pin(self.run(&cmd("INFO"), "look for evictions")).await {
-            self.evictions.lock().look(&info, &self.keys.prefix);
+            self.evictions.lock().observe(&info, &self.keys.prefix);
         }
     }
 

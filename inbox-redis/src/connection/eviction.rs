@@ -1,4 +1,4 @@
-//! [`EvictionWatch`]: says in the log when the server may delete records to free memory, and when it has deleted keys.
+//! [`EvictionMonitor`]: says in the log when the server may delete records to free memory, and when it has deleted keys.
 //!
 //! Nothing else shows that, because a claim cannot tell an evicted record from one that never existed.
 
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use redis::InfoDict;
 
 /// The time between two looks at a server that can evict keys.
-const LOOK_INTERVAL_AT_RISK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL_AT_RISK: Duration = Duration::from_secs(1);
 
 /// The time until the next look at any other server, and after evictions were logged.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the server's `maxmemory-policy`, unless it is known to evict nothing. It is empty if the server hides it.
 pub(crate) fn unsafe_policy(info: &InfoDict) -> Option<String> {
@@ -19,8 +19,8 @@ pub(crate) fn unsafe_policy(info: &InfoDict) -> Option<String> {
 }
 
 #[derive(Default)]
-pub(super) struct EvictionWatch {
-    next_look: Option<Instant>,
+pub(super) struct EvictionMonitor {
+    next_poll: Option<Instant>,
     last: Option<MemoryInfo>,
 }
 
@@ -31,19 +31,19 @@ struct MemoryInfo {
     unsafe_policy: Option<String>,
 }
 
-impl EvictionWatch {
-    /// Returns `true` to one caller when it is time to [look](Self::look).
-    pub(crate) fn take_turn(&mut self) -> bool {
+impl EvictionMonitor {
+    /// Returns `true` to one caller when it is time to [look](Self::observe).
+    pub(crate) fn try_start_poll(&mut self) -> bool {
         let now = Instant::now();
-        let is_due = self.next_look.is_none_or(|next| next <= now);
+        let is_due = self.next_poll.is_none_or(|next| next <= now);
         if is_due {
-            self.next_look = Some(now + LOOK_INTERVAL);
+            self.next_poll = Some(now + POLL_INTERVAL);
         }
         is_due
     }
 
     /// Logs what has changed since the last look.
-    pub(crate) fn look(&mut self, info: &InfoDict, prefix: &str) {
+    pub(crate) fn observe(&mut self, info: &InfoDict, prefix: &str) {
         let memory = MemoryInfo {
             run_id: info.get("run_id"),
             evicted_keys: info.get("evicted_keys").unwrap_or(0),
@@ -68,7 +68,7 @@ impl EvictionWatch {
                  and raise maxmemory"
             );
         } else if memory.unsafe_policy.is_some() {
-            self.next_look = Some(Instant::now() + LOOK_INTERVAL_AT_RISK);
+            self.next_poll = Some(Instant::now() + POLL_INTERVAL_AT_RISK);
         }
         self.last = Some(memory);
     }

@@ -20,7 +20,7 @@ use super::credentials::Credentials;
 use super::sentinel;
 use super::servers::{Servers, Topology};
 use crate::error::timed_out;
-use crate::schema::is_among;
+use crate::schema::is_slot_in;
 
 pub(crate) struct Locator {
     servers: Servers,
@@ -36,7 +36,7 @@ pub(crate) struct Locator {
 impl Locator {
     pub(super) fn new(servers: &Servers, credentials: Option<Credentials>, slot: Slot, timeout: Duration) -> Self {
         #[cfg(feature = "tls")]
-        provide_cryptography(servers);
+        install_crypto_provider(servers);
         Self {
             servers: servers.clone(),
             credentials,
@@ -78,24 +78,24 @@ impl Locator {
 
     /// Returns the current settings for a connection to the primary, or to any node of a cluster.
     async fn login(&self) -> RedisResult<RedisConnectionInfo> {
-        let of_url = match &self.servers.topology {
+        let from_url = match &self.servers.topology {
             Topology::Sentinel { primary, .. } => primary.clone(),
             Topology::Single | Topology::Cluster => self.servers.addresses[0].redis_settings().clone(),
         };
         match &self.credentials {
-            Some(credentials) => credentials.apply(of_url).await,
-            None => Ok(of_url),
+            Some(credentials) => credentials.apply(from_url).await,
+            None => Ok(from_url),
         }
     }
 
-    fn next_turn(&self) -> Vec<ConnectionInfo> {
+    fn rotate_nodes(&self) -> Vec<ConnectionInfo> {
         let mut known = self.known.lock();
         known.rotate_left(1);
         known.iter().cloned().collect()
     }
 
     async fn ask_sentinels(&self, name: &str, login: &RedisConnectionInfo) -> RedisResult<ConnectionInfo> {
-        let mut sentinels = sentinel::client(&self.servers, &self.next_turn(), name, login)?;
+        let mut sentinels = sentinel::client(&self.servers, &self.rotate_nodes(), name, login)?;
         loop {
             match sentinels.async_get_client().await {
                 // The driver waits only half a second for an answer. The caller has the real time limit.
@@ -107,7 +107,7 @@ impl Locator {
 
     async fn ask_nodes(&self, login: &RedisConnectionInfo) -> RedisResult<ConnectionInfo> {
         let mut last_error = timed_out();
-        for node in self.next_turn() {
+        for node in self.rotate_nodes() {
             let node = node.set_redis_settings(login.clone());
             // A silent node must leave time to ask others.
             match timeout(self.timeout / 4, self.ask_node(&node)).await {
@@ -128,7 +128,7 @@ impl Locator {
             let [first, last, owners @ ..] = &range[..] else {
                 continue;
             };
-            if is_among(self.slot, from_redis_value_ref(first)?..=from_redis_value_ref(last)?) {
+            if is_slot_in(self.slot, from_redis_value_ref(first)?..=from_redis_value_ref(last)?) {
                 primary = owners.first().and_then(|owner| address(owner, node));
             }
             members.extend(owners.iter().filter_map(|owner| address(owner, node)));
@@ -136,12 +136,12 @@ impl Locator {
         let cluster_down = redis::ErrorKind::Server(ServerErrorKind::ClusterDown);
         let primary =
             primary.ok_or_else(|| RedisError::from((cluster_down, "no node serves the inbox's hash slot")))?;
-        self.remember(members);
+        self.update_known_nodes(members);
         Ok(primary)
     }
 
     /// Replaces the known nodes, and keeps their turns.
-    fn remember(&self, members: Vec<ConnectionInfo>) {
+    fn update_known_nodes(&self, members: Vec<ConnectionInfo>) {
         let mut known = self.known.lock();
         known.retain(|node| members.iter().any(|member| member.addr() == node.addr()));
         for member in members {
@@ -155,7 +155,7 @@ impl Locator {
 /// The driver uses the process's default provider of rustls, and panics if there is none. rustls chooses one by itself only
 /// if it is built with exactly one.
 #[cfg(feature = "tls")]
-fn provide_cryptography(servers: &Servers) {
+fn install_crypto_provider(servers: &Servers) {
     let uses_tls = |server: &ConnectionInfo| matches!(server.addr(), ConnectionAddr::TcpTls { .. });
     if servers.addresses.iter().any(uses_tls) {
         // This fails if the application has installed its own, which then stays.

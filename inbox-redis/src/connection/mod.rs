@@ -5,13 +5,13 @@ mod certificates;
 mod credentials;
 mod database;
 mod eviction;
+mod limiter;
 mod locator;
 mod pool;
 mod scan;
 mod sentinel;
 mod servers;
 mod socket;
-mod turns;
 pub(crate) mod version;
 
 use std::sync::Arc;
@@ -26,18 +26,18 @@ use redis::{
 use tokio::sync::OwnedSemaphorePermit;
 
 pub(crate) use self::credentials::Credentials;
-pub(crate) use self::database::{Database, LookUp};
+pub(crate) use self::database::{Database, RecordLookup};
 pub(crate) use self::eviction::unsafe_policy;
+use self::limiter::ConnectionLimiter;
 pub(crate) use self::pool::Pool;
 pub(crate) use self::scan::Scan;
 pub use self::servers::Servers;
 use self::socket::Socket;
-use self::turns::Turns;
-use crate::error::{self, Refusal, server_error};
-use crate::schema::Call;
+use crate::error::{self, Rejection, server_error};
+use crate::schema::ScriptCall;
 
 /// How often to ask whether a hash slot has arrived at its new node.
-const SLOT_POLL: Duration = Duration::from_millis(20);
+const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A connection that follows failovers and moved slots **only until its first reply**. After that, it stays with its
 /// socket or fails, because watched keys, the cursor of a scan and `WAIT` mean nothing on another one.
@@ -49,7 +49,7 @@ pub(crate) struct Connection {
     pool: Arc<Pool>,
     /// The error of the last [`send`](Self::send), if it was temporary.
     pub(crate) outage: Option<Error>,
-    turn: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -68,20 +68,23 @@ pub(crate) enum Purpose {
     Commands,
     Transaction,
     /// A transaction whose socket never enters the pool, such as the application's own.
-    Once,
+    Unpooled,
 }
 
 impl Connection {
-    pub(crate) async fn open_in_turn(pool: &Arc<Pool>, turns: &Turns, purpose: Purpose) -> Result<Self> {
-        let turn = turns.take(pool.timeout).await?;
+    pub(crate) async fn open_limited(pool: &Arc<Pool>, limiter: &ConnectionLimiter, purpose: Purpose) -> Result<Self> {
+        let permit = limiter.acquire(pool.timeout).await?;
         let mut connection = Self::open(pool, purpose).await?;
-        connection.turn = turn;
+        connection.permit = permit;
         Ok(connection)
     }
 
     /// The caller limits the number of these connections.
     pub(crate) async fn open(pool: &Arc<Pool>, purpose: Purpose) -> Result<Self> {
-        let socket = pool.take().await.map_err(|error| error::of_command("connect", error))?;
+        let socket = pool
+            .take()
+            .await
+            .map_err(|error| error::command_error("connect", error))?;
         Ok(Self::new(pool, socket, State::Free, purpose))
     }
 
@@ -90,7 +93,7 @@ impl Connection {
             pool,
             Socket::new(driver, Instant::now().into()),
             State::Bound,
-            Purpose::Once,
+            Purpose::Unpooled,
         )
     }
 
@@ -101,7 +104,7 @@ impl Connection {
             purpose,
             pool: Arc::clone(pool),
             outage: None,
-            turn: None,
+            permit: None,
         }
     }
 
@@ -116,12 +119,12 @@ impl Connection {
     }
 
     /// Keeps the socket from entering the pool.
-    pub(crate) const fn retire(&mut self) {
-        self.purpose = Purpose::Once;
+    pub(crate) const fn prevent_reuse(&mut self) {
+        self.purpose = Purpose::Unpooled;
     }
 
     /// Closes the socket, and the idle ones, which lead to the same server.
-    pub(crate) fn leave_server(&mut self) {
+    pub(crate) fn drop_all_sockets(&mut self) {
         self.socket = None;
         self.pool.idle.lock().clear();
     }
@@ -133,7 +136,12 @@ impl Connection {
     }
 
     /// Runs a script. The command `before` travels in the same round trip.
-    pub(crate) async fn call<T: FromRedisValue>(&mut self, before: Option<Cmd>, call: &Call, what: &str) -> Result<T> {
+    pub(crate) async fn call<T: FromRedisValue>(
+        &mut self,
+        before: Option<Cmd>,
+        call: &ScriptCall,
+        what: &str,
+    ) -> Result<T> {
         let commands = |script| pipeline(before.clone().into_iter().chain([script]));
         let mut replies = self.send::<Vec<Reply>>(&commands(call.by_hash()), what).await;
         let code = replies.as_ref().err().and_then(error::code_of);
@@ -141,12 +149,12 @@ impl Connection {
         if matches!(code, Some(error::NO_SCRIPT | error::NO_PERMISSION)) {
             replies = self.send(&commands(call.with_text()), what).await;
         }
-        from_redis_value(replies?.pop().unwrap_or(Reply::Nil)).map_err(|error| error::of_command(what, error.into()))
+        from_redis_value(replies?.pop().unwrap_or(Reply::Nil)).map_err(|error| error::command_error(what, error.into()))
     }
 
     /// Sends commands and returns their replies. The commands may be sent more than once, so this must be safe.
     pub(crate) async fn send<T: FromRedisValue>(&mut self, commands: &Pipeline, what: &str) -> Result<T> {
-        let failed = |error| error::of_command(what, error);
+        let failed = |error| error::command_error(what, error);
         let replies = self.try_send(commands).await.and_then(|replies| {
             let error = replies.iter().find_map(|reply| self.error_in(reply));
             error.map_or(Ok(replies), Err)
@@ -162,22 +170,22 @@ impl Connection {
         let mut is_new_socket = false;
         let mut first_redirect = None;
         loop {
-            let mut replies = self.exchange(commands, Duration::ZERO).await;
+            let mut replies = self.send_once(commands, Duration::ZERO).await;
             if let Some(error) = replies.as_deref().ok().and_then(unknown_error)
-                && Box::pin(self.refuses_everything()).await
+                && Box::pin(self.rejects_all_commands()).await
             {
-                self.leave_server();
-                replies = Err(error::of_connection(error));
+                self.drop_all_sockets();
+                replies = Err(error::into_connection_error(error));
             }
-            match replies.as_deref().map(|replies| self.refusal(replies)) {
+            match replies.as_deref().map(|replies| self.rejection(replies)) {
                 // An idle socket may have broken long ago.
                 Err(error) if is_free && !is_new_socket && error.is_io_error() => {}
                 // Following `ASK` is of no use: a transaction needs all keys of the slot on one node.
-                Ok(Some(Refusal::SlotMoved | Refusal::SlotMoving)) if is_free => {
+                Ok(Some(Rejection::SlotMoved | Rejection::SlotMoving)) if is_free => {
                     if first_redirect.get_or_insert_with(Instant::now).elapsed() > self.pool.timeout {
                         return replies;
                     }
-                    tokio::time::sleep(SLOT_POLL).await;
+                    tokio::time::sleep(SLOT_POLL_INTERVAL).await;
                 }
                 _ => return replies,
             }
@@ -190,14 +198,14 @@ impl Connection {
 
     /// Tells the error of a proxy from that of a command, because both can have any code. Proxies answer `PING`
     /// themselves.
-    async fn refuses_everything(&mut self) -> bool {
+    async fn rejects_all_commands(&mut self) -> bool {
         let harmless = pipeline([cmd("GET").arg(&self.pool.absent_key).take()]);
-        let replies = self.exchange(&harmless, Duration::ZERO).await;
+        let replies = self.send_once(&harmless, Duration::ZERO).await;
         replies.map_or(true, |replies| unknown_error(&replies).is_some())
     }
 
     /// Sends commands exactly once. The server may block for `extra_time` before the usual timeout starts.
-    pub(crate) async fn exchange(&mut self, commands: &Pipeline, extra_time: Duration) -> RedisResult<Vec<Reply>> {
+    pub(crate) async fn send_once(&mut self, commands: &Pipeline, extra_time: Duration) -> RedisResult<Vec<Reply>> {
         let Some(socket) = &mut self.socket else {
             return Err((redis::ErrorKind::Io, "the connection broke earlier").into());
         };
@@ -205,15 +213,15 @@ impl Connection {
         let timeout = self.pool.timeout.saturating_add(extra_time);
         let replies = socket.request(commands, timeout).await;
         self.state = State::Bound;
-        match replies.as_deref().map(|replies| self.refusal(replies)) {
+        match replies.as_deref().map(|replies| self.rejection(replies)) {
             // Only a new connection gets new credentials.
-            Ok(None) if replies.as_deref().is_ok_and(is_logged_out) => {}
-            Ok(None | Some(Refusal::SlotMoving | Refusal::Overloaded)) => return replies,
-            Ok(Some(Refusal::SlotMoved)) => self.pool.locator.note_cluster(),
-            Ok(Some(Refusal::NotPrimary)) => self.pool.pause(),
+            Ok(None) if replies.as_deref().is_ok_and(has_auth_error) => {}
+            Ok(None | Some(Rejection::SlotMoving | Rejection::Overloaded)) => return replies,
+            Ok(Some(Rejection::SlotMoved)) => self.pool.locator.note_cluster(),
+            Ok(Some(Rejection::NotPrimary)) => self.pool.delay_reconnect(),
             Err(_) => {}
         }
-        self.leave_server();
+        self.drop_all_sockets();
         replies
     }
 
@@ -229,8 +237,8 @@ impl Connection {
         }
     }
 
-    fn refusal(&self, replies: &[Reply]) -> Option<Refusal> {
-        replies.iter().find_map(|reply| Refusal::of(&self.error_in(reply)?))
+    fn rejection(&self, replies: &[Reply]) -> Option<Rejection> {
+        replies.iter().find_map(|reply| Rejection::of(&self.error_in(reply)?))
     }
 }
 
@@ -240,7 +248,7 @@ impl Drop for Connection {
         let is_reusable = match self.purpose {
             Purpose::Commands => self.state != State::Interrupted,
             Purpose::Transaction => self.state == State::Free,
-            Purpose::Once => false,
+            Purpose::Unpooled => false,
         };
         if is_reusable && let Some(socket) = self.socket.take() {
             self.pool.put_back(socket);
@@ -248,9 +256,9 @@ impl Drop for Connection {
     }
 }
 
-fn is_logged_out(replies: &[Reply]) -> bool {
+fn has_auth_error(replies: &[Reply]) -> bool {
     let mut errors = replies.iter().filter_map(server_error);
-    errors.any(|error| error::needs_login(&error))
+    errors.any(|error| error::is_auth_error(&error))
 }
 
 fn unknown_error(replies: &[Reply]) -> Option<RedisError> {

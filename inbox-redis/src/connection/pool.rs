@@ -10,15 +10,15 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::credentials::Credentials;
+use super::limiter::ConnectionLimiter;
 use super::locator::Locator;
 use super::servers::Servers;
 use super::socket::Socket;
-use super::turns::Turns;
 use crate::error;
 use crate::schema::Keys;
 
 /// The pause before a new connection if the last one led to a server that is not the primary.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(200);
+const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
 /// The time between two looks for sockets that were not used since the last one.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -41,9 +41,9 @@ pub(crate) struct Pool {
     /// These watch no keys. The last was used most recently.
     pub(super) idle: Arc<Mutex<Vec<Socket>>>,
     sweeper: Mutex<Option<JoinHandle<()>>>,
-    pub(crate) requests: Turns,
-    pub(crate) renewals: Turns,
-    pub(super) scans: Turns,
+    pub(crate) requests: ConnectionLimiter,
+    pub(crate) renewals: ConnectionLimiter,
+    pub(super) scans: ConnectionLimiter,
     connect_after: Mutex<Instant>,
     /// The last timeline that a server has reported, and the time at which it replaced another one.
     timeline: Mutex<(String, Option<Instant>)>,
@@ -57,9 +57,9 @@ impl Pool {
             absent_key: keys.absent.clone(),
             idle: Arc::default(),
             sweeper: Mutex::default(),
-            requests: Turns::new(),
-            renewals: Turns::new(),
-            scans: Turns::new(),
+            requests: ConnectionLimiter::new(),
+            renewals: ConnectionLimiter::new(),
+            scans: ConnectionLimiter::new(),
             connect_after: Mutex::new(Instant::now()),
             timeline: Mutex::default(),
         }
@@ -83,14 +83,14 @@ impl Pool {
         // This future is large and rare. Without the box, every transaction would copy it.
         // The box also hides its type, which on Windows exceeds the compiler's recursion limit in the callers.
         let driver = self.locator.connect().boxed().await;
-        Ok(Socket::new(driver.map_err(error::of_connection)?, opened))
+        Ok(Socket::new(driver.map_err(error::into_connection_error)?, opened))
     }
 
     /// Also replaces a sweeper whose runtime has ended.
     fn start_sweeper(&self) {
         let mut sweeper = self.sweeper.lock();
         if sweeper.as_ref().is_none_or(JoinHandle::is_finished) {
-            *sweeper = Some(tokio::spawn(keep_sweeping(Arc::downgrade(&self.idle))));
+            *sweeper = Some(tokio::spawn(sweep_idle_sockets(Arc::downgrade(&self.idle))));
         }
     }
 
@@ -107,23 +107,23 @@ impl Pool {
 
     pub(super) fn put_back(&self, socket: Socket) {
         let (_, changed) = &*self.timeline.lock();
-        if socket.most_bytes <= HUGE_BUFFERS && changed.is_none_or(|changed| changed <= socket.opened) {
+        if socket.peak_bytes <= HUGE_BUFFERS && changed.is_none_or(|changed| changed <= socket.opened) {
             self.idle.lock().push(socket);
         }
     }
 
-    pub(super) fn pause(&self) {
-        *self.connect_after.lock() = Instant::now() + RECONNECT_PAUSE;
+    pub(super) fn delay_reconnect(&self) {
+        *self.connect_after.lock() = Instant::now() + RECONNECT_DELAY;
     }
 }
 
 /// Closes the sockets that a burst has left behind, until the pool is dropped.
-async fn keep_sweeping(idle: Weak<Mutex<Vec<Socket>>>) {
+async fn sweep_idle_sockets(idle: Weak<Mutex<Vec<Socket>>>) {
     loop {
         sleep(SWEEP_INTERVAL).await;
         let Some(idle) = idle.upgrade() else { return };
         let mut idle = idle.lock();
-        idle.retain(|socket| socket.most_bytes <= LARGE_BUFFERS);
+        idle.retain(|socket| socket.peak_bytes <= LARGE_BUFFERS);
         let spare = idle.iter().take(idle.len().saturating_sub(MIN_IDLE));
         let unused = spare
             .take_while(|socket| socket.used.elapsed() >= SWEEP_INTERVAL)

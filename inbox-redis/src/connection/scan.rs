@@ -9,7 +9,7 @@ use super::{Connection, Database, Purpose, pipeline};
 use crate::schema::record;
 
 /// The usual step, which blocks the server for about a millisecond.
-const STEP: u64 = 500;
+const PAGE_SIZE: u64 = 500;
 
 /// Returns each key that exists during the whole scan at least once. Fails if the keys move to another server.
 pub(crate) struct Scan<'a> {
@@ -18,7 +18,7 @@ pub(crate) struct Scan<'a> {
     pub(crate) connection: Connection,
     pattern: String,
     /// The number of keys that one step looks at.
-    pub(crate) step: u64,
+    pub(crate) page_size: u64,
     /// `None` after the last step.
     cursor: Option<u64>,
 }
@@ -28,9 +28,9 @@ impl<'a> Scan<'a> {
         let literal = start.chars().flat_map(|character| ['\\', character]);
         Ok(Self {
             db,
-            connection: Connection::open_in_turn(&db.pool, &db.pool.scans, Purpose::Commands).await?,
+            connection: Connection::open_limited(&db.pool, &db.pool.scans, Purpose::Commands).await?,
             pattern: literal.chain(['*']).collect(),
-            step: STEP,
+            page_size: PAGE_SIZE,
             cursor: Some(0),
         })
     }
@@ -38,8 +38,8 @@ impl<'a> Scan<'a> {
     /// Returns the keys of the next step, which may be none, or `None` at the end.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<String>>> {
         let Some(cursor) = self.cursor else { return Ok(None) };
-        let step = (cursor, "MATCH", &self.pattern, "COUNT", self.step);
-        let commands = pipeline([cmd("SCAN").arg(step).take(), Cmd::get(&self.db.keys.absent)]);
+        let arguments = (cursor, "MATCH", &self.pattern, "COUNT", self.page_size);
+        let commands = pipeline([cmd("SCAN").arg(arguments).take(), Cmd::get(&self.db.keys.absent)]);
         let ((next, keys), _): ((u64, Vec<Vec<u8>>), Reply) = self.connection.send(&commands, "list keys").await?;
         self.cursor = (next != 0).then_some(next);
         let names = keys.iter().map(|key| String::from_utf8_lossy(key).into());

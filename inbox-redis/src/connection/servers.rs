@@ -239,7 +239,7 @@ impl<'a> Parts<'a> {
 fn connection_info(address: impl IntoConnectionInfo) -> Result<ConnectionInfo> {
     address
         .into_connection_info()
-        .map_err(|error| error::of_command("read the URL", error))
+        .map_err(|error| error::command_error("read the URL", error))
 }
 
 fn invalid(why: impl fmt::Display) -> Error {

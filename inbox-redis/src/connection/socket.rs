@@ -21,7 +21,7 @@ pub(super) struct Socket {
     /// When its last request began.
     pub(super) used: Instant,
     /// The size of its largest request with the replies.
-    pub(super) most_bytes: usize,
+    pub(super) peak_bytes: usize,
 }
 
 impl Socket {
@@ -32,7 +32,7 @@ impl Socket {
             timer,
             opened,
             used: opened,
-            most_bytes: 0,
+            peak_bytes: 0,
         }
     }
 
@@ -47,14 +47,14 @@ impl Socket {
             Poll::Pending => self.timer.as_mut().poll(context).map(|()| Err(timed_out())),
             // For example, a load balancer answers in HTTP.
             Poll::Ready(Err(error)) if error.kind() == redis::ErrorKind::Parse => {
-                Poll::Ready(Err(error::of_connection(error)))
+                Poll::Ready(Err(error::into_connection_error(error)))
             }
             ready @ Poll::Ready(_) => ready,
         })
         .await?;
         let sent: usize = commands.cmd_iter().map(size_of_command).sum();
         let received: usize = replies.iter().map(size_of_reply).sum();
-        self.most_bytes = self.most_bytes.max(sent + received);
+        self.peak_bytes = self.peak_bytes.max(sent + received);
         Ok(replies)
     }
 }

@@ -6,18 +6,21 @@
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, SchemaVersion};
 use redis::cmd;
 
-use super::{Database, LookUp};
+use super::{Database, RecordLookup};
 use crate::schema::OldKeys;
 
 impl Database {
     /// Returns the old keys if a look-up must read them too. Fails if this store must not use the data.
     pub(crate) async fn old_keys(&self) -> Result<Option<&OldKeys>> {
-        let known = *self.look_up.lock();
-        let look_up = match known {
-            Some(look_up) => look_up,
+        let known = *self.record_lookup.lock();
+        let record_lookup = match known {
+            Some(record_lookup) => record_lookup,
             None => Box::pin(self.refresh_version()).await?,
         };
-        Ok(self.v1_keys.as_ref().filter(|_| look_up == LookUp::BothKeys))
+        Ok(self
+            .v1_keys
+            .as_ref()
+            .filter(|_| record_lookup == RecordLookup::BothKeys))
     }
 
     pub(crate) async fn old_record(&self, key: &Key) -> Result<Option<String>> {
@@ -26,32 +29,32 @@ impl Database {
     }
 
     /// Reads the stored version again.
-    pub(crate) async fn refresh_version(&self) -> Result<LookUp> {
-        let look_up = match (accepted_version(self).await?, &self.v1_keys) {
+    pub(crate) async fn refresh_version(&self) -> Result<RecordLookup> {
+        let record_lookup = match (accepted_version(self).await?, &self.v1_keys) {
             (None, Some(old)) => {
                 let any = old.record(&ConsumerGroup::new("check")?, MessageId::new("check")?);
                 match self.run(cmd("MGET").arg(any), "look up an old record").await {
-                    Ok(()) => LookUp::BothKeys,
+                    Ok(()) => RecordLookup::BothKeys,
                     // This user cannot have written such keys. If another one has, the survey fails.
-                    Err(error) if error.kind() == ErrorKind::Denied => LookUp::CurrentKey,
+                    Err(error) if error.kind() == ErrorKind::Denied => RecordLookup::CurrentKey,
                     Err(error) => return Err(error),
                 }
             }
-            _ => LookUp::CurrentKey,
+            _ => RecordLookup::CurrentKey,
         };
-        *self.look_up.lock() = Some(look_up);
-        Ok(look_up)
+        *self.record_lookup.lock() = Some(record_lookup);
+        Ok(record_lookup)
     }
 }
 
 /// The contents of the hash `PREFIX:schema`.
-pub(crate) struct Stored {
+pub(crate) struct StoredSchema {
     pub(crate) version: Option<SchemaVersion>,
     /// Set if the records are in shards, which have their own prefixes.
     pub(crate) shards: Option<u16>,
 }
 
-impl Stored {
+impl StoredSchema {
     pub(crate) async fn read(db: &Database) -> Result<Self> {
         let read = cmd("HMGET").arg((&db.keys.schema, "version", "shards")).take();
         let (version, shards): (Option<u32>, _) = db.run(&read, "read the schema version").await?;
@@ -62,7 +65,7 @@ impl Stored {
 
 /// Returns the stored version, if a store without shards may use the data.
 pub(crate) async fn accepted_version(db: &Database) -> Result<Option<SchemaVersion>> {
-    let Stored { version, shards } = Stored::read(db).await?;
+    let StoredSchema { version, shards } = StoredSchema::read(db).await?;
     require_shards(db, shards.unwrap_or(1), 1)?;
     version.map_or(Ok(()), SchemaVersion::require_known)?;
     Ok(version)

@@ -8,21 +8,21 @@ use inbox_core::{ConsumerGroup, Result};
 use parking_lot::Mutex;
 
 use crate::connection::{Connection, Database};
-use crate::schema::{Call, lua};
+use crate::schema::{ScriptCall, lua};
 use crate::transaction::{Guards, WaitFor};
 
 /// Keeps the calls that undo unconfirmed leases, until the replicas have them too. The next primary may have got a
 /// lease, but not its undo.
 #[derive(Default)]
 pub(crate) struct Confirmations {
-    undos: Mutex<Vec<Arc<Call>>>,
+    undos: Mutex<Vec<Arc<ScriptCall>>>,
 }
 
 /// Completes the message "could not ..".
 const UNDO: &str = "undo leases that the replicas have not confirmed";
 
 /// Starts the call that undoes leases.
-pub(super) fn undo_leases(db: &Database, group: &ConsumerGroup) -> Call {
+pub(super) fn undo_leases(db: &Database, group: &ConsumerGroup) -> ScriptCall {
     db.script(lua!("undo_leases"), group).arg(&db.keys.probe)
 }
 
@@ -33,7 +33,7 @@ impl Confirmations {
         db: &Database,
         wait_for: WaitFor,
         mut connection: Connection,
-        undo: Call,
+        undo: ScriptCall,
     ) -> Result<()> {
         let Err(error) = wait_for.wait(&mut connection, None).await else {
             return Ok(());

@@ -10,7 +10,7 @@ use crate::schema::{lua, record};
 use crate::transaction::{NewRecord, RedisTx};
 
 /// The most messages for one round trip, because the server does nothing else while it watches their keys.
-const STEP: usize = 500;
+const CHUNK_SIZE: usize = 500;
 
 /// The most new messages in a transaction. Each has two keys to watch, and the time for that grows with the square of their
 /// number: see [`MAX_CLAIMS`](crate::claim::MAX_CLAIMS).
@@ -70,13 +70,13 @@ impl PendingStore {
         }
 
         let retention_millis = self.db.retention_millis(group);
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         let mut records = Vec::new();
         let mut new = Vec::new();
         for &(pending, delay) in messages {
             let key = self.db.keys.record(group, pending.message.id);
             let own = tx.records.iter().find(|record| record.key == key);
-            answers.push(match (found.get(&pending.message.id), own) {
+            results.push(match (found.get(&pending.message.id), own) {
                 (Some(Found::Record(value)), _) | (_, Some(NewRecord { value, .. })) => {
                     Enqueued::duplicate_of(pending, record::read(&key, value)?)
                 }
@@ -97,7 +97,7 @@ impl PendingStore {
         tx.enqueued += new.len();
         tx.records.extend(records);
         self.park_at_commit(tx, &new);
-        Ok(answers)
+        Ok(results)
     }
 
     /// Looks up records and leases. If it `watches` them, the commit fails after any of them has changed.
@@ -111,17 +111,17 @@ impl PendingStore {
         let keys = &self.db.keys;
         let old_keys = self.db.old_keys().await?;
         let mut found = HashMap::with_capacity(ids.len());
-        for step in ids.chunks(STEP) {
+        for chunk in ids.chunks(CHUNK_SIZE) {
             let names = |id: &MessageId| [keys.record(group, *id), keys.pending(group, *id)];
-            let names: Vec<String> = step.iter().filter(|_| watches).flat_map(names).collect();
+            let names: Vec<String> = chunk.iter().filter(|_| watches).flat_map(names).collect();
             let watch = watches.then(|| self.guards.watch_command(&names));
             let old_key = |id| old_keys.as_ref().map(|old| old.record(group, id)).unwrap_or_default();
             let find = self.db.script(lua!("find_ids"), group).arg(watches);
-            let find = find.args(step.iter().map(|id| (id.to_string(), old_key(*id))));
+            let find = find.args(chunk.iter().map(|id| (id.to_string(), old_key(*id))));
             let reply = tx.connection.call(watch, &find, "look up the ids of new messages");
             let (now, rows): (_, Vec<(Option<String>, bool)>) = reply.await?;
             let now = record::time(now);
-            found.extend(step.iter().copied().zip(rows.into_iter().map(|row| match row {
+            found.extend(chunk.iter().copied().zip(rows.into_iter().map(|row| match row {
                 (Some(record), _) => Found::Record(record),
                 (None, true) => Found::Lease,
                 (None, false) => Found::Nothing(now),

@@ -25,7 +25,7 @@ use crate::schema::lua;
 const LISTEN: &str = "listen for new messages";
 
 /// The shortest silence after which a listener tests its connection.
-const MIN_SILENCE: Duration = Duration::from_secs(1);
+const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The listeners of each channel.
 type Channels = Mutex<HashMap<String, watch::Sender<()>>>;
@@ -50,7 +50,7 @@ impl Subscriber {
             return Ok(subscriber);
         }
         let connection = Box::pin(db.pool.locator.connect_subscriber()).await;
-        let (sink, mut messages) = connection.map_err(error::of_connection)?.split();
+        let (sink, mut messages) = connection.map_err(error::into_connection_error)?.split();
         let channels = Arc::new(Channels::default());
         let subscriber = Arc::new(Self {
             sink,
@@ -68,17 +68,22 @@ impl Subscriber {
     }
 
     /// Calls `wake` for the messages of a channel, until the connection ends or the server refuses.
-    async fn follow(&self, channel: &str, limit: Duration, wake: &(dyn Fn() + Sync)) -> RedisResult<()> {
-        let news = self.with_channels(|channels| channels.entry(channel.into()).or_default().subscribe());
-        let mut news = news.ok_or_else(closed)?;
-        self.subscribe(channel, limit).await?;
+    async fn forward_notifications(
+        &self,
+        channel: &str,
+        reply_timeout: Duration,
+        wake: &(dyn Fn() + Sync),
+    ) -> RedisResult<()> {
+        let notifications = self.with_channels(|channels| channels.entry(channel.into()).or_default().subscribe());
+        let mut notifications = notifications.ok_or_else(closed)?;
+        self.subscribe(channel, reply_timeout).await?;
         wake();
         loop {
-            match timeout(limit.max(MIN_SILENCE), news.changed()).await {
+            match timeout(reply_timeout.max(MIN_KEEPALIVE_INTERVAL), notifications.changed()).await {
                 Ok(Ok(())) => wake(),
                 Ok(Err(_)) => return Err(closed()),
                 // This tests the connection like `PING`, but needs no further permission.
-                Err(_) => self.subscribe(channel, limit).await?,
+                Err(_) => self.subscribe(channel, reply_timeout).await?,
             }
         }
     }
@@ -88,16 +93,16 @@ impl Subscriber {
         self.channels.upgrade().map(|channels| action(&mut channels.lock()))
     }
 
-    async fn leave_unused_channels(&self) -> RedisResult<()> {
+    async fn unsubscribe_unused(&self) -> RedisResult<()> {
         let unused = self.with_channels(|channels| {
             let unused = channels.extract_if(|_, listeners| listeners.is_closed());
             unused.map(|(channel, _)| channel).collect::<Vec<_>>()
         });
-        try_join_all(unused.iter().flatten().map(|channel| self.leave(channel))).await?;
+        try_join_all(unused.iter().flatten().map(|channel| self.unsubscribe(channel))).await?;
         Ok(())
     }
 
-    async fn leave(&self, channel: &str) -> RedisResult<()> {
+    async fn unsubscribe(&self, channel: &str) -> RedisResult<()> {
         let mut sink = self.sink.clone();
         // A user who may not run this command only keeps the subscription.
         let _ = sink.unsubscribe(channel).await;
@@ -109,13 +114,13 @@ impl Subscriber {
     }
 
     /// Closes the connection for all listeners if the server does not answer. Also ends unused subscriptions.
-    async fn subscribe(&self, channel: &str, limit: Duration) -> RedisResult<()> {
+    async fn subscribe(&self, channel: &str, reply_timeout: Duration) -> RedisResult<()> {
         let subscribe = async {
             self.sink.clone().subscribe(channel).await?;
-            self.leave_unused_channels().await
+            self.unsubscribe_unused().await
         };
-        let answer = timeout(limit, subscribe).await;
-        answer.unwrap_or_else(|_| {
+        let result = timeout(reply_timeout, subscribe).await;
+        result.unwrap_or_else(|_| {
             self.reader.abort();
             Err(error::timed_out())
         })
@@ -134,11 +139,11 @@ fn closed() -> RedisError {
 
 impl Listeners {
     pub(crate) async fn listen(&self, db: &Database, group: &ConsumerGroup, wake: &(dyn Fn() + Sync)) -> Result<()> {
-        let failed = |error| error::of_command(LISTEN, error);
+        let failed = |error| error::command_error(LISTEN, error);
         let subscriber = Subscriber::of(self, db).await.map_err(failed)?;
         let channel = db.keys.channel(group);
-        match subscriber.follow(&channel, db.pool.timeout, wake).await {
-            Err(expired) if error::needs_login(&expired) => {
+        match subscriber.forward_notifications(&channel, db.pool.timeout, wake).await {
+            Err(expired) if error::is_auth_error(&expired) => {
                 subscriber.reader.abort();
                 Err(failed(closed()))
             }

@@ -9,7 +9,7 @@ use inbox_core::{
     to_ticks,
 };
 
-use crate::schema::Call;
+use crate::schema::ScriptCall;
 use crate::schema::record::MICROSECOND;
 
 /// The fields of a message's hash, its id, and when it is available.
@@ -24,7 +24,12 @@ pub(crate) fn micros(duration: Duration) -> i64 {
 pub(crate) const BLOCKING: &str = "blocking";
 
 /// Adds the arguments of the Lua function `park`. Without `created_at`, the message goes behind all others.
-pub(crate) fn write(call: Call, pending: &PendingMessage, delay: Duration, created_at: Option<SystemTime>) -> Call {
+pub(crate) fn write(
+    call: ScriptCall,
+    pending: &PendingMessage,
+    delay: Duration,
+    created_at: Option<SystemTime>,
+) -> ScriptCall {
     let message = &pending.message;
     let headers = message.headers.to_json();
     let mut texts = vec![

@@ -44,7 +44,7 @@ use self::message::{Fields, micros};
 use crate::claim::MAX_CLAIMS;
 use crate::connection::{Connection, Database, Purpose};
 use crate::schema::record::{self, MICROSECOND};
-use crate::schema::{Call, lua};
+use crate::schema::{ScriptCall, lua};
 use crate::transaction::{Guards, RedisTx};
 
 /// The pending messages of one store. The trait `Pending` describes the methods.
@@ -92,7 +92,7 @@ impl PendingStore {
         let arguments = (micros(lease), old_record);
         let acquire = self.db.script_for(lua!("acquire"), key).arg(arguments);
         let id = key.id();
-        self.require_no_old_letters(key.group()).await?;
+        self.require_no_old_dead_letters(key.group()).await?;
         self.guards.finish_undos(key.group(), &[id]).await?;
         self.confirmations.finish_undos(&self.guards).await?;
         let mut connection = self.db.connection().await?;
@@ -151,9 +151,9 @@ impl PendingStore {
 
     /// Deletes messages without a transaction, which a full server would refuse, and without reading their payloads.
     pub(crate) async fn finish(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        for step in leases.chunks(MAX_CLAIMS) {
+        for chunk in leases.chunks(MAX_CLAIMS) {
             let finish = self.db.script(lua!("finish"), group);
-            let finish = self.with_leases(finish, group, step).await?;
+            let finish = self.with_leases(finish, group, chunk).await?;
             let mut connection = self.db.connection().await?;
             let () = connection.call(None, &finish, "delete finished messages").await?;
             if let Some(wait_for) = self.guards.wait_for {
@@ -167,7 +167,7 @@ impl PendingStore {
         let renew = self.db.script(lua!("drain", "renew"), group).arg(micros(duration));
         let renew = self.with_leases(renew, group, leases).await?;
         let pool = &self.db.pool;
-        let mut connection = Connection::open_in_turn(pool, &pool.renewals, Purpose::Commands).await?;
+        let mut connection = Connection::open_limited(pool, &pool.renewals, Purpose::Commands).await?;
         connection.call(None, &renew, "renew leases").await
     }
 
@@ -186,8 +186,8 @@ impl PendingStore {
         group: &ConsumerGroup,
         keys: &[String],
     ) -> Result<Vec<String>> {
-        let look = self.db.script(lua!("blocked_keys"), group).arg(keys);
-        let blocked: Vec<bool> = tx.connection.call(None, &look, "look up ordering keys").await?;
+        let lookup = self.db.script(lua!("blocked_keys"), group).arg(keys);
+        let blocked: Vec<bool> = tx.connection.call(None, &lookup, "look up ordering keys").await?;
         let keys = keys.iter().zip(blocked);
         let blocked = keys.filter(|(key, blocked)| *blocked || tx.ordering_keys.contains(*key));
         Ok(blocked.map(|(key, _)| key.clone()).collect())
@@ -197,7 +197,7 @@ impl PendingStore {
         let find = self.db.script_for(lua!("find"), key);
         let fields: Fields = self.db.call(&find, "look up a pending message").await?;
         if fields.is_empty() {
-            self.require_no_old_letters(key.group()).await?;
+            self.require_no_old_dead_letters(key.group()).await?;
         }
         message::read_if_found(key.group(), &fields)
     }
@@ -238,7 +238,7 @@ impl PendingStore {
     }
 
     /// Adds the ids and tokens of leases to a call, after it has finished the undos of their messages.
-    async fn with_leases(&self, call: Call, group: &ConsumerGroup, leases: &[Lease]) -> Result<Call> {
+    async fn with_leases(&self, call: ScriptCall, group: &ConsumerGroup, leases: &[Lease]) -> Result<ScriptCall> {
         let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
         self.guards.finish_undos(group, &ids).await?;
         Ok(call.args(leases.iter().map(|lease| (lease.id.to_string(), lease.token))))
@@ -251,7 +251,7 @@ impl PendingStore {
         tx: &mut RedisTx,
         group: &ConsumerGroup,
         leases: &[Lease],
-        read: Call,
+        read: ScriptCall,
     ) -> Result<T> {
         let read = self.with_leases(read, group, leases).await?;
         let mut watch = cmd("WATCH");
@@ -268,9 +268,9 @@ impl PendingStore {
         &self,
         group: &ConsumerGroup,
         ids: &[MessageId],
-        change: &Call,
+        change: &ScriptCall,
     ) -> Result<T> {
-        self.require_no_old_letters(group).await?;
+        self.require_no_old_dead_letters(group).await?;
         self.guards.finish_undos(group, ids).await?;
         let mut connection = self.db.connection().await?;
         let reply = connection.call(None, change, "change a message").await?;
@@ -279,11 +279,11 @@ impl PendingStore {
     }
 
     /// Fails if a list of the group's pending messages would lack dead letters of version 1.
-    async fn require_no_old_letters(&self, group: &ConsumerGroup) -> Result<()> {
+    async fn require_no_old_dead_letters(&self, group: &ConsumerGroup) -> Result<()> {
         let Some(old) = self.db.old_keys().await? else {
             return Ok(());
         };
-        let exists = cmd("EXISTS").arg(old.letters(group)).take();
+        let exists = cmd("EXISTS").arg(old.dead_letters(group)).take();
         if self.db.run(&exists, "look for old dead letters").await? {
             let message = "the group has dead letters of schema version 1; to migrate them, call `setup` or run \
                            `inbox setup` as a user who may run SCAN";

@@ -13,11 +13,11 @@ use crate::schema::lua;
 use crate::schema::record::MICROSECOND;
 
 /// The most messages for one script, because the server does nothing else while it runs.
-const STEP: usize = 250;
+const CHUNK_SIZE: usize = 250;
 
 impl PendingStore {
     pub(crate) async fn count(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-        self.require_no_old_letters(group).await?;
+        self.require_no_old_dead_letters(group).await?;
         let states = PendingState::ALL.map(PendingState::as_str);
         let count = self.db.script(lua!("count"), group).args(states);
         let numbers: Vec<(u64, Option<i64>)> = self.db.call(&count, "count pending messages").await?;
@@ -29,7 +29,7 @@ impl PendingStore {
     }
 
     pub(crate) async fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-        self.require_no_old_letters(group).await?;
+        self.require_no_old_dead_letters(group).await?;
         let state = page.state.map(PendingState::as_str);
         let set = state.map_or("created".into(), |state| format!("created-{state}"));
         let start = page.after.map(position);
@@ -38,13 +38,13 @@ impl PendingStore {
         let mut after = start.map_or(0, |(time, _)| time - 1);
         let mut found = Vec::new();
         while found.len() < limit {
-            let arguments = (&set, after, STEP.min(limit - found.len()), page.whole_below);
+            let arguments = (&set, after, CHUNK_SIZE.min(limit - found.len()), page.whole_below);
             let scan = self.db.script(lua!("scan"), group).arg(arguments);
-            let step: Vec<Fields> = self.db.call(&scan, "read pending messages").await?;
-            if step.is_empty() {
+            let chunk: Vec<Fields> = self.db.call(&scan, "read pending messages").await?;
+            if chunk.is_empty() {
                 break;
             }
-            for fields in step {
+            for fields in chunk {
                 let scanned = scanned(message::read(group, &fields)?, fields.contains_key("payload"));
                 (after, _) = position(&scanned);
                 if Some(position(&scanned)) > start {
@@ -60,14 +60,14 @@ impl PendingStore {
             let token = seen.token.map(|token| token.to_string());
             (seen.id.to_string(), seen.state.as_str(), token.unwrap_or_default())
         };
-        let mut answers = Vec::with_capacity(seen.len());
-        for step in seen.chunks(STEP) {
-            let ids: Vec<MessageId> = step.iter().map(|seen| seen.id).collect();
+        let mut results = Vec::with_capacity(seen.len());
+        for chunk in seen.chunks(CHUNK_SIZE) {
+            let ids: Vec<MessageId> = chunk.iter().map(|seen| seen.id).collect();
             let call = self.db.script(lua!("wake", "change"), group).arg(to.as_str());
-            let call = call.args(step.iter().map(arguments));
-            answers.extend(self.change_durably::<Vec<bool>>(group, &ids, &call).await?);
+            let call = call.args(chunk.iter().map(arguments));
+            results.extend(self.change_durably::<Vec<bool>>(group, &ids, &call).await?);
         }
-        Ok(answers)
+        Ok(results)
     }
 
     pub(crate) async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
@@ -90,13 +90,13 @@ impl PendingStore {
         // The search continues at this time, after so many messages that have it.
         let mut position = (to_ticks(from, MICROSECOND), 0);
         while times.len() < limit {
-            let arguments = (reason, position, STEP, limit - times.len());
+            let arguments = (reason, position, CHUNK_SIZE, limit - times.len());
             let call = self.db.script(lua!("bring_forward"), group).arg(arguments);
-            let (looked_at, time, passed, changed): (usize, i64, u64, Vec<i64>) =
+            let (examined, time, skipped, changed): (usize, i64, u64, Vec<i64>) =
                 self.db.call(&call, "make postponed messages due").await?;
             times.extend(changed.into_iter().filter_map(|due| from_ticks(due, MICROSECOND)));
-            position = (time, passed);
-            if looked_at < STEP {
+            position = (time, skipped);
+            if examined < CHUNK_SIZE {
                 break;
             }
         }

@@ -90,6 +90,6 @@ pub(crate) fn split_at_tag(key: &str) -> Option<(&str, &str, &str)> {
 pub(crate) const SLOTS: u16 = 16_384;
 
 /// Returns whether a slot has one of these numbers. The driver does not reveal the number itself.
-pub(crate) fn is_among(slot: Slot, mut numbers: impl Iterator<Item = u16>) -> bool {
+pub(crate) fn is_slot_in(slot: Slot, mut numbers: impl Iterator<Item = u16>) -> bool {
     numbers.any(|number| Slot::new(number) == Some(slot))
 }

@@ -24,20 +24,20 @@ pub(crate) use lua;
 /// A script with its arguments.
 #[derive(Clone)]
 #[must_use]
-pub(crate) struct Call {
+pub(crate) struct ScriptCall {
     script: &'static Script,
     /// The one key that the call declares, and then the arguments.
-    words: Vec<Vec<u8>>,
+    key_and_args: Vec<Vec<u8>>,
 }
 
-impl Call {
+impl ScriptCall {
     pub(crate) fn new(script: &'static Script, key: &str) -> Self {
-        let words = vec![key.into()];
-        Self { script, words }
+        let key_and_args = vec![key.into()];
+        Self { script, key_and_args }
     }
 
     pub(crate) fn arg(mut self, argument: impl ToRedisArgs) -> Self {
-        argument.write_redis_args(&mut self.words);
+        argument.write_redis_args(&mut self.key_and_args);
         self
     }
 
@@ -48,12 +48,16 @@ impl Call {
     /// Returns a command that fails if the server has not cached the script.
     pub(crate) fn by_hash(&self) -> Cmd {
         let script = self.script.hashed.get_or_init(|| redis::Script::new(self.script.text));
-        cmd("EVALSHA").arg(script.get_hash()).arg(1).arg(&self.words).take()
+        cmd("EVALSHA")
+            .arg(script.get_hash())
+            .arg(1)
+            .arg(&self.key_and_args)
+            .take()
     }
 
     /// Returns a command that contains the script. A commit needs this form, because its other commands would run even
     /// if the server did not know the hash.
     pub(crate) fn with_text(&self) -> Cmd {
-        cmd("EVAL").arg(self.script.text).arg(1).arg(&self.words).take()
+        cmd("EVAL").arg(self.script.text).arg(1).arg(&self.key_and_args).take()
     }
 }

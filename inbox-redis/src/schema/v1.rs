@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | `PREFIX:{TAG}:GROUP:ID` | a record; without a tag, the id stands between the braces |
 //! | `PREFIX:{TAG}:GROUP:ID:letter` | a dead letter |
-//! | `PREFIX:{TAG}:GROUP:letters` | the list of dead letters; without a tag, the braces are empty |
+//! | `PREFIX:{TAG}:GROUP:dead_letters` | the list of dead letters; without a tag, the braces are empty |
 
 use inbox_core::{ConsumerGroup, Key, MessageId};
 
@@ -39,7 +39,7 @@ impl OldKeys {
         self.name(&id, group, &id)
     }
 
-    pub(crate) fn letters(&self, group: &ConsumerGroup) -> String {
+    pub(crate) fn dead_letters(&self, group: &ConsumerGroup) -> String {
         self.name("", group, "letters")
     }
 

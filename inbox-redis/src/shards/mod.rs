@@ -10,9 +10,9 @@ use redis::cluster_routing::Slot;
 use redis::{Pipeline, Value as Reply};
 
 use crate::builder::{Builder, no_hash_tag};
-use crate::connection::version::{Stored, require_shards};
+use crate::connection::version::{StoredSchema, require_shards};
 use crate::connection::{Scan, Servers};
-use crate::schema::{SLOTS, is_among, split_at_tag};
+use crate::schema::{SLOTS, is_slot_in, split_at_tag};
 use crate::store::RedisInbox;
 
 const MAX_SHARDS: u16 = 256;
@@ -89,10 +89,10 @@ impl Builder {
         };
         let root = self.clone().connect_to(servers).await?;
         let stores = self.stores(servers, &root, count)?;
-        let stored_count = match Stored::read(&root.db).await?.shards {
+        let stored_count = match StoredSchema::read(&root.db).await?.shards {
             Some(stored_count) => stored_count,
             None if count > 1 && is_in_use(&root).await? => 1,
-            None => store_count(&root, count).await?,
+            None => save_shard_count(&root, count).await?,
         };
         require_shards(&root.db, stored_count, count)?;
         Ok(Shards { stores })
@@ -105,7 +105,7 @@ impl Builder {
     /// Returns the same errors as [`connect_to`](Self::connect_to).
     pub async fn find_shards(self, servers: &Servers) -> Result<Shards> {
         let root = self.clone().connect_to(servers).await?;
-        let count = match Stored::read(&root.db).await {
+        let count = match StoredSchema::read(&root.db).await {
             // The store reads the number again before it is used, and its check can explain what is wrong.
             Err(error) if !error.is_retryable() => None,
             stored => stored?.shards,
@@ -135,11 +135,11 @@ async fn is_in_use(root: &RedisInbox) -> Result<bool> {
             return Ok(true);
         }
     }
-    Ok(root.setup.survey(&root.db, u64::MAX).await?.has_old_keys)
+    Ok(root.setup.search_old_keys(&root.db, u64::MAX).await?.has_old_keys)
 }
 
 /// Stores the number of shards, unless another process was faster. Returns the stored number.
-async fn store_count(root: &RedisInbox, count: u16) -> Result<u16> {
+async fn save_shard_count(root: &RedisInbox, count: u16) -> Result<u16> {
     let field = (&root.db.keys.schema, "shards");
     let mut commands = Pipeline::new();
     commands.cmd("HSETNX").arg(field).arg(count).cmd("HGET").arg(field);
@@ -158,7 +158,7 @@ fn shard_tag(tag: &str, index: u16, count: u16) -> String {
     let mut number = 0;
     loop {
         let candidate = format!("{tag}.{index}.{number}");
-        if is_among(Slot::for_key(&candidate), index * width..(index + 1) * width) {
+        if is_slot_in(Slot::for_key(&candidate), index * width..(index + 1) * width) {
             return candidate;
         }
         number += 1;

@@ -31,7 +31,7 @@ const PAUSED: &str = "paused";
 
 impl Shards {
     /// Returns the store for work that belongs to one shard.
-    fn only(&self) -> Result<&RedisInbox> {
+    fn single_store(&self) -> Result<&RedisInbox> {
         if let [store] = self.stores() {
             return Ok(store);
         }
@@ -53,21 +53,24 @@ impl Shards {
         reason: Option<&str>,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        self.only()?.give_back(group, leases, reason, delay).await
+        self.single_store()?.give_back(group, leases, reason, delay).await
     }
 
     /// Asks one shard after the other.
-    async fn each<'a, T, F: Future<Output = Result<T>>>(&'a self, ask: impl Fn(&'a RedisInbox) -> F) -> Result<Vec<T>> {
-        let mut answers = Vec::with_capacity(self.stores().len());
+    async fn map_shards<'a, T, F: Future<Output = Result<T>>>(
+        &'a self,
+        operation: impl Fn(&'a RedisInbox) -> F,
+    ) -> Result<Vec<T>> {
+        let mut results = Vec::with_capacity(self.stores().len());
         for store in self.stores() {
-            answers.push(ask(store).await?);
+            results.push(operation(store).await?);
         }
-        Ok(answers)
+        Ok(results)
     }
 }
 
-fn first_found<T>(answers: Vec<Option<T>>) -> Option<T> {
-    answers.into_iter().flatten().next()
+fn first_found<T>(results: Vec<Option<T>>) -> Option<T> {
+    results.into_iter().flatten().next()
 }
 
 #[async_trait]
@@ -75,7 +78,7 @@ impl InboxStore for Shards {
     type Tx = RedisTx;
 
     async fn try_claim(&self, tx: &mut RedisTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        self.only()?.try_claim(tx, group, delivery).await
+        self.single_store()?.try_claim(tx, group, delivery).await
     }
 
     async fn try_claim_batch(
@@ -84,15 +87,15 @@ impl InboxStore for Shards {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        self.only()?.try_claim_batch(tx, group, deliveries).await
+        self.single_store()?.try_claim_batch(tx, group, deliveries).await
     }
 
     async fn write_answer(&self, tx: &mut RedisTx, key: &Key, answer: &[u8]) -> Result<()> {
-        self.only()?.write_answer(tx, key, answer).await
+        self.single_store()?.write_answer(tx, key, answer).await
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
-        self.each(|store| store.find_answer(key)).await.map(first_found)
+        self.map_shards(|store| store.find_answer(key)).await.map(first_found)
     }
 
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {
@@ -106,7 +109,7 @@ impl InboxStore for Shards {
 #[async_trait]
 impl Checkpoints for Shards {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
-        let mut reads = self.each(|store| store.read_checkpoints(group, prefix)).await?;
+        let mut reads = self.map_shards(|store| store.read_checkpoints(group, prefix)).await?;
         let mut all = reads.remove(0);
         for (index, read) in (1..).zip(reads) {
             for (name, text) in read.rows {
@@ -137,29 +140,29 @@ impl Checkpoints for Shards {
     }
 
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
-        self.only()?.redate_record(key, expected, new).await
+        self.single_store()?.redate_record(key, expected, new).await
     }
 
     async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
-        self.only()?.may_have_records(group, ids).await
+        self.single_store()?.may_have_records(group, ids).await
     }
 
     fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
         let shards = self.stores().iter();
-        shards.map(|store| Box::new(Shard(store)) as _).collect()
+        shards.map(|store| Box::new(ShardCheckpoints(store)) as _).collect()
     }
 
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
-        let answers = self.each(|store| store.has_processed_messages(group)).await?;
-        Ok(answers.contains(&true))
+        let results = self.map_shards(|store| store.has_processed_messages(group)).await?;
+        Ok(results.contains(&true))
     }
 }
 
 /// The checkpoints of one shard. Unlike its store, whose consumers gain nothing from that, it looks records up.
-struct Shard<'s>(&'s RedisInbox);
+struct ShardCheckpoints<'s>(&'s RedisInbox);
 
 #[async_trait]
-impl Checkpoints for Shard<'_> {
+impl Checkpoints for ShardCheckpoints<'_> {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
         self.0.read_checkpoints(group, prefix).await
     }
@@ -192,11 +195,11 @@ impl Checkpoints for Shard<'_> {
 #[async_trait]
 impl Transactions for Shards {
     async fn begin(&self) -> Result<RedisTx> {
-        self.only()?.begin().await
+        self.single_store()?.begin().await
     }
 
     async fn begin_with_claim(&self, group: &ConsumerGroup, delivery: Delivery) -> Result<(RedisTx, bool)> {
-        self.only()?.begin_with_claim(group, delivery).await
+        self.single_store()?.begin_with_claim(group, delivery).await
     }
 
     async fn begin_limited(
@@ -204,32 +207,32 @@ impl Transactions for Shards {
         idle_limit: Duration,
         claim: Option<(&ConsumerGroup, Delivery)>,
     ) -> Result<(RedisTx, bool)> {
-        self.only()?.begin_limited(idle_limit, claim).await
+        self.single_store()?.begin_limited(idle_limit, claim).await
     }
 
     async fn keep_open(&self, tx: &mut RedisTx) -> Result<()> {
-        self.only()?.keep_open(tx).await
+        self.single_store()?.keep_open(tx).await
     }
 
     async fn commit(&self, tx: RedisTx) -> Result<()> {
-        self.only()?.commit(tx).await
+        self.single_store()?.commit(tx).await
     }
 
     async fn commit_and_chain(&self, tx: RedisTx, idle_limit: Duration) -> Result<Option<RedisTx>> {
-        self.only()?.commit_and_chain(tx, idle_limit).await
+        self.single_store()?.commit_and_chain(tx, idle_limit).await
     }
 
     async fn rollback(&self, tx: RedisTx) -> Result<()> {
-        self.only()?.rollback(tx).await
+        self.single_store()?.rollback(tx).await
     }
 
     async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
-        self.each(|store| store.mark_processed(group, deliveries)).await?;
+        self.map_shards(|store| store.mark_processed(group, deliveries)).await?;
         Ok(())
     }
 
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        self.only()?.finish_batch(group, leases).await
+        self.single_store()?.finish_batch(group, leases).await
     }
 
     fn unfinished_enqueues<'t>(&self, tx: &'t mut RedisTx) -> Option<&'t mut UnfinishedEnqueues> {
@@ -241,7 +244,7 @@ impl Transactions for Shards {
     }
 
     async fn ready(&self) -> Result<()> {
-        self.each(RedisInbox::ready).await.map(drop)
+        self.map_shards(RedisInbox::ready).await.map(drop)
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
@@ -306,22 +309,35 @@ impl Upkeep for Shards {
     }
 
     async fn setup_with_progress(&self, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
-        self.each(|store| store.setup_with_progress(progress)).await.map(drop)
+        self.map_shards(|store| store.setup_with_progress(progress))
+            .await
+            .map(drop)
     }
 
     /// Returns the lowest version of a shard.
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
-        Ok(self.each(RedisInbox::schema_version).await?.into_iter().min().flatten())
+        Ok(self
+            .map_shards(RedisInbox::schema_version)
+            .await?
+            .into_iter()
+            .min()
+            .flatten())
     }
 
     async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
-        self.each(|store| store.keep_records_for(group, retention)).await?;
+        self.map_shards(|store| store.keep_records_for(group, retention))
+            .await?;
         Ok(())
     }
 
     async fn check(&self) -> Result<Health> {
         let mut health = Health::new();
-        for finding in self.each(RedisInbox::check).await?.iter().flat_map(Health::findings) {
+        for finding in self
+            .map_shards(RedisInbox::check)
+            .await?
+            .iter()
+            .flat_map(Health::findings)
+        {
             match finding.severity {
                 _ if health.findings().contains(finding) => {}
                 Severity::Warning => health.warning(&finding.problem, &finding.remedy),
@@ -332,7 +348,7 @@ impl Upkeep for Shards {
     }
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {
-        self.each(|store| store.find(key)).await.map(first_found)
+        self.map_shards(|store| store.find(key)).await.map(first_found)
     }
 
     /// Also keeps the checkpoints of each shard from skipping the message, because any of them may be its shard.
@@ -346,11 +362,11 @@ impl Upkeep for Shards {
     }
 
     async fn record_ages(&self, group: &ConsumerGroup) -> Result<RecordAges> {
-        self.only()?.record_ages(group).await
+        self.single_store()?.record_ages(group).await
     }
 
     async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
-        self.only()?.newest_record_age(group).await
+        self.single_store()?.newest_record_age(group).await
     }
 
     /// Does nothing, because the records of each shard expire.
@@ -359,18 +375,23 @@ impl Upkeep for Shards {
     }
 
     async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
-        let counts = self.each(|store| store.count_old(group, older_than)).await?;
+        let counts = self.map_shards(|store| store.count_old(group, older_than)).await?;
         Ok(counts.iter().sum())
     }
 
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
-        let groups: BTreeSet<_> = self.each(RedisInbox::groups).await?.into_iter().flatten().collect();
+        let groups: BTreeSet<_> = self
+            .map_shards(RedisInbox::groups)
+            .await?
+            .into_iter()
+            .flatten()
+            .collect();
         Ok(groups.into_iter().collect())
     }
 
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
         let mut sum = RecordCounts::default();
-        for counts in self.each(|store| store.count_records(group)).await? {
+        for counts in self.map_shards(|store| store.count_records(group)).await? {
             sum.total += counts.total;
             sum.oldest = sum.oldest.into_iter().chain(counts.oldest).min();
             sum.is_estimate |= counts.is_estimate;
@@ -386,11 +407,11 @@ with_single_forms!(
     RedisTx,
     impl Pending for Shards {
         async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-            self.only()?.acquire(key, lease).await
+            self.single_store()?.acquire(key, lease).await
         }
 
         async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-            self.only()?.fail(key, token, error, retry_after).await
+            self.single_store()?.fail(key, token, error, retry_after).await
         }
 
         /// Replaces the message in the shard of `tx`.
@@ -404,7 +425,7 @@ with_single_forms!(
         }
 
         async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-            self.only()?.block(key, token, error).await
+            self.single_store()?.block(key, token, error).await
         }
 
         async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
@@ -413,11 +434,11 @@ with_single_forms!(
         }
 
         async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-            self.only()?.blocked_keys(tx, group, keys).await
+            self.single_store()?.blocked_keys(tx, group, keys).await
         }
 
         async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-            self.each(|store| store.find_pending(key)).await.map(first_found)
+            self.map_shards(|store| store.find_pending(key)).await.map(first_found)
         }
 
         async fn list_pending(
@@ -432,7 +453,7 @@ with_single_forms!(
 
         async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
             let mut sum = PendingCounts::default();
-            for counts in self.each(|store| store.count_pending(group)).await? {
+            for counts in self.map_shards(|store| store.count_pending(group)).await? {
                 sum.waiting += counts.waiting;
                 sum.running += counts.running;
                 sum.dead += counts.dead;
@@ -446,11 +467,11 @@ with_single_forms!(
         }
 
         async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-            self.only()?.park_batch(tx, messages).await
+            self.single_store()?.park_batch(tx, messages).await
         }
 
         async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            self.only()?.take_batch(group, take).await
+            self.single_store()?.take_batch(group, take).await
         }
 
         async fn settle_batch(
@@ -459,17 +480,17 @@ with_single_forms!(
             group: &ConsumerGroup,
             leases: &[Lease],
         ) -> Result<Vec<Option<PendingState>>> {
-            self.only()?.settle_batch(tx, group, leases).await
+            self.single_store()?.settle_batch(tx, group, leases).await
         }
 
         async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-            self.only()?.renew_batch(group, leases, duration).await
+            self.single_store()?.renew_batch(group, leases, duration).await
         }
 
         /// An ordering key has a queue of its own in each shard.
         async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-            let of_shards = self.each(|store| store.queues(group, ordering_key, limit)).await?;
-            let mut queues = of_shards.concat();
+            let per_shard = self.map_shards(|store| store.queues(group, ordering_key, limit)).await?;
+            let mut queues = per_shard.concat();
             queues.sort_by_key(|queue| (Reverse(queue.length), queue.first));
             queues.truncate(limit as usize);
             Ok(queues)
@@ -501,7 +522,7 @@ with_single_forms!(
         }
 
         async fn visit_pending(&self, group: &ConsumerGroup, since: SystemTime, visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send)) -> Result<()> {
-            self.only()?.visit_pending(group, since, visit).await
+            self.single_store()?.visit_pending(group, since, visit).await
         }
 
         async fn change_batch(
@@ -510,8 +531,8 @@ with_single_forms!(
             change: PendingChange,
             messages: &[Revision],
         ) -> Result<Vec<bool>> {
-            let answers = self.each(|store| store.change_batch(group, change, messages)).await?;
-            let is_changed = |index: usize| answers.iter().any(|of_shard| of_shard[index]);
+            let results = self.map_shards(|store| store.change_batch(group, change, messages)).await?;
+            let is_changed = |index: usize| results.iter().any(|changed| changed[index]);
             Ok((0..messages.len()).map(is_changed).collect())
         }
 

@@ -27,10 +27,10 @@ impl Permits {
 
     pub(crate) async fn begin(&self, guards: &Arc<Guards>) -> Result<RedisTx> {
         let permit = self.permit().await?;
-        if !guards.has_transactions.load(Ordering::Relaxed) {
-            Box::pin(guards.try_transaction()).await?;
+        if !guards.supports_multi.load(Ordering::Relaxed) {
+            Box::pin(guards.check_multi_support()).await?;
         }
-        guards.db.watch_evictions().await;
+        guards.db.poll_evictions().await;
         let connection = Connection::open(&guards.db.pool, Purpose::Transaction).await?;
         Ok(RedisTx::new(connection, Some(permit), Arc::clone(guards)))
     }

@@ -14,8 +14,8 @@ use crate::schema::lua;
 
 /// Sends `MULTI`, the handler's commands, the records and `EXEC` in one round trip.
 pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
-    if let Err(refusal) = tx.enqueues.check() {
-        return Box::pin(tx.rollback()).await.and(Err(refusal));
+    if let Err(error) = tx.enqueues.check() {
+        return Box::pin(tx.rollback()).await.and(Err(error));
     }
     if tx.records.is_empty() && tx.effects.is_empty() && tx.changes.is_empty() {
         return Box::pin(tx.unwatch()).await;
@@ -30,17 +30,17 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     for change in &mut tx.changes {
         commands.add_command(change.command.take());
     }
-    let replies = tx.connection.exchange(commands.atomic(), Duration::ZERO).await;
+    let replies = tx.connection.send_once(commands.atomic(), Duration::ZERO).await;
     let mut replies = replies.map_err(|error| outcome_unknown("the connection broke during the commit", error))?;
     let results = match replies.pop().unwrap_or(Reply::Nil) {
         Reply::Array(results) => results,
-        exec if replies.iter().skip(1).any(has_run) => without_transaction(&mut tx, replies, &exec),
-        exec => return Err(refused(&mut tx, &commands, effects, &replies, &exec)),
+        exec if replies.iter().skip(1).any(has_run) => non_atomic_results(&mut tx, replies, &exec),
+        exec => return Err(exec_error(&mut tx, &commands, effects, &replies, &exec)),
     };
     tx.connection.unbind();
     let failure = failures(&tx, &commands, effects, &results, "Redis has run the other commands").next();
     if let Some(failure) = failure {
-        return Err(Box::pin(partly_run(tx, effects, &results, failure)).await);
+        return Err(Box::pin(undo_partial_commit(tx, effects, &results, failure)).await);
     }
     if results[effects..].iter().any(|reply| *reply != Reply::Okay) {
         let message = "a record exists although its key was watched, so the handler's changes may have been made \
@@ -80,15 +80,15 @@ fn has_run(reply: &Reply) -> bool {
 }
 
 /// Returns the results of commands that ran one by one, because the server or a proxy has refused or lost `MULTI`.
-fn without_transaction(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Vec<Reply> {
+fn non_atomic_results(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Vec<Reply> {
     tracing::error!(
         multi = ?replies.first(),
         "Redis has run a commit without a transaction, so watched keys were not checked; check its effects, and allow \
          this user to run MULTI"
     );
-    tx.guards.has_transactions.store(false, Ordering::Relaxed);
+    tx.guards.supports_multi.store(false, Ordering::Relaxed);
     // It still watches keys.
-    tx.connection.retire();
+    tx.connection.prevent_reuse();
     let results = replies.into_iter().skip(1);
     results
         .map(|reply| if is_queued(&reply) { exec.clone() } else { reply })
@@ -96,7 +96,7 @@ fn without_transaction(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> V
 }
 
 /// Explains why `EXEC` returned no results. `replies` are those to `MULTI` and to the queued commands.
-fn refused(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Reply], exec: &Reply) -> Error {
+fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Reply], exec: &Reply) -> Error {
     let error = match tx.connection.error_in(exec) {
         // A proxy may have lost its own connection after it sent the commit.
         Some(error) if error::is_unknown(&error) => return outcome_unknown("the commit got an unknown answer", error),
@@ -121,7 +121,7 @@ fn refused(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Rep
             let message = format!("could not commit: {error}; no command ran; {}", error::SAME_HASH_TAG);
             Error::new(ErrorKind::Handler, message).with_source(error)
         }
-        Some(error) => error::of_command("commit", error),
+        Some(error) => error::command_error("commit", error),
         None if *exec == Reply::Nil => {
             let message = "another client changed a key that this transaction watches; run the transaction again";
             Error::new(ErrorKind::Conflict, message)
@@ -131,7 +131,7 @@ fn refused(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Rep
 }
 
 /// Undoes the inbox's part of a commit in which a command has failed, and returns the commit's error.
-async fn partly_run(tx: RedisTx, effects: usize, results: &[Reply], failure: Error) -> Error {
+async fn undo_partial_commit(tx: RedisTx, effects: usize, results: &[Reply], failure: Error) -> Error {
     let changes = &results[effects + tx.records.len()..];
     let message = match undo(tx, changes).await {
         Ok(()) => failure.to_string(),
@@ -159,8 +159,8 @@ async fn partly_run(tx: RedisTx, effects: usize, results: &[Reply], failure: Err
 async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply]) -> Result<()> {
     let guards = tx.guards.clone();
     let changes = tx.changes.drain(..).zip(replies_to_changes);
-    let made = changes.filter(|(_, reply)| **reply == Reply::Okay);
-    let mut undos: HashMap<_, _> = made.flat_map(|(change, _)| change.undos).collect();
+    let applied = changes.filter(|(_, reply)| **reply == Reply::Okay);
+    let mut undos: HashMap<_, _> = applied.flat_map(|(change, _)| change.undos).collect();
     undos.extend(tx.records.iter().filter_map(|record| {
         let key = guards.db.keys.parse_record(&record.key)?;
         let undo = guards.db.script_for(lua!("undo_claim"), &key).arg(&record.value);

@@ -10,15 +10,15 @@ use redis::{Arg, Cmd, cmd};
 
 use super::replicas::WaitFor;
 use crate::connection::{Connection, Database, Purpose, pipeline};
-use crate::schema::Call;
+use crate::schema::ScriptCall;
 
 pub(crate) struct Guards {
     pub(crate) db: Arc<Database>,
     pub(crate) wait_for: Option<WaitFor>,
     /// What must still be undone because one of the handler's commands failed in a commit.
-    pub(super) undos: Mutex<HashMap<Key, Call>>,
+    pub(super) undos: Mutex<HashMap<Key, ScriptCall>>,
     /// Whether the server is known to accept `MULTI`. If it does not, it runs the commands of a commit one by one.
-    pub(super) has_transactions: AtomicBool,
+    pub(super) supports_multi: AtomicBool,
 }
 
 impl Guards {
@@ -27,7 +27,7 @@ impl Guards {
             db,
             wait_for,
             undos: Mutex::default(),
-            has_transactions: false.into(),
+            supports_multi: false.into(),
         }
     }
 
@@ -37,12 +37,12 @@ impl Guards {
     }
 
     /// Runs an empty transaction, to find out whether the store [has them](Self::has_transactions).
-    pub(crate) async fn try_transaction(&self) -> Result<()> {
+    pub(crate) async fn check_multi_support(&self) -> Result<()> {
         let mut connection =
-            Connection::open_in_turn(&self.db.pool, &self.db.pool.requests, Purpose::Transaction).await?;
+            Connection::open_limited(&self.db.pool, &self.db.pool.requests, Purpose::Transaction).await?;
         let empty = pipeline([cmd("MULTI"), cmd("EXEC")]);
         let result: Result<()> = connection.send(&empty, "run a transaction").await;
-        self.has_transactions.store(result.is_ok(), Ordering::Relaxed);
+        self.supports_multi.store(result.is_ok(), Ordering::Relaxed);
         result.inspect(|()| connection.unbind())
     }
 

@@ -19,7 +19,7 @@ use tokio::sync::OwnedSemaphorePermit;
 pub(crate) use self::guard::{Guards, with_keys};
 pub use self::replicas::WaitFor;
 use crate::connection::Connection;
-use crate::schema::Call;
+use crate::schema::ScriptCall;
 
 /// An open transaction of a [`RedisInbox`](crate::RedisInbox), with its own connection.
 ///
@@ -77,7 +77,7 @@ pub(crate) struct NewRecord {
 struct Change {
     command: Cmd,
     /// What must be undone for each message if one of the handler's commands fails.
-    undos: Vec<(Key, Call)>,
+    undos: Vec<(Key, ScriptCall)>,
 }
 
 impl RedisTx {
@@ -97,7 +97,7 @@ impl RedisTx {
     }
 
     /// Adds a command to the commit, with what undoes it for each message.
-    pub(crate) fn change(&mut self, command: Cmd, undos: Vec<(Key, Call)>) {
+    pub(crate) fn change(&mut self, command: Cmd, undos: Vec<(Key, ScriptCall)>) {
         self.changes.push(Change { command, undos });
     }
 

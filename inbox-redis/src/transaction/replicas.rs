@@ -69,7 +69,7 @@ impl WaitFor {
             Error::new(kind, message).with_source(error)
         };
         let commands = pipeline(write.into_iter().chain([self.command()]));
-        let replies = connection.exchange(&commands, self.within()).await.map_err(failed)?;
+        let replies = connection.send_once(&commands, self.within()).await.map_err(failed)?;
         if let Some(error) = replies.iter().find_map(server_error) {
             return Err(failed(error));
         }
@@ -77,7 +77,7 @@ impl WaitFor {
             return Ok(());
         }
         // A replica that does not answer may have become the primary.
-        connection.leave_server();
+        connection.drop_all_sockets();
         let message = format!(
             "the latest writes did not reach the required replicas ({}) or disks within {:?}; check the replication",
             self.replicas(),

@@ -48,13 +48,13 @@ pub(crate) async fn check(guards: &Guards, setup: &Setup, required: Fsync) -> Re
         ),
     }
     if let Some(wait_for) = guards.wait_for {
-        check_waiting(db, wait_for, &mut health).await?;
+        check_wait_command(db, wait_for, &mut health).await?;
     }
     Ok(health)
 }
 
-fn remedy_for_command(refusal: ErrorKind) -> &'static str {
-    match refusal {
+fn remedy_for_command(kind: ErrorKind) -> &'static str {
+    match kind {
         ErrorKind::Denied => "allow this user to run it",
         _ => "if you need that, use a server that offers this command",
     }
@@ -79,9 +79,9 @@ async fn check_commands(db: &Database, health: &mut Health) -> Result<()> {
         let words = command.split(' ').map(|word| if word == "KEY" { &key } else { word });
         commands.add_command(words.fold(Cmd::new(), |mut command, word| command.arg(word).take()));
     }
-    let mut connection = Connection::open_in_turn(&db.pool, &db.pool.requests, Purpose::Transaction).await?;
+    let mut connection = Connection::open_limited(&db.pool, &db.pool.requests, Purpose::Transaction).await?;
     let replies = connection.try_send(&commands).await;
-    let replies = replies.map_err(|error| error::of_command("check the server", error))?;
+    let replies = replies.map_err(|error| error::command_error("check the server", error))?;
     let results = COMMANDS.split(';').zip(&replies);
     let rejected = results.filter_map(|(command, reply)| Some((command.split(' ').next()?, server_error(reply)?)));
     let (optional, necessary): (Vec<_>, Vec<_>) = rejected.partition(|(name, _)| matches!(*name, "SCAN" | "DBSIZE"));
@@ -161,8 +161,8 @@ async fn check_checkpoints(db: &Database, health: &mut Health) -> Result<()> {
 }
 
 async fn check_schema(db: &Database, setup: &Setup, health: &mut Health) -> Result<()> {
-    let survey = setup.survey(db, SAMPLED_KEYS).await?;
-    for prefix in survey.other_prefixes {
+    let search = setup.search_old_keys(db, SAMPLED_KEYS).await?;
+    for prefix in search.other_prefixes {
         health.warning(
             "there are records of schema version 1 with another hash tag, which this store does not see",
             format!("if they belong to this inbox, use the prefix `{prefix}` and run setup"),
@@ -254,10 +254,10 @@ fn check_topology(guards: &Guards, info: &InfoDict, health: &mut Health) {
     }
 }
 
-async fn check_waiting(db: &Database, wait_for: WaitFor, health: &mut Health) -> Result<()> {
+async fn check_wait_command(db: &Database, wait_for: WaitFor, health: &mut Health) -> Result<()> {
     let wait = pipeline([wait_for.command()]);
-    let replies = db.connection().await?.exchange(&wait, wait_for.within()).await;
-    let replies = replies.map_err(|error| error::of_command("check the server", error))?;
+    let replies = db.connection().await?.send_once(&wait, wait_for.within()).await;
+    let replies = replies.map_err(|error| error::command_error("check the server", error))?;
     if let Some(error) = replies.iter().find_map(server_error) {
         health.fault(
             format!("commits cannot wait for replicas or disks: {error}"),

@@ -16,71 +16,79 @@ pub(crate) const MAX_RETENTION: Duration = Duration::from_secs(100 * 366 * 24 * 
 
 /// Passes over the records are repeated, because processes with a shorter retention may have written more. After a pass
 /// that takes longer than this, all processes skip them for a while.
-const SLOW_PASS: Duration = Duration::from_secs(1);
+const SLOW_SCAN: Duration = Duration::from_secs(1);
 
 /// Completes the message "could not ..".
 const EXTEND: &str = "extend the retention of existing records";
 
 /// A group, and its retention in milliseconds.
-type Goal = (ConsumerGroup, u64);
+type ScanTarget = (ConsumerGroup, u64);
 
 /// The passes that are running in a store.
 #[derive(Default)]
-pub(crate) struct Passes(Mutex<HashSet<Goal>>);
+pub(crate) struct RunningScans(Mutex<HashSet<ScanTarget>>);
 
 /// A pass counts as running until this is dropped.
-struct Pass<'p> {
-    passes: &'p Passes,
-    goal: Goal,
+struct ScanGuard<'p> {
+    running_scans: &'p RunningScans,
+    target: ScanTarget,
 }
 
-impl Passes {
+impl RunningScans {
     /// Returns `None` if the same pass is already running.
-    fn begin(&self, goal: Goal) -> Option<Pass<'_>> {
-        let is_new = self.0.lock().insert(goal.clone());
-        is_new.then(|| Pass { passes: self, goal })
+    fn begin(&self, target: ScanTarget) -> Option<ScanGuard<'_>> {
+        let is_new = self.0.lock().insert(target.clone());
+        is_new.then(|| ScanGuard {
+            running_scans: self,
+            target,
+        })
     }
 }
 
-impl Drop for Pass<'_> {
+impl Drop for ScanGuard<'_> {
     fn drop(&mut self) {
-        self.passes.0.lock().remove(&self.goal);
+        self.running_scans.0.lock().remove(&self.target);
     }
 }
 
 /// Raises the retention of a group's new and existing records.
-pub(crate) async fn raise(db: &Database, passes: &Passes, group: &ConsumerGroup, retention: Duration) -> Result<()> {
+pub(crate) async fn raise(
+    db: &Database,
+    running_scans: &RunningScans,
+    group: &ConsumerGroup,
+    retention: Duration,
+) -> Result<()> {
     let retention = retention.clamp(db.retention, MAX_RETENTION);
     db.raise_retention(group, retention);
-    match extend(db, passes, group).await {
+    match extend(db, running_scans, group).await {
         // A user who may not scan can still set the same retention in the builder.
         Err(error) if error.kind() == ErrorKind::Denied && retention == db.retention => Ok(()),
         extended => extended,
     }
 }
 
-async fn extend(db: &Database, passes: &Passes, group: &ConsumerGroup) -> Result<()> {
+async fn extend(db: &Database, running_scans: &RunningScans, group: &ConsumerGroup) -> Result<()> {
     const DAY: Duration = Duration::from_secs(24 * 60 * 60);
     let retention = db.retention_millis(group);
-    let note = db.keys.extended(group);
-    let extended: Option<u64> = db.run(cmd("GET").arg(&note), EXTEND).await?;
+    let marker = db.keys.extended(group);
+    let extended: Option<u64> = db.run(cmd("GET").arg(&marker), EXTEND).await?;
     if extended >= Some(retention) {
         return Ok(());
     }
     let start = Instant::now();
     let mut scan = Scan::starting_with(db, &db.keys.prefix).await?;
     // Each caller takes the first step, which shows whether the user may scan.
-    extend_step(db, &mut scan, group).await?;
-    let Some(_pass) = passes.begin((group.clone(), retention)) else {
+    extend_page(db, &mut scan, group).await?;
+    let Some(_guard) = running_scans.begin((group.clone(), retention)) else {
         return Ok(());
     };
-    while extend_step(db, &mut scan, group).await? {}
-    if start.elapsed() > SLOW_PASS {
-        let pause = DAY.min(db.retention / 4).as_secs().max(1);
-        let write_note = cmd("SET").arg((&note, retention, "EX", pause)).take();
-        match scan.connection.run(&write_note, EXTEND).await {
+    while extend_page(db, &mut scan, group).await? {}
+    if start.elapsed() > SLOW_SCAN {
+        let marker_ttl_secs = DAY.min(db.retention / 4).as_secs().max(1);
+        let write_marker = cmd("SET").arg((&marker, retention, "EX", marker_ttl_secs)).take();
+        match scan.connection.run(&write_marker, EXTEND).await {
             // The note only saves work, and a failure would make the caller scan again.
-            Err(refusal) if refusal.downcast_ref().is_some_and(error::is_out_of_space) => {}
+            Err(failure) if failure.downcast_ref().is_some_and(error::is_out_of_space) => {}
             written => return written,
         }
     }
@@ -88,7 +96,7 @@ async fn extend(db: &Database, passes: &Passes, group: &ConsumerGroup) -> Result
 }
 
 /// Extends the group's records among the next keys. Returns `false` if the scan had ended.
-async fn extend_step(db: &Database, scan: &mut Scan<'_>, group: &ConsumerGroup) -> Result<bool> {
+async fn extend_page(db: &Database, scan: &mut Scan<'_>, group: &ConsumerGroup) -> Result<bool> {
     let Some(mut keys) = scan.next().await? else {
         return Ok(false);
     };

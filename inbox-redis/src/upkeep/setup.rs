@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use inbox_core::{ErrorKind, Key, Result, SchemaVersion, SetupProgress, to_ticks};
 use redis::{Cmd, Pipeline};
 
-use crate::connection::version::{Stored, accepted_version};
-use crate::connection::{Connection, Database, LookUp, Scan, pipeline};
+use crate::connection::version::{StoredSchema, accepted_version};
+use crate::connection::{Connection, Database, RecordLookup, Scan, pipeline};
 use crate::schema::record::{MICROSECOND, V1_CLAIM};
 use crate::schema::{OldKeys, lua};
 
@@ -18,12 +18,12 @@ const MIGRATE: &str = "read or migrate the keys of schema version 1";
 pub(crate) const SAMPLED_KEYS: u64 = 20_000;
 
 /// Larger than usual, so that a check of a distant server gets its sample in time.
-const SURVEY_STEP: u64 = SAMPLED_KEYS / 8;
+const SEARCH_PAGE_SIZE: u64 = SAMPLED_KEYS / 8;
 
 #[derive(Default)]
 pub(crate) struct Setup {
     /// Whether a survey has found nothing to migrate. A probe does not repeat it then.
-    is_surveyed: AtomicBool,
+    found_no_old_keys: AtomicBool,
 }
 
 /// A message that has a record or a dead letter of version 1.
@@ -35,7 +35,7 @@ struct OldMessage {
 
 /// What a search for keys of version 1 has found.
 #[derive(Default)]
-pub(crate) struct Survey {
+pub(crate) struct OldKeySearch {
     pub(crate) has_old_keys: bool,
     /// The prefixes of other stores with old keys. They differ from this store's only in the hash tag.
     pub(crate) other_prefixes: BTreeSet<String>,
@@ -47,42 +47,43 @@ impl Setup {
     /// Fails if the data needs a migration, is too new, or has shards.
     pub(crate) async fn require_usable(&self, db: &Database) -> Result<()> {
         db.refresh_version().await?;
-        if !self.is_surveyed.load(Ordering::Relaxed) && self.survey(db, SAMPLED_KEYS).await?.has_old_keys {
+        if !self.found_no_old_keys.load(Ordering::Relaxed) && self.search_old_keys(db, SAMPLED_KEYS).await?.has_old_keys
+        {
             return SchemaVersion::V1.require_current();
         }
         Ok(())
     }
 
     /// Searches about `limit` keys for those of version 1.
-    pub(crate) async fn survey(&self, db: &Database, limit: u64) -> Result<Survey> {
-        let mut survey = Survey::default();
-        let Some(old) = &db.v1_keys else { return Ok(survey) };
+    pub(crate) async fn search_old_keys(&self, db: &Database, limit: u64) -> Result<OldKeySearch> {
+        let mut search = OldKeySearch::default();
+        let Some(old) = &db.v1_keys else { return Ok(search) };
         let mut scan = Scan::starting_with(db, &old.start()).await?;
-        scan.step = SURVEY_STEP;
-        for _ in 0..limit / SURVEY_STEP {
+        scan.page_size = SEARCH_PAGE_SIZE;
+        for _ in 0..limit / SEARCH_PAGE_SIZE {
             let names = match scan.next().await {
                 Err(error) if error.kind() == ErrorKind::Denied => {
-                    survey.is_denied = true;
+                    search.is_denied = true;
                     None
                 }
                 names => names?,
             };
             let Some(names) = names else { break };
             let other_prefixes = names.iter().filter_map(|name| old.other_prefix(name));
-            survey.other_prefixes.extend(other_prefixes);
+            search.other_prefixes.extend(other_prefixes);
             if !old_messages(old, &mut scan.connection, &names).await?.is_empty() {
-                survey.has_old_keys = true;
-                *db.look_up.lock() = Some(LookUp::BothKeys);
+                search.has_old_keys = true;
+                *db.record_lookup.lock() = Some(RecordLookup::BothKeys);
                 break;
             }
         }
-        self.is_surveyed.store(!survey.has_old_keys, Ordering::Relaxed);
-        Ok(survey)
+        self.found_no_old_keys.store(!search.has_old_keys, Ordering::Relaxed);
+        Ok(search)
     }
 
     pub(crate) async fn version(&self, db: &Database) -> Result<Option<SchemaVersion>> {
-        let stored = Stored::read(db).await?.version;
-        if stored <= Some(SchemaVersion::CURRENT) && self.survey(db, SAMPLED_KEYS).await?.has_old_keys {
+        let stored = StoredSchema::read(db).await?.version;
+        if stored <= Some(SchemaVersion::CURRENT) && self.search_old_keys(db, SAMPLED_KEYS).await?.has_old_keys {
             return Ok(Some(SchemaVersion::V1));
         }
         Ok(stored)
@@ -92,8 +93,8 @@ impl Setup {
     pub(crate) async fn migrate(&self, db: &Database, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
         let stored = accepted_version(db).await?;
         // An old program may have run again since the last migration.
-        let survey = self.survey(db, SAMPLED_KEYS).await?;
-        if survey.is_denied || (stored.is_some() && !survey.has_old_keys) {
+        let search = self.search_old_keys(db, SAMPLED_KEYS).await?;
+        if search.is_denied || (stored.is_some() && !search.has_old_keys) {
             return Ok(());
         }
         let mut connection = match &db.v1_keys {
@@ -114,7 +115,7 @@ impl Setup {
         };
         let version = Cmd::hset(&db.keys.schema, "version", SchemaVersion::CURRENT.get());
         let () = connection.run(&version, "store the schema version").await?;
-        *db.look_up.lock() = Some(LookUp::CurrentKey);
+        *db.record_lookup.lock() = Some(RecordLookup::CurrentKey);
         Ok(())
     }
 }
@@ -148,7 +149,7 @@ async fn old_messages(old: &OldKeys, connection: &mut Connection, names: &[Strin
 async fn move_all(db: &Database, old: &OldKeys, connection: &mut Connection, messages: &[OldMessage]) -> Result<u64> {
     let commands = pipeline(messages.iter().enumerate().map(|(index, OldMessage { key, times })| {
         let record = old.record(key.group(), key.id());
-        let names = (&record, format!("{record}:letter"), old.letters(key.group()));
+        let names = (&record, format!("{record}:letter"), old.dead_letters(key.group()));
         let call = db.script_for(lua!("migrate"), key).arg(names).arg(times);
         // The first command also loads the script.
         if index == 0 { call.with_text() } else { call.by_hash() }

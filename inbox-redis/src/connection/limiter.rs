@@ -1,4 +1,4 @@
-//! [`Turns`], which limit the connections that requests outside of transactions use at once.
+//! [`ConnectionLimiter`], which limit the connections that requests outside of transactions use at once.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -9,30 +9,30 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-const MAX_TURNS: usize = 32;
+const MAX_CONNECTIONS: usize = 32;
 
 /// If the queue stands still for this long, one request passes without a turn. The turns may belong to futures that
 /// wait for this very request, such as those in a buffered stream.
-const LONGEST_STALL: Duration = Duration::from_millis(100);
+const MAX_STALL: Duration = Duration::from_millis(100);
 
-pub(crate) struct Turns {
+pub(crate) struct ConnectionLimiter {
     free: Arc<Semaphore>,
     /// When a waiting request last went ahead.
-    moved_at: Mutex<Instant>,
+    last_progress: Mutex<Instant>,
 }
 
-impl Turns {
+impl ConnectionLimiter {
     pub(super) fn new() -> Self {
         Self {
-            free: Arc::new(Semaphore::new(MAX_TURNS)),
-            moved_at: Mutex::new(Instant::now()),
+            free: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
+            last_progress: Mutex::new(Instant::now()),
         }
     }
 
     /// Waits until a request may use a connection. Keep the result for as long as that.
-    pub(super) async fn take(&self, limit: Duration) -> Result<Option<OwnedSemaphorePermit>> {
-        if let Ok(turn) = Arc::clone(&self.free).try_acquire_owned() {
-            return Ok(Some(turn));
+    pub(super) async fn acquire(&self, limit: Duration) -> Result<Option<OwnedSemaphorePermit>> {
+        if let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() {
+            return Ok(Some(permit));
         }
         Box::pin(timeout(limit, self.wait())).await.map_err(|_| {
             let message = format!(
@@ -46,11 +46,11 @@ impl Turns {
     async fn wait(&self) -> Option<OwnedSemaphorePermit> {
         let mut queued = pin!(Arc::clone(&self.free).acquire_owned());
         loop {
-            let turn = timeout(LONGEST_STALL, &mut queued).await.ok().and_then(Result::ok);
-            let mut moved_at = self.moved_at.lock();
-            if turn.is_some() || moved_at.elapsed() >= LONGEST_STALL {
-                *moved_at = Instant::now();
-                return turn;
+            let permit = timeout(MAX_STALL, &mut queued).await.ok().and_then(Result::ok);
+            let mut last_progress = self.last_progress.lock();
+            if permit.is_some() || last_progress.elapsed() >= MAX_STALL {
+                *last_progress = Instant::now();
+                return permit;
             }
         }
     }
