@@ -10,16 +10,16 @@ use inbox_core::{Error, ErrorKind, Result};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-use crate::connection::endpoint::{Endpoint, Link};
+use crate::connection::endpoint::{Endpoint, NodeConnection};
 use crate::delivery::receipt::Receipt;
-use crate::error::{after_start, within_time};
-use crate::fetch::order::{LockWatch, Turn, take_turn};
+use crate::error::{subscribe_error, with_timeout};
+use crate::fetch::order::{IdleLockDetector, QueueAccess, try_acquire_queue};
 use crate::fetch::subscription::{Standby, Subscription};
 use crate::message::properties::MESSAGE_ID_HEADER;
 use crate::settings::queue::Queue;
 
 /// How often an ordered consumer that stands by looks whether it can take over.
-const STANDBY_PAUSE: Duration = Duration::from_millis(250);
+const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The default prefetch of an ordered consumer. It depends on no setting, because a quorum queue can lose its order
 /// when the prefetch falls. So never lower it.
@@ -41,10 +41,10 @@ pub struct RabbitMq {
     prefetch: Option<u16>,
     is_ordered: AtomicBool,
     state: Mutex<State>,
-    lock_watch: Mutex<LockWatch>,
+    idle_lock: Mutex<IdleLockDetector>,
     /// Shows that the server is there while `state` has no connection. Only a fetch may replace that, and it reports
     /// why.
-    spare: parking_lot::Mutex<Option<Link>>,
+    ping_connection: parking_lot::Mutex<Option<NodeConnection>>,
 }
 
 #[derive(Debug, Default)]
@@ -78,8 +78,8 @@ impl RabbitMq {
             prefetch: None,
             is_ordered: AtomicBool::new(false),
             state: Mutex::default(),
-            lock_watch: Mutex::default(),
-            spare: parking_lot::Mutex::default(),
+            idle_lock: Mutex::default(),
+            ping_connection: parking_lot::Mutex::default(),
         })
     }
 
@@ -115,21 +115,21 @@ impl RabbitMq {
             return Err(Error::new(ErrorKind::InvalidInput, text));
         }
         // Close the spare connection first, because the server may limit their number.
-        *self.spare.lock() = None;
+        *self.ping_connection.lock() = None;
         let was_standing_by = matches!(state, State::StandingBy(_));
         let standby = match state {
             State::StandingBy(standby) if standby.channel.status().connected() => standby,
             _ => Box::new(Standby::connect(&self.endpoint, &self.queue).await?),
         };
         let is_ordered = self.is_ordered.load(Ordering::Relaxed);
-        let doubts = !was_standing_by || standby.doubts_consumer(&self.queue);
-        let turn = if is_ordered {
-            take_turn(&standby.channel, &self.queue, doubts).await?
+        let verify_holder = !was_standing_by || standby.should_verify_consumer(&self.queue);
+        let access = if is_ordered {
+            try_acquire_queue(&standby.channel, &self.queue, verify_holder).await?
         } else {
-            Turn::Ours
+            QueueAccess::Granted
         };
-        self.lock_watch.lock().await.look_at(turn, &self.queue)?;
-        if turn != Turn::Ours {
+        self.idle_lock.lock().await.observe(access, &self.queue)?;
+        if access != QueueAccess::Granted {
             if !was_standing_by {
                 tracing::info!(queue = self.queue.name, "another consumer is active; standing by");
             }
@@ -159,13 +159,13 @@ impl Broker for RabbitMq {
         let mut state = self.state.lock().await;
         if !matches!(*state, State::Subscribed(_)) {
             let node = self.endpoint.preferred();
-            let subscribed = within_time(Box::pin(self.subscribe(mem::take(&mut state), limit))).await;
+            let subscribed = with_timeout(Box::pin(self.subscribe(mem::take(&mut state), limit))).await;
             *state = subscribed
-                .inspect_err(|_| self.endpoint.pass_over(node))
-                .map_err(after_start)?;
+                .inspect_err(|_| self.endpoint.skip_node(node))
+                .map_err(subscribe_error)?;
         }
         let State::Subscribed(subscription) = &mut *state else {
-            sleep(STANDBY_PAUSE).await;
+            sleep(STANDBY_POLL_INTERVAL).await;
             return Ok(Vec::new());
         };
         let fetched = subscription.fetch(limit, self.ids.as_ref()).await;
@@ -179,9 +179,9 @@ impl Broker for RabbitMq {
 
     async fn ack_batch(&self, deliveries: Vec<Committed<Receipt>>) -> Vec<Result<()>> {
         let mut results = Vec::with_capacity(deliveries.len());
-        for run in deliveries.chunk_by(|one, next| one.receipt().has_same_owner(next.receipt())) {
+        for run in deliveries.chunk_by(|previous, next| previous.receipt().has_same_owner(next.receipt())) {
             let tags = run.iter().map(|delivery| delivery.receipt().tag()).collect();
-            let result = within_time(async { run[0].receipt().owner()?.ack(tags).await }).await;
+            let result = with_timeout(async { run[0].receipt().owner()?.ack(tags).await }).await;
             results.extend(std::iter::repeat_n(result, run.len()));
         }
         results
@@ -189,7 +189,7 @@ impl Broker for RabbitMq {
 
     /// Keeps the message unacknowledged, and delivers it again from memory.
     async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
-        delivery.owner()?.repeat(delivery.clone(), delay);
+        delivery.owner()?.redeliver_after(delivery.clone(), delay);
         Ok(())
     }
 
@@ -209,12 +209,15 @@ impl Broker for RabbitMq {
             State::StandingBy(standby) => standby.channel.status().connected(),
             State::Subscribed(subscription) => subscription.is_connected(),
         };
-        let is_useful = |spare: &Link| !is_connected && spare.connection().status().connected();
-        self.spare.lock().take_if(|spare| !is_useful(spare));
-        if !is_connected && self.spare.lock().is_none() {
+        let is_useful =
+            |ping_connection: &NodeConnection| !is_connected && ping_connection.connection().status().connected();
+        self.ping_connection
+            .lock()
+            .take_if(|ping_connection| !is_useful(ping_connection));
+        if !is_connected && self.ping_connection.lock().is_none() {
             let name = format!("inbox consumer of {}, not subscribed", self.queue.name);
-            let spare = Box::pin(self.endpoint.connect(&name)).await?;
-            *self.spare.lock() = Some(spare);
+            let ping_connection = Box::pin(self.endpoint.connect(&name)).await?;
+            *self.ping_connection.lock() = Some(ping_connection);
         }
         Ok(())
     }
@@ -240,7 +243,7 @@ impl Broker for RabbitMq {
 
     async fn close(&self) -> Result<()> {
         match mem::take(&mut *self.state.lock().await) {
-            State::Subscribed(subscription) => within_time(subscription.close()).await,
+            State::Subscribed(subscription) => with_timeout(subscription.close()).await,
             State::Disconnected | State::StandingBy(_) => Ok(()),
         }
     }

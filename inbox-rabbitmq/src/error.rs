@@ -49,9 +49,9 @@ pub(crate) fn cannot(action: &str, error: lapin::Error) -> Error {
 
 /// Converts the error of a consumer that subscribes to a queue which was in order at its start. Only
 /// [`ErrorKind::Broker`] stops a consumer that has worked.
-pub(crate) fn after_start(error: Error) -> Error {
-    let answer = error.source().and_then(|source| source.downcast_ref());
-    match answer.and_then(reply_code) {
+pub(crate) fn subscribe_error(error: Error) -> Error {
+    let cause = error.source().and_then(|source| source.downcast_ref());
+    match cause.and_then(reply_code) {
         // This does not prove that the queue is gone. A classic one is also "not found" while its node restarts.
         Some(NOT_FOUND) => unavailable("the queue is unavailable").with_source(error),
         Some(PRECONDITION_FAILED) => Error::new(ErrorKind::Broker, "the queue is unsuitable").with_source(error),
@@ -63,16 +63,18 @@ pub(crate) fn unavailable(text: impl Into<String>) -> Error {
     Error::new(ErrorKind::Unavailable, text.into())
 }
 
-pub(crate) fn silent() -> Error {
+pub(crate) fn timed_out() -> Error {
     unavailable("RabbitMQ did not answer in time")
 }
 
-pub(crate) async fn within_time<T>(requests: impl Future<Output = Result<T>>) -> Result<T> {
-    timeout(REPLY_TIMEOUT, requests).await.unwrap_or_else(|_| Err(silent()))
+pub(crate) async fn with_timeout<T>(requests: impl Future<Output = Result<T>>) -> Result<T> {
+    timeout(REPLY_TIMEOUT, requests)
+        .await
+        .unwrap_or_else(|_| Err(timed_out()))
 }
 
 /// Converts a name. The client's own conversion panics if it is too long.
-pub(crate) fn short(what: &str, text: &str) -> Result<ShortString> {
+pub(crate) fn short_string(what: &str, text: &str) -> Result<ShortString> {
     if is_sendable_short_string(text) {
         return Ok(text.into());
     }

@@ -1,4 +1,4 @@
-//! [`Endpoint`], which says how to connect, and [`Link`], an open connection.
+//! [`Endpoint`], which says how to connect, and [`NodeConnection`], an open connection.
 
 use std::fmt;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ impl Endpoint {
     }
 
     /// Stops preferring the node at this position. One that is cut off from its cluster may still accept connections.
-    pub(crate) fn pass_over(&self, node: usize) {
+    pub(crate) fn skip_node(&self, node: usize) {
         let next = (node + 1) % self.nodes.len();
         // Change nothing if a clone has moved on already.
         let _ = self
@@ -88,24 +88,24 @@ impl Endpoint {
     }
 
     /// Tries each node once. Operators see `name` in the server's list of connections.
-    pub(crate) async fn connect(&self, name: &str) -> Result<Link> {
+    pub(crate) async fn connect(&self, name: &str) -> Result<NodeConnection> {
         let first = self.preferred();
-        let mut position = first;
+        let mut index = first;
         loop {
-            let error = match self.connect_to(position, name).await {
-                Ok(link) => return Ok(link),
+            let error = match self.connect_to(index, name).await {
+                Ok(conn) => return Ok(conn),
                 Err(error) => error,
             };
-            position = (position + 1) % self.nodes.len();
-            self.preferred.store(position, Ordering::Relaxed);
-            if position == first {
+            index = (index + 1) % self.nodes.len();
+            self.preferred.store(index, Ordering::Relaxed);
+            if index == first {
                 return Err(error);
             }
         }
     }
 
-    async fn connect_to(&self, position: usize, name: &str) -> Result<Link> {
-        let node = &self.nodes[position];
+    async fn connect_to(&self, index: usize, name: &str) -> Result<NodeConnection> {
+        let node = &self.nodes[index];
         let action = format!("connect to {}:{}", node.authority.host, node.authority.port);
         if self.tls.is_some() && node.scheme != AMQPScheme::AMQPS {
             let text = format!("cannot {action} with TLS; begin the URL with amqps://");
@@ -121,10 +121,10 @@ impl Endpoint {
         )
         .await
         {
-            Ok(connected) => Ok(Link {
+            Ok(connected) => Ok(NodeConnection {
                 connection: connected.map_err(|error| cannot(&action, error))?,
                 observed,
-                node: position,
+                node: index,
             }),
             Err(_elapsed) => Err(unavailable(format!("cannot {action}; RabbitMQ does not answer"))),
         }
@@ -168,14 +168,14 @@ fn is_list(url: &str) -> bool {
 
 /// A connection that closes when it is dropped. The client would keep it open for its channels and consumers.
 #[derive(Debug)]
-pub(crate) struct Link {
+pub(crate) struct NodeConnection {
     connection: Connection,
     pub(crate) observed: Arc<Observed>,
     /// The position of its node in the endpoint.
     pub(crate) node: usize,
 }
 
-impl Link {
+impl NodeConnection {
     pub(crate) const fn connection(&self) -> &Connection {
         &self.connection
     }
@@ -191,7 +191,7 @@ impl Link {
     }
 }
 
-impl Drop for Link {
+impl Drop for NodeConnection {
     fn drop(&mut self) {
         // The first poll passes the request to the client's own task.
         self.close().now_or_never();

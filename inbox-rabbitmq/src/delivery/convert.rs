@@ -46,8 +46,8 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
         fetched.is_suspect = earlier.is_none();
         if let Some(cause) = fetched.invalid.take_if(|_| !has_id) {
             // Flag this dead letter, because retrying both copies would repeat the effect.
-            let copy = Error::new(cause.kind(), "this redelivery may be a copy of another dead letter");
-            fetched.invalid = Some(copy.with_source(cause).with_possible_effects());
+            let duplicate = Error::new(cause.kind(), "this redelivery may be a copy of another dead letter");
+            fetched.invalid = Some(duplicate.with_source(cause).with_possible_effects());
         }
     }
     fetched.deliveries = fetched.deliveries.saturating_add(fetched.receipt.nacks);

@@ -108,10 +108,10 @@ impl Deliveries {
         let last = self.tags.lock().finish(tags);
         self.send_acks(MAX_SINGLE_ACKS).await?;
         // Waiting tags leave from the lowest up, so the last one stands for all.
-        if let Some(last) = last.filter(|last| self.tags.lock().is_waiting(*last)) {
+        if let Some(last) = last.filter(|last| self.tags.lock().is_ack_pending(*last)) {
             tokio::spawn(async move {
                 sleep(ACK_DELAY).await;
-                if self.tags.lock().is_waiting(last) {
+                if self.tags.lock().is_ack_pending(last) {
                     // The next fetch reports a broken channel.
                     let _ = self.flush().await;
                 }
@@ -137,7 +137,7 @@ impl Deliveries {
     }
 
     /// Repeats a delivery from memory. The server's own nack has no delay, and counts towards the delivery limit.
-    pub(crate) fn repeat(&self, mut receipt: Receipt, delay: Duration) {
+    pub(crate) fn redeliver_after(&self, mut receipt: Receipt, delay: Duration) {
         receipt.nacks = receipt.nacks.saturating_add(1);
         let due = Instant::now() + delay.min(YEAR);
         self.delayed.lock().insert((due, receipt.tag()), receipt);

@@ -37,7 +37,7 @@ impl Tags {
     }
 
     /// Returns whether a tag is finished, and has no ack yet.
-    pub(crate) fn is_waiting(&self, tag: DeliveryTag) -> bool {
+    pub(crate) fn is_ack_pending(&self, tag: DeliveryTag) -> bool {
         self.finished.contains(&tag)
     }
 

@@ -1,7 +1,7 @@
 //! Lets one ordered consumer at a time subscribe to a queue.
 //!
 //! A queue with one consumer keeps its order, because it first delivers the messages of a lost connection.
-//! [`Overtaking`] detects the exceptions.
+//! [`ReorderDetector`] detects the exceptions.
 //!
 //! Quorum queues ignore a request for an exclusive consumer, and `x-single-active-consumer` can neither be read from a
 //! queue nor added to it. So the lock is an empty exclusive queue, which the server deletes with its connection.
@@ -17,14 +17,14 @@ use lapin::types::FieldTable;
 use tokio::time::{Instant, sleep};
 
 use crate::connection::wire::version::Version;
-use crate::error::{RESOURCE_LOCKED, cannot, reply_code, short, unavailable};
+use crate::error::{RESOURCE_LOCKED, cannot, reply_code, short_string, unavailable};
 use crate::message::properties::delivery_count;
 use crate::settings::queue::{Kind, Queue};
 
 /// How long the new holder of the lock waits for the previous one's subscription to end.
-const HANDOVER_LOOKS: usize = 50;
-const HANDOVER_PAUSE: Duration = Duration::from_millis(50);
-const LONGEST_HANDOVER: Duration = Duration::from_secs(10);
+const MAX_HANDOVER_POLLS: usize = 50;
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const IDLE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The highest priority that is normal for a quorum queue with two of them.
 const NORMAL_PRIORITY: u8 = 4;
@@ -38,7 +38,7 @@ const NORMAL_PRIORITY: u8 = 4;
 /// A queue with priorities shows nothing. But it keeps the order within one priority, so between two messages that have
 /// changed places, the priority of the deliveries changes.
 #[derive(Debug)]
-pub(crate) struct Overtaking {
+pub(crate) struct ReorderDetector {
     queue: String,
     kind: Kind,
     lowest_count: u32,
@@ -76,7 +76,7 @@ impl Priorities {
     }
 }
 
-impl Overtaking {
+impl ReorderDetector {
     pub(crate) fn new(queue: &Queue, server: Option<Version>) -> Self {
         Self {
             queue: queue.name.clone(),
@@ -122,29 +122,33 @@ impl Overtaking {
 
 /// Who may subscribe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
-    Ours,
-    Theirs,
+pub(crate) enum QueueAccess {
+    Granted,
+    HeldByOther,
     /// Another connection has the lock, but the queue has no consumer. That lasts only a moment, unless the connection
     /// is that of a node which is down.
-    Unused,
+    LockIdle,
 }
 
 /// Finds out who may subscribe now. If another connection has the lock, the server logs that and closes the channel. So
-/// it asks for the lock of a queue with a consumer only if `doubts` that this consumer has it.
+/// it asks for the lock of a queue with a consumer only if `verify_holder` that this consumer has it.
 ///
 /// Fails if the consumer does not have the lock. That may be another application, so subscribing could break the order.
-pub(crate) async fn take_turn(channel: &Channel, queue: &Queue, doubts: bool) -> Result<Turn> {
-    let was_unused = is_unused(channel, queue).await?;
-    if !((doubts || was_unused) && lock(channel, queue).await?) {
-        return Ok(if was_unused { Turn::Unused } else { Turn::Theirs });
+pub(crate) async fn try_acquire_queue(channel: &Channel, queue: &Queue, verify_holder: bool) -> Result<QueueAccess> {
+    let had_no_consumer = has_no_consumer(channel, queue).await?;
+    if !((verify_holder || had_no_consumer) && try_lock(channel, queue).await?) {
+        return Ok(if had_no_consumer {
+            QueueAccess::LockIdle
+        } else {
+            QueueAccess::HeldByOther
+        });
     }
     // The queue must have taken back the messages of the lock's previous holder.
-    for _ in 0..HANDOVER_LOOKS {
-        if is_unused(channel, queue).await? {
-            return Ok(Turn::Ours);
+    for _ in 0..MAX_HANDOVER_POLLS {
+        if has_no_consumer(channel, queue).await? {
+            return Ok(QueueAccess::Granted);
         }
-        sleep(HANDOVER_PAUSE).await;
+        sleep(HANDOVER_POLL_INTERVAL).await;
     }
     Err(unavailable(format!(
         "the queue {} has a consumer that does not take turns; stop it, or start the node that it was connected to, \
@@ -155,18 +159,15 @@ pub(crate) async fn take_turn(channel: &Channel, queue: &Queue, doubts: bool) ->
 
 /// Notices a lock whose holder does not subscribe.
 #[derive(Debug, Default)]
-pub(crate) struct LockWatch {
-    unused_since: Option<Instant>,
+pub(crate) struct IdleLockDetector {
+    idle_since: Option<Instant>,
 }
 
-impl LockWatch {
+impl IdleLockDetector {
     /// Fails once the turn has been unused for longer than a handover takes.
-    pub(crate) fn look_at(&mut self, turn: Turn, queue: &Queue) -> Result<()> {
-        self.unused_since = (turn == Turn::Unused).then(|| self.unused_since.unwrap_or_else(Instant::now));
-        if self
-            .unused_since
-            .is_some_and(|since| since.elapsed() > LONGEST_HANDOVER)
-        {
+    pub(crate) fn observe(&mut self, access: QueueAccess, queue: &Queue) -> Result<()> {
+        self.idle_since = (access == QueueAccess::LockIdle).then(|| self.idle_since.unwrap_or_else(Instant::now));
+        if self.idle_since.is_some_and(|since| since.elapsed() > IDLE_LOCK_TIMEOUT) {
             return Err(unavailable(format!(
                 "the queue {name} has no consumer, but another connection holds {name}.inbox-lock; if a node of the \
                  cluster is down, start it, and otherwise close that connection",
@@ -177,19 +178,19 @@ impl LockWatch {
     }
 }
 
-async fn is_unused(channel: &Channel, queue: &Queue) -> Result<bool> {
+async fn has_no_consumer(channel: &Channel, queue: &Queue) -> Result<bool> {
     let state = Queue::existing(&queue.name).declare_on(channel).await?;
     Ok(state.consumer_count() == 0)
 }
 
-async fn lock(channel: &Channel, queue: &Queue) -> Result<bool> {
+async fn try_lock(channel: &Channel, queue: &Queue) -> Result<bool> {
     let name = format!("{}.inbox-lock", queue.name);
     let options = QueueDeclareOptions {
         exclusive: true,
         ..QueueDeclareOptions::default()
     };
     match channel
-        .queue_declare(short(&name, &name)?, options, FieldTable::default())
+        .queue_declare(short_string(&name, &name)?, options, FieldTable::default())
         .await
     {
         Ok(_) => Ok(true),

@@ -13,8 +13,8 @@ use lapin::types::FieldTable;
 use lapin::{Channel, ChannelStatus};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::order::Overtaking;
-use crate::connection::endpoint::{Endpoint, Link};
+use super::order::ReorderDetector;
+use crate::connection::endpoint::{Endpoint, NodeConnection};
 use crate::connection::wire::version::Version;
 use crate::delivery::convert::convert;
 use crate::delivery::receipt::{Deliveries, Receipt};
@@ -26,43 +26,43 @@ use crate::settings::queue::{Kind, Queue};
 const FETCH_WAIT: Duration = Duration::from_millis(100);
 
 /// The server pushes messages one by one. While more keep coming, a fetch pauses this often, so that batches fill up.
-const PAUSES: usize = 5;
-const PAUSE: Duration = Duration::from_millis(1);
+const MAX_LINGER_ROUNDS: usize = 5;
+const LINGER: Duration = Duration::from_millis(1);
 
 /// So many messages at once mean a backlog. A pause without messages then only means that the server is busy.
-const BURST: usize = 32;
+const BACKLOG_THRESHOLD: usize = 32;
 
 /// How often to look whether the server has ended the subscription.
-const WATCH_PAUSE: Duration = Duration::from_millis(500);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How long a standby believes a count of consumers that may be wrong. Each check replaces its connection.
-const TRUST_COUNT_FOR: Duration = Duration::from_secs(30);
+const CONSUMER_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A connection that has declared the queue, and gets no messages yet.
 #[derive(Debug)]
 pub(crate) struct Standby {
-    link: Link,
+    conn: NodeConnection,
     pub(crate) channel: Channel,
     since: Instant,
 }
 
 impl Standby {
     pub(crate) async fn connect(endpoint: &Endpoint, queue: &Queue) -> Result<Self> {
-        let link = endpoint.connect(&format!("inbox consumer of {}", queue.name)).await?;
-        let channel = link.channel().await?;
+        let conn = endpoint.connect(&format!("inbox consumer of {}", queue.name)).await?;
+        let channel = conn.channel().await?;
         queue.declare_on(&channel).await?;
         Ok(Self {
-            link,
+            conn,
             channel,
             since: Instant::now(),
         })
     }
 
     /// Returns whether it is time to make sure that the consumer which the queue counts still exists.
-    pub(crate) fn doubts_consumer(&self, queue: &Queue) -> bool {
-        let version = self.link.observed.version();
+    pub(crate) fn should_verify_consumer(&self, queue: &Queue) -> bool {
+        let version = self.conn.observed.version();
         let may_miscount = queue.kind != Kind::Classic && version < Some(Version::COUNTS_LIVE_CONSUMERS);
-        may_miscount && self.since.elapsed() >= TRUST_COUNT_FOR
+        may_miscount && self.since.elapsed() >= CONSUMER_RECHECK_INTERVAL
     }
 
     pub(crate) async fn subscribe(self, queue: &Queue, prefetch: u16, is_ordered: bool) -> Result<Subscription> {
@@ -77,18 +77,18 @@ impl Standby {
             FieldTable::default(),
         );
         let stream = consume.await.map_err(failed)?;
-        let link = Arc::new(self.link);
+        let conn = Arc::new(self.conn);
         if is_ordered {
             tokio::spawn(close_with_subscription(
-                Arc::downgrade(&link),
+                Arc::downgrade(&conn),
                 self.channel.status().clone(),
             ));
         }
         Ok(Subscription {
             deliveries: Deliveries::new(self.channel.clone()),
-            overtaking: is_ordered.then(|| Overtaking::new(queue, link.observed.version())),
+            reorder_detector: is_ordered.then(|| ReorderDetector::new(queue, conn.observed.version())),
             losses: LossWarnings::new(queue),
-            link,
+            conn,
             channel: self.channel,
             stream,
             name: format!("{}/{}", queue.name, Uuid::new_v4().simple()),
@@ -100,21 +100,21 @@ impl Standby {
 
 /// Frees the lock of an ordered consumer when the server closes its channel or cancels it. Without its database, the
 /// consumer makes no fetch that would.
-async fn close_with_subscription(link: Weak<Link>, channel: ChannelStatus) {
-    while channel.connected() && link.upgrade().is_some_and(|link| !link.observed.is_cancelled()) {
-        sleep(WATCH_PAUSE).await;
+async fn close_with_subscription(conn: Weak<NodeConnection>, channel: ChannelStatus) {
+    while channel.connected() && conn.upgrade().is_some_and(|conn| !conn.observed.is_cancelled()) {
+        sleep(CANCEL_POLL_INTERVAL).await;
     }
     // Lets the server's reason reach the stream first.
-    sleep(WATCH_PAUSE).await;
-    if let Some(link) = link.upgrade() {
-        link.close().await;
+    sleep(CANCEL_POLL_INTERVAL).await;
+    if let Some(conn) = conn.upgrade() {
+        conn.close().await;
     }
 }
 
 /// A connection that gets messages. When it is dropped, the server takes back all that are not acknowledged.
 #[derive(Debug)]
 pub(crate) struct Subscription {
-    link: Arc<Link>,
+    conn: Arc<NodeConnection>,
     channel: Channel,
     stream: lapin::Consumer,
     deliveries: Arc<Deliveries>,
@@ -122,7 +122,7 @@ pub(crate) struct Subscription {
     name: String,
     kind: Kind,
     /// Only for an ordered consumer.
-    overtaking: Option<Overtaking>,
+    reorder_detector: Option<ReorderDetector>,
     losses: LossWarnings,
     /// Messages that no fetch has returned yet.
     ready: Vec<Fetched<Receipt>>,
@@ -145,12 +145,12 @@ impl Subscription {
         }
         let mut before = 0;
         self.receive_arrived(limit.messages, ids)?;
-        for _ in 0..PAUSES {
-            if (self.ready.len() == before && before < BURST) || self.ready.len() >= limit.messages {
+        for _ in 0..MAX_LINGER_ROUNDS {
+            if (self.ready.len() == before && before < BACKLOG_THRESHOLD) || self.ready.len() >= limit.messages {
                 break;
             }
             before = self.ready.len();
-            sleep(PAUSE).await;
+            sleep(LINGER).await;
             self.receive_arrived(limit.messages, ids)?;
         }
         if !self.deliveries.is_connected() {
@@ -186,11 +186,11 @@ impl Subscription {
     async fn receive(&mut self, ids: Option<&IdSource>) -> Result<()> {
         match self.stream.next().await {
             Some(Ok(mut delivery)) => {
-                let withheld = self.link.observed.take_withheld(delivery.delivery_tag);
+                let withheld = self.conn.observed.take_withheld(delivery.delivery_tag);
                 let unreadable = withheld.and_then(|withheld| withheld.restore(&mut delivery));
-                self.losses.look_at(&delivery);
+                self.losses.observe(&delivery);
                 let is_out_of_order = self
-                    .overtaking
+                    .reorder_detector
                     .as_mut()
                     .is_some_and(|order| order.is_out_of_order(&delivery));
                 let mut fetched = convert(
@@ -225,7 +225,7 @@ impl Subscription {
             .basic_cancel(self.stream.tag(), BasicCancelOptions::default());
         cancel.await.map_err(failed)?;
         self.channel.close(REPLY_SUCCESS, "OK".into()).await.map_err(failed)?;
-        self.link.close().await;
+        self.conn.close().await;
         Ok(())
     }
 }

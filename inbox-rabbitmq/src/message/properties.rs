@@ -8,7 +8,7 @@ use lapin::BasicProperties;
 use lapin::types::{AMQPValue, FieldTable, ShortString, is_sendable_short_string};
 use serde_json::Value;
 
-use crate::error::short;
+use crate::error::short_string;
 
 /// The header in which a handler finds the property `message_id`.
 pub const MESSAGE_ID_HEADER: &str = "Amqp-Message-Id";
@@ -30,7 +30,7 @@ type Get = fn(&BasicProperties) -> &Option<ShortString>;
 type Set = fn(BasicProperties, ShortString) -> BasicProperties;
 
 /// The properties that the application can both read and set.
-const TEXTS: [(&str, Get, Set); 6] = [
+const STRING_PROPERTIES: [(&str, Get, Set); 6] = [
     ("Amqp-App-Id", BasicProperties::app_id, BasicProperties::with_app_id),
     (
         "Amqp-Content-Encoding",
@@ -64,7 +64,7 @@ fn is_reserved(name: &str) -> bool {
         TIMESTAMP_HEADER,
         DELIVERY_COUNT_HEADER,
     ];
-    let mut reserved = TEXTS.iter().map(|(name, ..)| name).chain(&others);
+    let mut reserved = STRING_PROPERTIES.iter().map(|(name, ..)| name).chain(&others);
     reserved.any(|reserved| reserved.eq_ignore_ascii_case(name))
 }
 
@@ -81,7 +81,7 @@ pub(crate) fn to_headers(properties: &BasicProperties) -> Headers {
     ];
     for (name, value) in own
         .into_iter()
-        .chain(TEXTS.map(|(name, get, _)| (name, get(properties))))
+        .chain(STRING_PROPERTIES.map(|(name, get, _)| (name, get(properties))))
     {
         if let Some(value) = value {
             headers.append(name, value.as_str().as_bytes());
@@ -174,8 +174,11 @@ pub(crate) fn from_message(message: &Message) -> Result<BasicProperties> {
     }
     let mut headers: BTreeMap<&str, Vec<AMQPValue>> = BTreeMap::new();
     for (name, value) in message.headers.iter() {
-        if let Some((.., set)) = TEXTS.iter().find(|(property, ..)| property.eq_ignore_ascii_case(name)) {
-            properties = set(properties, short(name, &String::from_utf8_lossy(value))?);
+        if let Some((.., set)) = STRING_PROPERTIES
+            .iter()
+            .find(|(property, ..)| property.eq_ignore_ascii_case(name))
+        {
+            properties = set(properties, short_string(name, &String::from_utf8_lossy(value))?);
         } else if !is_reserved(name) {
             headers.entry(name).or_default().push(match str::from_utf8(value) {
                 Ok(text) => AMQPValue::LongString(text.into()),
@@ -189,7 +192,7 @@ pub(crate) fn from_message(message: &Message) -> Result<BasicProperties> {
             Ok([value]) => value,
             Err(values) => AMQPValue::FieldArray(values.into()),
         };
-        table.insert(short("the name of a header", name)?, value);
+        table.insert(short_string("the name of a header", name)?, value);
     }
     Ok(properties.with_headers(table))
 }

@@ -98,24 +98,24 @@ impl Unreadable {
 
 /// Returns whether the client would decode the properties.
 pub(crate) fn is_readable(bytes: &[u8]) -> bool {
-    after_plain(bytes).is_some_and(<[u8]>::is_empty) || decode(bytes).is_some()
+    skip_common_properties(bytes).is_some_and(<[u8]>::is_empty) || decode(bytes).is_some()
 }
 
 /// Skips the most common forms of readable properties, which is much cheaper than decoding them.
-fn after_plain(bytes: &[u8]) -> Option<&[u8]> {
+fn skip_common_properties(bytes: &[u8]) -> Option<&[u8]> {
     let (flags, mut rest) = bytes.split_first_chunk()?;
     // The two lowest bits belong to no property.
     let flags = Some(u16::from_be_bytes(*flags)).filter(|flags| flags.trailing_zeros() >= 2)?;
-    for (field, _) in present(flags) {
+    for (field, _) in present_fields(flags) {
         match field {
             Field::Number(size) => rest = rest.get(*size..)?,
-            Field::Text(_) => _ = str::from_utf8(take_short(&mut rest)?).ok()?,
+            Field::Text(_) => _ = str::from_utf8(take_short_string(&mut rest)?).ok()?,
             Field::Table => {
-                let mut table = take_long(&mut rest)?;
+                let mut table = take_long_string(&mut rest)?;
                 while !table.is_empty() {
-                    str::from_utf8(take_short(&mut table)?).ok()?;
+                    str::from_utf8(take_short_string(&mut table)?).ok()?;
                     match table.split_off_first()? {
-                        b'S' | b'x' => take_long(&mut table)?,
+                        b'S' | b'x' => take_long_string(&mut table)?,
                         b'I' => table.split_off(..4)?,
                         b'l' => table.split_off(..8)?,
                         _ => return None,
@@ -128,7 +128,7 @@ fn after_plain(bytes: &[u8]) -> Option<&[u8]> {
 }
 
 /// Returns the fields that `flags` announce, each with its flag.
-fn present(flags: u16) -> impl Iterator<Item = (&'static Field, u16)> {
+fn present_fields(flags: u16) -> impl Iterator<Item = (&'static Field, u16)> {
     let fields = FIELDS.iter().zip((0..16).rev().map(|bit| 1_u16 << bit));
     fields.filter(move |(_, flag)| flags & flag != 0)
 }
@@ -147,16 +147,16 @@ fn salvage(bytes: &[u8]) -> Option<(BasicProperties, Headers)> {
     let mut readable_flags = 0_u16;
     let mut readable = Vec::new();
     let mut table = FieldTable::default();
-    for (field, flag) in present(flags) {
+    for (field, flag) in present_fields(flags) {
         let before = rest;
         match field {
             Field::Number(size) => rest = rest.get(*size..)?,
             Field::Table => {
-                table = salvage_table(take_long(&mut rest)?, &mut others)?;
+                table = salvage_table(take_long_string(&mut rest)?, &mut others)?;
                 continue;
             }
             Field::Text(name) => {
-                let text = take_short(&mut rest)?;
+                let text = take_short_string(&mut rest)?;
                 if str::from_utf8(text).is_err() {
                     others.push(*name, text);
                     continue;
@@ -173,14 +173,14 @@ fn salvage(bytes: &[u8]) -> Option<(BasicProperties, Headers)> {
 fn salvage_table(mut rest: &[u8], others: &mut Headers) -> Option<FieldTable> {
     let mut table = FieldTable::default();
     while !rest.is_empty() {
-        let name = take_short(&mut rest)?;
+        let name = take_short_string(&mut rest)?;
         let value = if let Ok((after, value)) = parse_value(rest) {
             rest = after;
             value
         } else {
             // Only an array or a table can contain something unreadable.
             rest.split_off_first().filter(|kind| b"AF".contains(kind))?;
-            AMQPValue::ByteArray(take_long(&mut rest)?.into())
+            AMQPValue::ByteArray(take_long_string(&mut rest)?.into())
         };
         if let Ok(name) = str::from_utf8(name) {
             table.insert(name.into(), value);
@@ -192,13 +192,13 @@ fn salvage_table(mut rest: &[u8], others: &mut Headers) -> Option<FieldTable> {
 }
 
 /// Takes bytes that follow their length in one byte.
-pub(crate) fn take_short<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
+pub(crate) fn take_short_string<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
     let length = *rest.split_off_first()?;
     rest.split_off(..usize::from(length))
 }
 
 /// Takes bytes that follow their length in four bytes.
-fn take_long<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
+fn take_long_string<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
     let length = u32::from_be_bytes(rest.split_off(..4)?.try_into().ok()?);
     rest.split_off(..length as usize)
 }
@@ -220,7 +220,7 @@ mod tests {
     fn shortcut_accepts_nothing_that_the_client_refuses() {
         let table = b"\x01aS\0\0\0\x01v\x01bx\0\0\0\x01v\x01cI1234\x01dl12345678";
         let plain = [&b"\xb0\xc0\x01t\0\0\0\x22"[..], table, b"\x02\x02id12345678"].concat();
-        assert_eq!(after_plain(&plain), Some(&[][..]));
+        assert_eq!(skip_common_properties(&plain), Some(&[][..]));
         for (at, byte) in (0..plain.len()).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
             let mut changed = plain.clone();
             changed[at] = byte;

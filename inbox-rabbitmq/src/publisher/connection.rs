@@ -23,11 +23,11 @@ enum State {
 impl LazyConnection {
     /// Connects if necessary. Calls that wait for the same attempt share its result.
     pub(super) async fn sender(&self, connect: impl Future<Output = Result<Sender>>) -> Result<Arc<Sender>> {
-        let asked_at = Instant::now();
+        let requested_at = Instant::now();
         let mut state = self.0.lock().await;
         match &*state {
             State::Connected(sender) if sender.is_usable() => return Ok(Arc::clone(sender)),
-            State::Failed(error, at) if *at > asked_at => return Err(error.clone()),
+            State::Failed(error, at) if *at > requested_at => return Err(error.clone()),
             _ => {}
         }
         let connected = connect.await.map(Arc::new).map_err(|error| match error.kind() {

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 /// An unused channel is dropped after one to two times this.
-const DROP_AFTER_IDLE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The channels with the times of their last use, oldest first.
 #[derive(Debug)]
@@ -20,7 +20,7 @@ impl<C: Send + 'static> IdleChannels<C> {
         let channels = Arc::downgrade(&idle.0);
         tokio::spawn(async move {
             loop {
-                sleep(DROP_AFTER_IDLE).await;
+                sleep(IDLE_TIMEOUT).await;
                 let Some(channels) = channels.upgrade() else { return };
                 Self(channels).drop_unused();
             }
@@ -40,7 +40,7 @@ impl<C: Send + 'static> IdleChannels<C> {
     fn drop_unused(&self) {
         let mut channels = self.0.lock();
         let newest = channels.pop();
-        channels.retain(|(_, used)| used.elapsed() < DROP_AFTER_IDLE);
+        channels.retain(|(_, used)| used.elapsed() < IDLE_TIMEOUT);
         channels.extend(newest);
     }
 }
@@ -58,10 +58,10 @@ mod tests {
                 for channel in [idle.pop(), idle.pop()] {
                     idle.push(channel.unwrap());
                 }
-                sleep(DROP_AFTER_IDLE / 4).await;
+                sleep(IDLE_TIMEOUT / 4).await;
             }
             assert_eq!(idle.0.lock().len(), 2);
-            sleep(2 * DROP_AFTER_IDLE).await;
+            sleep(2 * IDLE_TIMEOUT).await;
             assert_eq!(idle.0.lock().len(), 1);
         }
     }

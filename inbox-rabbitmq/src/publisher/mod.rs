@@ -16,13 +16,13 @@ use tokio::time::{Instant, timeout_at};
 use self::connection::LazyConnection;
 use self::sender::Sender;
 use crate::connection::endpoint::Endpoint;
-use crate::error::silent;
+use crate::error::timed_out;
 
 /// The time limit for one call of `publish`.
-const TIME_LIMIT: Duration = Duration::from_secs(14);
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(14);
 
 /// How long a subject stays on the second connection after it has got no answer.
-const SUSPECT_FOR: Duration = Duration::from_mins(10);
+const QUARANTINE_DURATION: Duration = Duration::from_mins(10);
 
 /// Publishes the messages of an outbox to RabbitMQ, and reconnects when necessary.
 ///
@@ -45,11 +45,11 @@ pub struct RabbitMqPublisher {
     exchange: String,
     is_single_node: bool,
     main: LazyConnection,
-    /// The connection for the `suspects`. It tries one node after the other, while the main connection continues to
+    /// The connection for the `quarantined`. It tries one node after the other, while the main connection continues to
     /// work.
-    side: LazyConnection,
+    secondary: LazyConnection,
     /// The subjects that have got no answer, with the last time of that.
-    suspects: Mutex<HashMap<String, Instant>>,
+    quarantined: Mutex<HashMap<String, Instant>>,
 }
 
 impl RabbitMqPublisher {
@@ -61,8 +61,8 @@ impl RabbitMqPublisher {
             exchange: String::new(),
             is_single_node: false,
             main: LazyConnection::default(),
-            side: LazyConnection::default(),
-            suspects: Mutex::default(),
+            secondary: LazyConnection::default(),
+            quarantined: Mutex::default(),
         }
     }
 
@@ -81,43 +81,43 @@ impl RabbitMqPublisher {
         self
     }
 
-    fn has_suspect(&self, messages: &[&Message]) -> bool {
-        let suspects = self.suspects.lock();
-        let mut times = messages.iter().filter_map(|message| suspects.get(&message.subject));
-        times.any(|time| time.elapsed() < SUSPECT_FOR)
+    fn any_quarantined(&self, messages: &[&Message]) -> bool {
+        let quarantined = self.quarantined.lock();
+        let mut times = messages.iter().filter_map(|message| quarantined.get(&message.subject));
+        times.any(|time| time.elapsed() < QUARANTINE_DURATION)
     }
 
-    fn suspect(&self, messages: &[&Message]) {
-        let mut suspects = self.suspects.lock();
+    fn quarantine(&self, messages: &[&Message]) {
+        let mut quarantined = self.quarantined.lock();
         let now = Instant::now();
-        suspects.retain(|_, time| now.duration_since(*time) < SUSPECT_FOR);
-        suspects.extend(messages.iter().map(|message| (message.subject.clone(), now)));
+        quarantined.retain(|_, time| now.duration_since(*time) < QUARANTINE_DURATION);
+        quarantined.extend(messages.iter().map(|message| (message.subject.clone(), now)));
     }
 
     /// Appends results in the order of the messages. An error applies to all messages that have no result yet.
     async fn publish_into(&self, results: &mut Vec<Result<()>>, messages: &[&Message]) -> Result<()> {
-        let deadline = Instant::now() + TIME_LIMIT;
+        let deadline = Instant::now() + PUBLISH_TIMEOUT;
         let mut size = messages.len();
-        let is_suspect = self.has_suspect(messages);
-        let connection = if is_suspect { &self.side } else { &self.main };
+        let is_quarantined = self.any_quarantined(messages);
+        let connection = if is_quarantined { &self.secondary } else { &self.main };
         while let rest @ [_, ..] = &messages[results.len()..] {
             // Boxed at its first poll, because it is large and rarely needed.
             let connect =
                 async { Box::pin(Sender::connect(&self.endpoint, &self.exchange, self.is_single_node)).await };
             let sender = timeout_at(deadline, connection.sender(connect))
                 .await
-                .map_err(|_| silent())??;
-            let answers = sender.answers();
+                .map_err(|_| timed_out())??;
+            let completed_batches = sender.completed_batches();
             let Ok(sent) = timeout_at(deadline, sender.send(&rest[..size])).await else {
                 // An alarm blocks the whole cluster, so it is no reason to suspect these subjects or this node.
                 if !sender.is_blocked() {
-                    self.suspect(&rest[..size]);
-                    self.endpoint.pass_over(sender.node());
-                    if is_suspect || sender.answers() == answers {
+                    self.quarantine(&rest[..size]);
+                    self.endpoint.skip_node(sender.node());
+                    if is_quarantined || sender.completed_batches() == completed_batches {
                         sender.abandon();
                     }
                 }
-                return Err(silent());
+                return Err(timed_out());
             };
             match sent {
                 Ok(confirmed) => results.extend(confirmed),

@@ -13,7 +13,7 @@ use crate::message::properties::{PERSISTENT, delivery_count};
 /// Half of the default delivery limit of RabbitMQ 4.
 const MANY_DELIVERIES: u32 = 10;
 
-pub(crate) fn warn_of_arguments(queue: &str, arguments: &BTreeMap<String, AMQPValue>) {
+pub(crate) fn warn_about_arguments(queue: &str, arguments: &BTreeMap<String, AMQPValue>) {
     let overflow = arguments.get("x-overflow").and_then(AMQPValue::as_long_string);
     let rejects = overflow.is_some_and(|overflow| overflow.as_bytes().starts_with(b"reject-publish"));
     for setting in arguments.keys() {
@@ -57,7 +57,7 @@ impl LossWarnings {
         }
     }
 
-    pub(crate) fn look_at(&mut self, delivery: &Delivery) {
+    pub(crate) fn observe(&mut self, delivery: &Delivery) {
         for risk in self.unseen.extract_if(.., |risk| risk.shows_in(delivery)) {
             let (setting, cause) = risk.description();
             tracing::warn!(queue = self.queue, setting, "messages can be lost, because {cause}");

@@ -8,9 +8,9 @@ use lapin::Channel;
 use lapin::options::{QueueBindOptions, QueueDeclareOptions};
 use lapin::types::{AMQPValue, FieldTable, ShortString};
 
-use super::losses::warn_of_arguments;
+use super::losses::warn_about_arguments;
 use crate::connection::endpoint::Endpoint;
-use crate::error::{PRECONDITION_FAILED, cannot, reply_code, short, within_time};
+use crate::error::{PRECONDITION_FAILED, cannot, reply_code, short_string, with_timeout};
 
 /// The delivery limit of a quorum queue. It is not -1 for "unlimited": RabbitMQ 3 takes that for 0, and RabbitMQ 4 then
 /// requeues messages out of order.
@@ -110,18 +110,18 @@ impl Queue {
     /// - [`ErrorKind::Unavailable`] if the server does not answer.
     pub async fn declare(&self, endpoint: &Endpoint) -> Result<u32> {
         self.warnings
-            .call_once(|| warn_of_arguments(&self.name, &self.arguments));
+            .call_once(|| warn_about_arguments(&self.name, &self.arguments));
         let mut nodes_left = endpoint.node_count();
         loop {
-            let link = endpoint.connect("inbox setup").await?;
+            let conn = endpoint.connect("inbox setup").await?;
             nodes_left -= 1;
-            let declared = within_time(async {
-                let state = self.declare_on(&link.channel().await?).await?;
-                link.close().await;
+            let declared = with_timeout(async {
+                let state = self.declare_on(&conn.channel().await?).await?;
+                conn.close().await;
                 Ok(state.message_count())
             });
             match declared.await {
-                Err(error) if error.is_retryable() && nodes_left > 0 => endpoint.pass_over(link.node),
+                Err(error) if error.is_retryable() && nodes_left > 0 => endpoint.skip_node(conn.node),
                 result => return result,
             }
         }
@@ -148,8 +148,8 @@ impl Queue {
         })?;
         for (exchange, key) in &self.bindings {
             let action = format!("bind the queue {name} to the exchange {exchange}");
-            let exchange = short("the exchange", exchange)?;
-            let key = short("the routing key", key)?;
+            let exchange = short_string("the exchange", exchange)?;
+            let key = short_string("the routing key", key)?;
             let bind = channel.queue_bind(
                 name.clone(),
                 exchange,
@@ -171,7 +171,7 @@ impl Queue {
             // The server would create another queue for each connection.
             return Err(self.invalid("give it a name"));
         }
-        short("the name of the queue", &self.name)
+        short_string("the name of the queue", &self.name)
     }
 
     fn all_arguments(&self) -> Result<FieldTable> {
@@ -190,7 +190,7 @@ impl Queue {
             if self.is_existing || all.contains_key(name) {
                 return Err(self.invalid(&format!("remove the argument {name}, which cannot be changed")));
             }
-            all.insert(short("the name of an argument", name)?, value.clone());
+            all.insert(short_string("the name of an argument", name)?, value.clone());
         }
         Ok(all)
     }

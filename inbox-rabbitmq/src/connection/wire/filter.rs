@@ -11,10 +11,10 @@ use lapin::types::parsing::parse_field_table;
 use parking_lot::Mutex;
 
 use super::version::Version;
-use crate::message::withheld::{Withheld, is_readable, take_short};
+use crate::message::withheld::{Withheld, is_readable, take_short_string};
 
 /// The bytes before the payload of a frame: its type, channel and size.
-const FRAME_START: usize = 7;
+const FRAME_PREFIX_LEN: usize = 7;
 
 // The class and the number with which a method begins.
 const CONNECTION_START: [u8; 4] = [0, 10, 0, 10];
@@ -22,7 +22,7 @@ const BASIC_CANCEL: [u8; 4] = [0, 60, 0, 30];
 const BASIC_DELIVER: [u8; 4] = [0, 60, 0, 60];
 
 /// The bytes of a content header before the properties: the class, a weight and the size of the body.
-const BEFORE_PROPERTIES: usize = 12;
+const PROPERTIES_OFFSET: usize = 12;
 
 /// What the filter has seen on a connection with at most one subscription.
 #[derive(Debug, Default)]
@@ -78,16 +78,16 @@ impl Filter {
         let mut bytes = mem::take(&mut self.partial);
         bytes.extend_from_slice(input);
         let mut rest = &bytes[..];
-        while let Some(&[kind, _, _, size @ ..]) = rest.first_chunk::<FRAME_START>() {
+        while let Some(&[kind, _, _, size @ ..]) = rest.first_chunk::<FRAME_PREFIX_LEN>() {
             if !matches!(kind, FRAME_METHOD | FRAME_HEADER | FRAME_BODY | FRAME_HEARTBEAT) {
                 // Its "size" means nothing, so do not wait for more.
                 self.is_other_protocol = true;
                 output.extend(mem::take(&mut rest));
                 break;
             }
-            let length = (u32::from_be_bytes(size) as usize).saturating_add(FRAME_START + 1);
+            let length = (u32::from_be_bytes(size) as usize).saturating_add(FRAME_PREFIX_LEN + 1);
             let Some(frame) = rest.split_off(..length) else { break };
-            let payload = &frame[FRAME_START..length - 1];
+            let payload = &frame[FRAME_PREFIX_LEN..length - 1];
             let replacement = match kind {
                 _ if !frame.ends_with(&[FRAME_END]) => None,
                 FRAME_METHOD => self.method(payload),
@@ -97,7 +97,7 @@ impl Filter {
             match replacement {
                 None => output.extend(frame),
                 Some(payload) => {
-                    output.extend(&frame[..FRAME_START - size.len()]);
+                    output.extend(&frame[..FRAME_PREFIX_LEN - size.len()]);
                     output.extend(u32::try_from(payload.len()).unwrap_or(u32::MAX).to_be_bytes());
                     output.extend(payload.into_iter().chain([FRAME_END]));
                 }
@@ -126,23 +126,23 @@ impl Filter {
 
     fn deliver(&mut self, arguments: &[u8]) -> Option<Vec<u8>> {
         let mut rest = arguments;
-        let _consumer = take_short(&mut rest)?;
+        let _consumer = take_short_string(&mut rest)?;
         let (&[tag @ .., _is_redelivered], mut route) = rest.split_first_chunk::<9>()?;
         let before_route = &arguments[..arguments.len() - route.len()];
-        let exchange = take_short(&mut route)?;
-        let key = take_short(&mut route)?;
+        let exchange = take_short_string(&mut route)?;
+        let key = take_short_string(&mut route)?;
         let tag = *self.delivery.insert(DeliveryTag::from_be_bytes(tag));
         if str::from_utf8(exchange).is_ok() && str::from_utf8(key).is_ok() {
             return None;
         }
         self.observed.withheld.lock().entry(tag).or_default().route = Some([exchange, key].map(Vec::from));
-        let two_empty_texts = [0, 0];
-        Some([&BASIC_DELIVER, before_route, &two_empty_texts].concat())
+        let two_empty_strings = [0, 0];
+        Some([&BASIC_DELIVER, before_route, &two_empty_strings].concat())
     }
 
     fn content_header(&mut self, payload: &[u8], frame_length: usize) -> Option<Vec<u8>> {
         let tag = self.delivery.take()?;
-        let (before, properties) = payload.split_at_checked(BEFORE_PROPERTIES)?;
+        let (before, properties) = payload.split_at_checked(PROPERTIES_OFFSET)?;
         // The server sends headers in one frame, even if that exceeds the agreed size. Each agreement allows this one.
         if frame_length <= FRAME_MIN_SIZE as usize && is_readable(properties) {
             return None;

@@ -38,7 +38,7 @@ pub(crate) async fn connect(
         let limit = node.query.connection_timeout().unwrap_or(Duration::MAX);
         let socket = timeout(limit, node.connect_with_config_async(tls.as_ref(), &sockets)).await;
         // "Plain" only means that the client adds nothing. TLS is below the filter.
-        Ok(AsyncTcpStream::Plain(Wire {
+        Ok(AsyncTcpStream::Plain(FilteredSocket {
             socket: socket.map_err(io::Error::from)??,
             filter: Filter::new(Arc::clone(&observed)),
             output: VecDeque::new(),
@@ -48,14 +48,14 @@ pub(crate) async fn connect(
 }
 
 /// A socket whose input is filtered.
-struct Wire {
+struct FilteredSocket {
     socket: AsyncTcpStream<<async_rs::Tokio as Reactor>::TcpStream>,
     filter: Filter,
     /// What the client reads next.
     output: VecDeque<u8>,
 }
 
-impl AsyncRead for Wire {
+impl AsyncRead for FilteredSocket {
     fn poll_read(self: Pin<&mut Self>, context: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let wire = self.get_mut();
         while wire.output.is_empty() {
@@ -68,7 +68,7 @@ impl AsyncRead for Wire {
     }
 }
 
-impl AsyncWrite for Wire {
+impl AsyncWrite for FilteredSocket {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.socket).poll_write(context, bytes)
     }

@@ -1,4 +1,4 @@
-//! The client takes the type of its socket from its runtime. This one is Tokio with the type [`Wire`].
+//! The client takes the type of its socket from its runtime. This one is Tokio with the type [`FilteredSocket`].
 
 use std::future::ready;
 use std::io;
@@ -11,18 +11,18 @@ use async_rs::{Runtime, Tokio};
 use futures_util::Stream;
 use futures_util::io::{AsyncRead, AsyncWrite};
 
-use super::Wire;
+use super::FilteredSocket;
 
-pub(super) fn runtime() -> Runtime<RuntimeParts<Tokio, Timers>> {
-    Runtime::new(RuntimeParts::new(Tokio::current(), Timers(Tokio::current())))
+pub(super) fn runtime() -> Runtime<RuntimeParts<Tokio, TimerReactor>> {
+    Runtime::new(RuntimeParts::new(Tokio::current(), TimerReactor(Tokio::current())))
 }
 
 /// Opens no sockets, because the client gets its own from [`connect`](super::connect).
 #[derive(Debug, Clone)]
-pub(super) struct Timers(Tokio);
+pub(super) struct TimerReactor(Tokio);
 
-impl Reactor for Timers {
-    type TcpStream = Wire;
+impl Reactor for TimerReactor {
+    type TcpStream = FilteredSocket;
     type Sleep = <Tokio as Reactor>::Sleep;
 
     fn sleep(&self, duration: Duration) -> Self::Sleep {
@@ -34,10 +34,10 @@ impl Reactor for Timers {
     }
 
     fn register<H>(&self, _: H) -> io::Result<impl AsyncRead + AsyncWrite + Send + Unpin + 'static> {
-        Err::<Wire, _>(io::ErrorKind::Unsupported.into())
+        Err::<FilteredSocket, _>(io::ErrorKind::Unsupported.into())
     }
 
-    fn tcp_connect_addr(&self, _: SocketAddr) -> impl Future<Output = io::Result<Wire>> + Send + 'static {
+    fn tcp_connect_addr(&self, _: SocketAddr) -> impl Future<Output = io::Result<FilteredSocket>> + Send + 'static {
         ready(Err(io::ErrorKind::Unsupported.into()))
     }
 }
