@@ -1,4 +1,4 @@
-//! [`Builder`], the options of a store.
+//! [`Builder`], which configures and connects a store.
 
 use std::num::NonZeroUsize;
 use std::sync::Arc;
@@ -21,19 +21,21 @@ use crate::upkeep::check::Fsync;
 use crate::upkeep::retention::MAX_RETENTION;
 
 impl RedisInbox {
-    /// Connects to a URL of the form `redis://[user:password@]host[:port][/database]`. For TLS, use `rediss` and the
-    /// `tls` feature. For Sentinel and Redis Cluster, use [`Builder::connect_to`]. Only that method reads the URL
-    /// parameters `replicas`, `ssl_ca_certs`, `ssl_certfile` and `ssl_keyfile`; this one ignores them.
+    /// Connects to a URL of the form `redis://[user:password@]host[:port][/database]`.
+    ///
+    /// For TLS, use `rediss` and the `tls` feature. For Sentinel and Redis Cluster, use [`Builder::connect_to`]. The
+    /// `replicas`, `ssl_ca_certs`, `ssl_certfile` and `ssl_keyfile` URL parameters also require `connect_to`; `connect`
+    /// ignores them.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid, [`ErrorKind::Unavailable`] if the server does not
-    /// answer, and [`ErrorKind::Denied`] if it rejects the credentials.
+    /// respond, and [`ErrorKind::Denied`] if it rejects the credentials.
     pub async fn connect(url: impl IntoConnectionInfo) -> Result<Self> {
         Self::builder().connect(url).await
     }
 
-    /// Returns a builder, with which you can set the key prefix, the retention, and other options.
+    /// Returns a builder for setting the key prefix, the retention and other options.
     pub fn builder() -> Builder {
         Builder::default()
     }
@@ -44,7 +46,7 @@ impl RedisInbox {
 #[must_use]
 pub struct Builder {
     prefix: String,
-    /// A hash tag that goes before the prefix.
+    /// A hash tag to prepend to the prefix. Only the deprecated `Builder::tag` sets it.
     pub(crate) tag: Option<String>,
     retention: Duration,
     max_transactions: NonZeroUsize,
@@ -81,8 +83,10 @@ impl Builder {
         self
     }
 
-    /// Sets how long Redis keeps a record. The default is 7 days. For [pending messages](inbox_core::Pending), this
-    /// time begins when they are processed or discarded. A consumer with a longer retention raises it for its group.
+    /// Sets how long Redis keeps a record. The default is 7 days.
+    ///
+    /// For [pending messages](inbox_core::Pending), the retention period starts when they are processed or discarded. A
+    /// consumer configured with a longer retention overrides this setting for its own group.
     ///
     /// **Keep records for longer than the broker can redeliver a message**, including replays and dead letters. If a
     /// message's record is deleted, the next delivery is processed again.
@@ -105,24 +109,29 @@ impl Builder {
         self
     }
 
-    /// Makes each commit wait for replicas, so that a failover does not lose acknowledged messages. By default, the
-    /// store does not wait. This setting replaces the parameter `replicas` of a [URL](Servers).
+    /// Makes each commit wait for replicas, so that a failover does not lose acknowledged messages.
     ///
-    /// Duplicates, stored answers, takes and new leases wait too, because the primary shows data before a replica has it.
-    /// If the time passes, a commit returns [`ErrorKind::OutcomeUnknown`], and the others [`ErrorKind::Unavailable`].
+    /// By default, the store does not wait. This setting overrides the `replicas` parameter of the [URL](Servers).
     ///
-    /// **Wait for every replica that can become the primary.** Otherwise, Redis can promote one that lacks a commit.
+    /// Reporting a duplicate, reading a stored answer, dequeuing messages and acquiring a lease also wait, because data
+    /// is visible on the primary before it is replicated. On a timeout, a commit returns [`ErrorKind::OutcomeUnknown`],
+    /// and the other operations return [`ErrorKind::Unavailable`].
+    ///
+    /// **Wait for every replica that can become the primary.** Otherwise, Redis can promote a replica that lacks a
+    /// commit.
     pub const fn wait_for(mut self, wait_for: WaitFor) -> Self {
         self.wait_for = Some(wait_for);
         self
     }
 
-    /// Gets the user and the password from `provide` instead of the URL, for passwords and tokens that expire. Sentinels keep
-    /// the credentials of the [URL](Servers). The user of a server without ACLs is `default`.
+    /// Gets the username and password from `provide` instead of the URL. Use this for passwords and tokens that expire.
     ///
-    /// The store calls `provide` for each new connection, so cache a token while it is valid. If the call fails or outlasts the
-    /// [timeout](Self::timeout), the error is [`ErrorKind::Unavailable`], and consumers try again. All but two idle
-    /// connections close within ten seconds, so the store needs a valid password at any time.
+    /// Connections to sentinels still use the credentials in the [URL](Servers). For a server without ACLs, return the
+    /// username `default`.
+    ///
+    /// The store calls `provide` for each new connection, so cache a token while it is valid. If the call fails or
+    /// exceeds the [timeout](Self::timeout), the error is [`ErrorKind::Unavailable`], and consumers retry. All but two
+    /// idle connections close within ten seconds, so the store may need to reconnect with a valid password at any time.
     ///
     /// ```
     /// # async fn current_token() -> std::io::Result<String> { Ok(String::new()) }
@@ -149,8 +158,10 @@ impl Builder {
         self.connect_to(&Servers::single(url)?).await
     }
 
-    /// Connects to a server, to the primary that sentinels name, or to a cluster. The store follows failovers and moved
-    /// hash slots. To spread the records over a cluster, use [`connect_shards`](Self::connect_shards).
+    /// Connects to a single server, a Sentinel-managed primary or a cluster.
+    ///
+    /// The store follows failovers and hash slot migrations. To spread the records over a cluster, use
+    /// [`connect_shards`](Self::connect_shards).
     ///
     /// # Errors
     ///

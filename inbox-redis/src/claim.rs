@@ -11,8 +11,8 @@ use crate::transaction::{Guards, NewRecord, RedisTx, with_keys};
 
 /// The maximum number of messages that a transaction can claim.
 ///
-/// The time that `WATCH` takes grows with the square of the number of keys, and blocks the whole server: 9 ms for 1,000
-/// keys, 230 ms for 5,000, 3.5 s for 20,000 (measured with Redis 7.0).
+/// `WATCH` takes quadratic time in the number of keys, and blocks the whole server while it runs: 9 ms for 1,000 keys,
+/// 230 ms for 5,000, 3.5 s for 20,000 (measured with Redis 7.0).
 pub(crate) const MAX_CLAIMS: usize = 1_000;
 
 pub(crate) async fn claim(
@@ -65,11 +65,10 @@ pub(crate) async fn claim(
     Ok(claims)
 }
 
-/// Watches the keys of records, and returns the server's time and the values. This takes one round trip. If
-/// `old_keys` is not empty, it has a second key for each record.
+/// Watches and reads the record keys in one round trip, and returns the server time and each record's value.
 ///
-/// The commands watch the keys before they read them. If another consumer writes a record after that, the commit
-/// fails.
+/// `WATCH` is sent before the read, so the commit fails if another consumer writes a record after we saw it missing.
+/// `old_keys` is either empty or holds each record's schema version 1 key, which is read as a fallback.
 async fn watch_records(
     guards: &Guards,
     tx: &mut RedisTx,

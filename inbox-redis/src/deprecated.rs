@@ -1,4 +1,4 @@
-//! Items of earlier versions, as thin wrappers.
+//! Deprecated APIs, kept as thin wrappers for backward compatibility.
 
 #![allow(deprecated, reason = "these items use each other")]
 
@@ -15,7 +15,7 @@ use crate::store::RedisInbox;
 use crate::transaction::RedisTx;
 use crate::upkeep::check::Fsync;
 
-/// How soon the server must write a commit to its disk to pass the check.
+/// How soon the server must fsync a commit to pass the health check.
 #[deprecated(note = "set `appendfsync always`, or filter `Health::findings`")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Flushed {
@@ -55,7 +55,7 @@ impl Builder {
         self
     }
 
-    /// Sets which disk settings pass the check.
+    /// Sets the weakest fsync policy that passes the health check.
     #[deprecated(note = "set `appendfsync always`, or filter `Health::findings`")]
     pub const fn flushed(mut self, flushed: Flushed) -> Self {
         self.required_fsync = match flushed {
@@ -68,8 +68,10 @@ impl Builder {
 }
 
 impl RedisInbox {
-    /// Begins a transaction on your own connection. Nobody else may use the connection or a clone of it until the
-    /// transaction has been committed or rolled back, because any `EXEC` ends all its watches.
+    /// Begins a transaction on your own connection.
+    ///
+    /// Do not use the connection or its clones for anything else until the transaction has been committed or rolled
+    /// back, because any `EXEC` on the connection cancels all its watches.
     ///
     /// # Errors
     ///
@@ -81,7 +83,7 @@ impl RedisInbox {
         Ok(RedisTx::new(connection, None, Arc::clone(&self.guards)))
     }
 
-    /// Claims a message and commits at once. **The message is lost if the process ends before it has done the work.**
+    /// Claims a message and commits immediately. **The message is lost if the process exits before doing the work.**
     ///
     /// # Errors
     ///
@@ -93,7 +95,8 @@ impl RedisInbox {
         loop {
             let mut tx = self.begin().await?;
             let claim = inbox.try_claim(&mut tx, delivery).await?;
-            // After any other error, the next attempt could take this call's own record for a duplicate.
+            // Retry only conflicts. After any other error the commit may have succeeded, and a retry would mistake our
+            // own record for a duplicate.
             match self.commit(tx).await {
                 Err(error) if error.kind() == ErrorKind::Conflict => {}
                 committed => return committed.map(|()| claim),

@@ -1,4 +1,4 @@
-//! Converts driver errors to inbox errors, by their code.
+//! Converts driver errors to inbox errors, based on their error codes.
 
 use inbox_core::{Error, ErrorKind};
 use redis::{RedisError, ServerErrorKind, Value as Reply};
@@ -6,11 +6,12 @@ use redis::{RedisError, ServerErrorKind, Value as Reply};
 pub(crate) const SAME_HASH_TAG: &str = "in a cluster, use the same hash tag in the inbox's prefix and in the keys of \
                                         your effects; `RedisTx::tagged` adds it";
 
-/// The code with which the script for checkpoints says that the server is to blame, and not the user's permissions.
+/// The error code that `checkpoints.lua` returns if it cannot get the run id and replication id from `INFO` because of
+/// a server limitation. A missing permission returns `NOPERM` instead.
 pub(crate) const NO_TIMELINE: &str = "NOTIMELINE";
 pub(crate) const NO_TIMELINE_REMEDY: &str = "for checkpoints, use a server that gives scripts the whole answer of INFO";
 
-/// The keys of a command or transaction are in several hash slots.
+/// The keys of a command or transaction span several hash slots.
 pub(crate) const CROSS_SLOT: &str = "CROSSSLOT";
 /// The server has discarded a transaction.
 pub(crate) const EXEC_ABORTED: &str = "EXECABORT";
@@ -18,16 +19,16 @@ pub(crate) const NO_PERMISSION: &str = "NOPERM";
 /// The server has not cached a script.
 pub(crate) const NO_SCRIPT: &str = "NOSCRIPT";
 
-/// Why a server does not serve the store for the moment.
+/// Why a server is temporarily rejecting the store's commands.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Rejection {
     /// Another node of the cluster serves the hash slot now.
     SlotMoved,
-    /// The keys of the hash slot are on their way to another node.
+    /// The hash slot is being migrated to another node.
     SlotMoving,
-    /// The server is a replica, or may have been replaced as the primary. A new connection can lead to another one.
+    /// The server is a replica, or may no longer be the primary. Reconnecting may reach the current primary.
     NotPrimary,
-    /// No memory is left, the disk is failing, a script is running for too long, or the data is being loaded.
+    /// The server is out of memory, cannot write to disk, is blocked by a slow script, or is still loading its data.
     Overloaded,
 }
 
@@ -48,7 +49,7 @@ pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
     match error.kind() {
         Driver::Server(ServerErrorKind::NoPerm) | Driver::AuthenticationFailed => ErrorKind::Denied,
         Driver::Server(ServerErrorKind::CrossSlot) | Driver::InvalidClientConfig => ErrorKind::InvalidInput,
-        // During a failover, the sentinels name no primary.
+        // The sentinels report no primary during a failover.
         Driver::Io | Driver::MasterNameNotFoundBySentinel => ErrorKind::Unavailable,
         _ if Rejection::of(error).is_some() => ErrorKind::Unavailable,
         _ if is_auth_error(error) || error.code() == Some(NO_TIMELINE) => ErrorKind::Denied,
@@ -56,7 +57,7 @@ pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
     }
 }
 
-/// Redis answers `MISCONF` if it cannot write to its disk.
+/// Returns whether the server is out of memory (`OOM`) or cannot write to its disk (`MISCONF`).
 pub(crate) fn is_out_of_space(error: &RedisError) -> bool {
     matches!(error.code(), Some("OOM" | "MISCONF"))
 }
@@ -66,12 +67,14 @@ pub(crate) fn is_auth_error(error: &RedisError) -> bool {
     error.kind() == redis::ErrorKind::AuthenticationFailed || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"))
 }
 
-/// Returns whether the code of an error does not tell its cause. It may come from a proxy, or concern one command.
+/// Returns whether the error code does not identify a cause. Such an error may come from a proxy, or may be specific to
+/// one command.
 pub(crate) fn is_unknown(error: &RedisError) -> bool {
     kind_of(error) == ErrorKind::Store && !matches!(error.code(), Some(NO_SCRIPT | EXEC_ABORTED))
 }
 
-/// Turns an [unknown](is_unknown) error into one of the connection, for callers who know that no command is to blame.
+/// Converts an [unknown](is_unknown) error to an I/O error, so that it counts as an outage. Use this when the failure
+/// is known to come from the connection rather than from a particular command.
 pub(crate) fn into_connection_error(error: RedisError) -> RedisError {
     if !is_unknown(&error) {
         return error;
@@ -80,7 +83,7 @@ pub(crate) fn into_connection_error(error: RedisError) -> RedisError {
     (redis::ErrorKind::Io, what, error.to_string()).into()
 }
 
-/// Converts a driver error. `what` completes the message "could not ..".
+/// Converts a driver error to an inbox error whose message begins with "could not {what}".
 pub(crate) fn command_error(what: &str, error: RedisError) -> Error {
     let kind = kind_of(&error);
     let remedy = match kind {
@@ -94,7 +97,7 @@ pub(crate) fn command_error(what: &str, error: RedisError) -> Error {
     Error::new(kind, format!("could not {what}: {error}; {remedy}")).with_source(error)
 }
 
-/// Returns the code with which the server has refused a command.
+/// Returns the Redis error code, such as `NOPERM`, if `error` was caused by an error reply.
 pub(crate) fn code_of(error: &Error) -> Option<&str> {
     error.downcast_ref::<RedisError>()?.code()
 }

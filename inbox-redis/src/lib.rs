@@ -18,8 +18,8 @@
 //!
 //! # How it works
 //!
-//! To claim a message, the store watches the key of the message's record and looks it up (left). The commit writes the
-//! record together with your handler's changes (right):
+//! To claim a message, the store watches and reads the key of the message's record (left). The commit writes the record
+//! together with your handler's changes (right):
 //!
 //! ```text
 //! WATCH inbox:ID:billing             MULTI
@@ -29,7 +29,7 @@
 //!                                    EXEC
 //! ```
 //!
-//! If the record exists, the message is a duplicate. If another consumer writes the record after the look-up, `EXEC`
+//! If the record exists, the message is a duplicate. If another consumer writes the record after the lookup, `EXEC`
 //! does nothing, and the commit fails with [`ErrorKind::Conflict`](inbox_core::ErrorKind::Conflict). The next attempt
 //! finds the record. Two consumers can therefore run the handler for the same message at the same time, but only one of
 //! them commits.
@@ -51,15 +51,15 @@
 //!
 //! # Sentinel and Redis Cluster
 //!
-//! [`Builder::connect_to`] takes the [URL](Servers) of sentinels or of a cluster, and the store follows failovers and
-//! moved hash slots. [`Shards`] spread the records over the primaries of a cluster.
+//! [`Builder::connect_to`] accepts a Sentinel or Redis Cluster [URL](Servers). The store then follows failovers and
+//! hash slot migrations. [`Shards`] spread the records over the primaries of a cluster.
 //!
 //! # Limits
 //!
-//! - **A failover can lose the last commits**, unless they [wait for the replicas](Builder::wait_for). You may have
-//!   acknowledged their messages already. [Checkpoints](inbox_core::Checkpoint) bring them back from a log, but not from a
-//!   queue. A crash can also lose commits, unless `appendonly` is `yes` and `appendfsync` is `always`.
-//!   [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings.
+//! - **A failover can lose the most recent commits**, unless they [wait for the replicas](Builder::wait_for). You may
+//!   have acknowledged their messages already. [Checkpoints](inbox_core::Checkpoint) can recover those messages from a
+//!   log-based broker, but not from a queue. A crash can also lose commits, unless `appendonly` is `yes` and
+//!   `appendfsync` is `always`. [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings.
 //! - Redis does not roll back. See [`RedisTx`].
 //! - A transaction can claim at most 1,000 messages. `process_batch` splits larger batches automatically.
 //! - On Redis Cluster, all keys of a transaction must map to the same hash slot. Use [`Builder::prefix`] to set a hash

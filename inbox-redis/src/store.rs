@@ -1,4 +1,4 @@
-//! [`RedisInbox`], which puts the parts together, and implements the traits by calling them.
+//! [`RedisInbox`], which implements the store traits by delegating to the other modules.
 
 use std::error::Error as StdError;
 use std::fmt;
@@ -54,18 +54,19 @@ pub struct RedisInbox {
 }
 
 impl RedisInbox {
-    /// Returns the key of a message's record. With the prefix `inbox`, this is `inbox:ID:GROUP`.
+    /// Returns the key of a message's record. With the `inbox` prefix, this is `inbox:ID:GROUP`.
     ///
-    /// The id comes before the group because its length is fixed. This ensures that different prefixes and groups never
-    /// share a key.
+    /// The fixed-length id comes before the group, which ensures that keys with different prefixes or groups never
+    /// collide.
     pub fn key(&self, group: &ConsumerGroup, id: MessageId) -> String {
         self.db.keys.record(group, id)
     }
 
-    /// Returns a key in the hash slot of this store. With the prefix `{billing}:inbox`, the name `invoices` becomes
-    /// `{billing}:invoices`. If the prefix has no hash tag, returns the name as it is.
+    /// Returns a key in this store's hash slot. With the `{billing}:inbox` prefix, `invoices` becomes
+    /// `{billing}:invoices`. If the prefix has no hash tag, returns `name` unchanged.
     ///
-    /// In a cluster, a transaction can only use such keys. Each [shard](crate::Shards) has its own hash tag.
+    /// In a cluster, a transaction can only use keys in the store's hash slot. Each [shard](crate::Shards) has its own
+    /// hash tag.
     pub fn tagged(&self, name: &str) -> String {
         self.db.keys.tagged(name)
     }
@@ -118,8 +119,10 @@ impl Transactions for RedisInbox {
         self.permits.begin(&self.guards).await
     }
 
-    /// Also fails if the replicas for which commits [wait](crate::Builder::wait_for) do not answer. Data of schema
-    /// version 2 needs no migration.
+    /// Checks that the schema is usable and that the server accepts transactions and writes.
+    ///
+    /// If commits [wait for replicas](crate::Builder::wait_for), also fails when those replicas do not respond. Schema
+    /// version 2 data is usable without a migration.
     async fn ready(&self) -> Result<()> {
         self.setup.require_usable(&self.db).await?;
         self.guards.check_multi_support().await?;
@@ -136,7 +139,8 @@ impl Transactions for RedisInbox {
         tx.rollback().await
     }
 
-    /// Also works if the server's memory is full. The records keep their times, but their retention begins now.
+    /// Deletes finished pending messages, even if the server is out of memory. Their records keep the original
+    /// timestamps, but their retention period starts now.
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         self.pending.finish(group, leases).await
     }
@@ -167,12 +171,12 @@ impl Transactions for RedisInbox {
         Some(&mut tx.enqueues)
     }
 
-    /// Takes two round trips for a new message, and one for a duplicate.
+    /// Enqueues a message, using two round trips if it is new and one if it is a duplicate.
     async fn enqueue(&self, tx: &mut RedisTx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         self.pending.enqueue_all(tx, &[(message, delay)]).await?.swap_remove(0)
     }
 
-    /// Takes two round trips per 500 messages. A transaction can enqueue at most 5,000 new ones.
+    /// Enqueues messages, using two round trips per 500. A transaction can enqueue at most 5,000 new messages.
     async fn enqueue_batch(
         &self,
         tx: &mut RedisTx,
@@ -189,7 +193,7 @@ with_single_forms!(
             self.pending.park(tx, messages).await
         }
 
-        /// Takes at most 1,000 messages, because more would block the server.
+        /// Dequeues at most 1,000 messages per call, because a larger batch would block the server.
         async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
             self.pending.take(group, take).await
         }
@@ -228,8 +232,8 @@ with_single_forms!(
             self.pending.block(key, token, error).await
         }
 
-        /// Subscribes to the channel `PREFIX:due:GROUP`, on one connection for all groups of the store. Returns `Ok` if the
-        /// server does not allow that.
+        /// Subscribes to the `PREFIX:due:GROUP` channel, on a connection shared by all of the store's groups. Returns
+        /// `Ok` without listening if the server does not allow the subscription.
         async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
             self.pending.listeners.listen(&self.db, group, wake).await
         }
@@ -287,7 +291,8 @@ with_single_forms!(
 
 #[async_trait]
 impl Checkpoints for RedisInbox {
-    /// Needs the command `INFO`, which alone tells that a server has restarted or was replaced.
+    /// Reads the group's checkpoints. Requires the `INFO` command, which is the only way to detect that the server has
+    /// restarted or was replaced.
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
         checkpoints::read(&self.db, group, prefix).await
     }
@@ -300,7 +305,7 @@ impl Checkpoints for RedisInbox {
         Ok(checkpoints::redate(&self.db, key, expected, new).await?.then_some(new))
     }
 
-    /// Scans at most 200,000 keys of the database, for at most five seconds.
+    /// Searches for a processed message of the group, and gives up after scanning 200,000 keys or for five seconds.
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
         checkpoints::has_processed_messages(&self.db, group).await
     }
@@ -308,11 +313,11 @@ impl Checkpoints for RedisInbox {
 
 #[async_trait]
 impl Upkeep for RedisInbox {
-    /// Migrates the keys of schema version 1, and stores the version. The first call scans all keys of the database, in
-    /// small steps.
+    /// Migrates schema version 1 keys and stores the current version. The first call incrementally scans all keys in
+    /// the database.
     ///
-    /// Until then, each claim also looks for the message's record under its old key. This also remains so if the user
-    /// may not run `SCAN`, which [`check`](Self::check) reports.
+    /// Until this has run, each claim also looks for the message's record under its version 1 key. If the Redis user
+    /// may not run `SCAN`, nothing is migrated and the extra lookups continue; [`check`](Self::check) reports this.
     async fn setup(&self) -> Result<()> {
         self.setup_with_progress(&|_| {}).await
     }
@@ -321,17 +326,17 @@ impl Upkeep for RedisInbox {
         self.setup.migrate(&self.db, progress).await
     }
 
-    /// Recognizes version 1 by its keys, of which this method searches about 20,000. Returns `None` for version 2, which
-    /// has the same keys as a current store that is used without `setup`.
+    /// Returns the schema version, detecting version 1 by sampling about 20,000 keys. Returns `None` for version 2,
+    /// whose keys are identical to those of a current store that has never run `setup`.
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
         self.setup.version(&self.db).await
     }
 
-    /// Scans all keys of the database, in small steps. Never shortens the [builder's](crate::Builder::retention)
-    /// retention.
+    /// Raises the group's retention, and extends its existing records by incrementally scanning all keys in the
+    /// database. Never lowers the retention below the [builder's](crate::Builder::retention).
     ///
-    /// If the same call is already scanning in this store, this one returns after its first step, and leaves the rest to
-    /// the other. New records then have the retention.
+    /// If this store is already scanning for the same group and retention, the call returns after one page and leaves
+    /// the rest to the running scan. New records get the longer retention in either case.
     async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
         retention::raise(&self.db, &self.running_scans, group, retention).await
     }
@@ -353,13 +358,13 @@ impl Upkeep for RedisInbox {
         Ok(Purged::default())
     }
 
-    /// Returns 0, because a purge deletes nothing.
+    /// Returns 0, because Redis expires records itself and `purge` deletes nothing.
     async fn count_old(&self, _group: &ConsumerGroup, _older_than: Duration) -> Result<u64> {
         Ok(0)
     }
 
-    /// Reads at most 50,000 keys. If the database contains more, the result may lack groups that have few records and
-    /// no pending messages.
+    /// Lists the consumer groups, reading at most 50,000 keys. In a larger database, the result may omit groups that
+    /// have few records and no pending messages.
     async fn groups(&self) -> Result<Vec<ConsumerGroup>> {
         self.setup.require_usable(&self.db).await?;
         let mut groups = upkeep::groups_with_pending(&self.db).await?;
@@ -368,7 +373,8 @@ impl Upkeep for RedisInbox {
         Ok(groups.into_iter().filter(|group| !group.is_internal()).collect())
     }
 
-    /// Reads at most 50,000 keys. If the database contains more, returns estimates, which can be ten seconds old.
+    /// Counts the group's records, reading at most 50,000 keys. In a larger database, returns estimates, which are
+    /// cached for up to ten seconds.
     async fn count_records(&self, group: &ConsumerGroup) -> Result<RecordCounts> {
         self.setup.require_usable(&self.db).await?;
         let mut statistics = Statistics::read(&self.db, &self.last_estimates).await?;

@@ -1,7 +1,8 @@
-//! Keeps checkpoints in the hash slot of the records.
+//! Stores checkpoints (the log positions that a group has finished) in the same hash slot as the records.
 //!
-//! The string `inbox:checkpoint:NAME:GROUP` contains a row, and the sorted set `inbox:checkpoints:GROUP` the names. Neither
-//! expires. One hash would need commands that the store does not use otherwise, and that a user may therefore lack.
+//! Each checkpoint row is a string at `inbox:checkpoint:NAME:GROUP`, and the sorted set `inbox:checkpoints:GROUP`
+//! indexes the row names. Neither key expires. Keeping all rows in a single hash would require commands that the store
+//! uses nowhere else, and that the Redis user's ACL may therefore not allow.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -13,7 +14,7 @@ use crate::schema::{Script, lua, record};
 
 static SCRIPT: &Script = lua!("checkpoints");
 
-/// A search for one record of a group gives up after this many keys, or this time.
+/// [`has_processed_messages`] gives up after scanning this many keys, or after [`MAX_SCAN_TIME`].
 const MAX_SCANNED_KEYS: u64 = 200_000;
 const MAX_SCAN_TIME: Duration = Duration::from_secs(5);
 
@@ -21,7 +22,8 @@ pub(crate) async fn read(db: &Database, group: &ConsumerGroup, prefix: &str) -> 
     let read = db.script(SCRIPT, group).arg(("read", prefix));
     let (now, timeline, rows): (_, String, Vec<(String, String)>) = db.call(&read, "read the checkpoints").await?;
     db.pool.note_timeline(&timeline);
-    // An idle consumer begins no transactions, but keeps reading these rows.
+    // Evictions are normally checked when a transaction begins. An idle consumer begins none, but it keeps reading its
+    // checkpoints, so check here too.
     db.poll_evictions().await;
     Ok(CheckpointRows::new(rows, record::time(now), timeline))
 }
@@ -32,14 +34,15 @@ pub(crate) async fn swap(db: &Database, group: &ConsumerGroup, swap: CheckpointS
     db.call(&call.args(texts), "write a checkpoint").await
 }
 
-/// Returns whether the record had the expected time, and now has the new one.
+/// Changes a record's timestamp from `expected` to `new` with a compare-and-swap. Returns `false` if the record is
+/// missing or has a different value.
 pub(crate) async fn redate(db: &Database, key: &Key, expected: SystemTime, new: SystemTime) -> Result<bool> {
     let call = db.script(SCRIPT, key.group());
     let call = call.arg(("redate", key.id().to_string(), record::at(expected), record::at(new)));
     db.call(&call, "change the time of a record").await
 }
 
-/// Returns whether the group has a record without a pending message.
+/// Returns whether the group has processed any message, by scanning for a record that has no pending message.
 pub(crate) async fn has_processed_messages(db: &Database, group: &ConsumerGroup) -> Result<bool> {
     let start = Instant::now();
     let mut scan = Scan::starting_with(db, &db.keys.prefix).await?;

@@ -1,19 +1,19 @@
-//! Loads the certificate files that a URL names.
+//! Loads the TLS certificate files specified in a URL.
 
 use std::{fs, io};
 
 use inbox_core::{Error, ErrorKind, Result};
 use redis::{Client, ClientTlsConfig, ConnectionInfo, TlsCertificates};
 
-/// Reads the files, and checks that the driver can use them to connect to `server`. Without `key`, the key is expected
-/// in the file of the client certificate.
+/// Reads the certificate files and checks that the driver accepts them for `server`. If `key` is `None`, the client
+/// certificate file must also contain the private key.
 pub(super) fn load(
     server: &ConnectionInfo,
     ca: Option<&str>,
     certificate: Option<&str>,
     key: Option<&str>,
 ) -> Result<TlsCertificates> {
-    // The driver's errors do not name a file, so check after each addition.
+    // The driver's errors do not say which file is invalid, so validate after adding each file.
     let check = |loaded: &TlsCertificates, files: &[&str]| match Client::build_with_tls(server.clone(), loaded.clone())
     {
         Ok(_) => Ok(()),
@@ -45,8 +45,8 @@ pub(super) fn apply(certificates: &TlsCertificates, server: ConnectionInfo) -> R
     Ok(client.get_connection_info().clone())
 }
 
-/// Reads a PEM file that must have a section with this label. The driver would accept any other file as an empty list
-/// of certificates, and only fail during the handshake.
+/// Reads a PEM file, and fails unless it has a section with the given `label`. Without this check, the driver would
+/// treat a file of the wrong kind as an empty certificate list, and fail only during the TLS handshake.
 fn read(parameter: &str, path: &str, label: &str) -> Result<Vec<u8>> {
     // PEM text in place of a path may contain a private key, so the error must not quote it.
     if path.contains("-----BEGIN") {

@@ -9,10 +9,13 @@ use futures_util::future::BoxFuture;
 use inbox_core::BoxError;
 use redis::{RedisConnectionInfo, RedisResult};
 
-/// The name of a user, and the password.
+/// A username and password, or the provider's error.
 type Provided = Result<(String, String), BoxError>;
 
-/// The driver's own provider reaches neither subscriptions nor the primary that it tests for a sentinel.
+/// An application callback that supplies the username and password for each new connection.
+///
+/// We cannot use the driver's credentials provider, because it applies neither to pub/sub connections nor to the
+/// connection on which the Sentinel client verifies the primary's role.
 #[derive(Clone)]
 pub(crate) struct Credentials(Arc<dyn Fn() -> BoxFuture<'static, Provided> + Send + Sync>);
 
@@ -24,7 +27,8 @@ impl Credentials {
         Self(Arc::new(move || provide().boxed()))
     }
 
-    /// Replaces the user and the password. A provider that fails is an outage.
+    /// Calls the provider and sets the username and password on `login`. A provider failure becomes an I/O error, so
+    /// that callers treat it as a temporary outage.
     pub(crate) async fn apply(&self, login: RedisConnectionInfo) -> RedisResult<RedisConnectionInfo> {
         const FAILED: &str = "the provider of credentials has failed";
         let provided = (self.0)().await;
@@ -33,7 +37,7 @@ impl Credentials {
     }
 }
 
-// A panic of the provider only costs the connection that was being opened.
+// A panic in the provider affects only the connection being opened, and leaves no broken state in the store.
 impl UnwindSafe for Credentials {}
 
 impl RefUnwindSafe for Credentials {}

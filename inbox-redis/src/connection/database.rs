@@ -15,18 +15,18 @@ use crate::schema::{Keys, OldKeys, Script, ScriptCall};
 pub(crate) struct Database {
     pub(crate) pool: Arc<Pool>,
     pub(crate) keys: Keys,
-    /// `None` if schema version 1 could not have this prefix.
+    /// This store's key names in schema version 1, or `None` if the prefix was not possible in that version.
     pub(crate) v1_keys: Option<OldKeys>,
-    /// `None` until the stored version has been read and accepted.
+    /// Whether lookups must also read schema version 1 keys. `None` until the stored version has been validated.
     pub(crate) record_lookup: Mutex<Option<RecordLookup>>,
-    /// The retention of the builder.
+    /// The default record retention, as configured in the builder.
     pub(crate) retention: Duration,
-    /// The retentions that consumers have asked for. None is shorter than that of the builder.
+    /// Per-group retention overrides requested by consumers. Never shorter than `retention`.
     group_retentions: RwLock<HashMap<ConsumerGroup, Duration>>,
     evictions: Mutex<EvictionMonitor>,
 }
 
-/// Where a record can be.
+/// Which keys a record lookup reads: only the current key, or also the key from schema version 1.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordLookup {
     CurrentKey,
@@ -61,7 +61,7 @@ impl Database {
         self.connection().await?.call(None, call, what).await
     }
 
-    /// Starts a call with the arguments that all scripts have.
+    /// Starts building a script call, with the arguments common to all scripts: prefix, group and retention.
     pub(crate) fn script(&self, script: &'static Script, group: &ConsumerGroup) -> ScriptCall {
         ScriptCall::new(script, &self.keys.absent).arg((
             &self.keys.prefix,
@@ -70,12 +70,12 @@ impl Database {
         ))
     }
 
-    /// Starts a call of a script for one message.
+    /// Starts building a script call for one message: the common arguments, followed by the message id.
     pub(crate) fn script_for(&self, script: &'static Script, key: &Key) -> ScriptCall {
         self.script(script, key.group()).arg(key.id().to_string())
     }
 
-    /// Makes the new records of a group last at least this long.
+    /// Raises the retention of the group's future records to at least `retention`.
     pub(crate) fn raise_retention(&self, group: &ConsumerGroup, retention: Duration) {
         let mut retentions = self.group_retentions.write();
         let current = retentions.entry(group.clone()).or_insert(self.retention);
@@ -87,8 +87,10 @@ impl Database {
         u64::try_from(retention.unwrap_or(self.retention).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Asks the server about evictions, if that is due. It never fails: `check` reports a user who may not ask, and the caller's
-    /// next command an outage.
+    /// Polls `INFO` for key evictions, if the poll interval has elapsed.
+    ///
+    /// Errors are ignored: `Upkeep::check` reports a missing `INFO` permission, and an outage will also fail the
+    /// caller's next command.
     pub(crate) async fn poll_evictions(&self) {
         let is_due = self.evictions.lock().try_start_poll();
         if is_due && let Ok(info) = Box::pin(self.run(&cmd("INFO"), "look for evictions")).await {
@@ -96,7 +98,8 @@ impl Database {
         }
     }
 
-    /// Returns those of the settings that the server reveals. Managed services often reject `CONFIG`.
+    /// Reads server settings with `CONFIG GET`. Returns an empty map if the server rejects the command, as managed
+    /// services often do.
     pub(crate) async fn settings(&self, names: &[&str]) -> Result<HashMap<String, String>> {
         match self.run(cmd("CONFIG").arg("GET").arg(names), "read settings").await {
             Err(error) if !error.is_retryable() => Ok(HashMap::new()),

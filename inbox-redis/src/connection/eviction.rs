@@ -1,18 +1,19 @@
-//! [`EvictionMonitor`]: says in the log when the server may delete records to free memory, and when it has deleted keys.
+//! [`EvictionMonitor`], which logs when the server's `maxmemory-policy` allows evictions, and when keys were evicted.
 //!
-//! Nothing else shows that, because a claim cannot tell an evicted record from one that never existed.
+//! Evictions would otherwise go unnoticed, because a claim cannot tell an evicted record from one that never existed.
 
 use std::time::{Duration, Instant};
 
 use redis::InfoDict;
 
-/// The time between two looks at a server that can evict keys.
+/// How often to poll `INFO` while the server's memory policy allows evictions.
 const POLL_INTERVAL_AT_RISK: Duration = Duration::from_secs(1);
 
-/// The time until the next look at any other server, and after evictions were logged.
+/// How often to poll `INFO` by default. Also applies right after evictions were logged, which rate-limits that error.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns the server's `maxmemory-policy`, unless it is known to evict nothing. It is empty if the server hides it.
+/// Returns the server's `maxmemory-policy`, or `None` if the server is known never to evict keys. The string is empty
+/// if `INFO` omits the policy.
 pub(crate) fn unsafe_policy(info: &InfoDict) -> Option<String> {
     let policy: String = info.get("maxmemory_policy").unwrap_or_default();
     (policy != "noeviction" && info.get("maxmemory") != Some(0_u64)).then_some(policy)
@@ -25,14 +26,16 @@ pub(super) struct EvictionMonitor {
 }
 
 struct MemoryInfo {
-    /// Each server counts from its own start.
+    /// Identifies the server process. `evicted_keys` counts from process start, so two readings are comparable only if
+    /// they have the same run id.
     run_id: Option<String>,
     evicted_keys: u64,
     unsafe_policy: Option<String>,
 }
 
 impl EvictionMonitor {
-    /// Returns `true` to one caller when it is time to [look](Self::observe).
+    /// Returns `true` to a single caller once a poll is due. That caller must pass `INFO` to
+    /// [`observe`](Self::observe).
     pub(crate) fn try_start_poll(&mut self) -> bool {
         let now = Instant::now();
         let is_due = self.next_poll.is_none_or(|next| next <= now);
@@ -42,7 +45,7 @@ impl EvictionMonitor {
         is_due
     }
 
-    /// Logs what has changed since the last look.
+    /// Logs a warning if the memory policy has become unsafe, and an error if keys were evicted since the last poll.
     pub(crate) fn observe(&mut self, info: &InfoDict, prefix: &str) {
         let memory = MemoryInfo {
             run_id: info.get("run_id"),

@@ -1,4 +1,4 @@
-//! [`ConnectionLimiter`], which limit the connections that requests outside of transactions use at once.
+//! [`ConnectionLimiter`], which limits the number of connections used concurrently outside of transactions.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use tokio::time::{Instant, timeout};
 
 const MAX_CONNECTIONS: usize = 32;
 
-/// If the queue stands still for this long, one request passes without a turn. The turns may belong to futures that
-/// wait for this very request, such as those in a buffered stream.
+/// If no waiter gets a permit for this long, one request proceeds without a permit. This prevents a deadlock when the
+/// permits are held by futures that are not polled until the waiting request completes, as in a buffered stream.
 const MAX_STALL: Duration = Duration::from_millis(100);
 
 pub(crate) struct ConnectionLimiter {
     free: Arc<Semaphore>,
-    /// When a waiting request last went ahead.
+    /// When a waiting request was last allowed to proceed.
     last_progress: Mutex<Instant>,
 }
 
@@ -29,7 +29,8 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Waits until a request may use a connection. Keep the result for as long as that.
+    /// Waits up to `limit` for a permit, which the caller must hold while it uses the connection. Returns `None` if the
+    /// request may proceed without a permit (see [`MAX_STALL`]).
     pub(super) async fn acquire(&self, limit: Duration) -> Result<Option<OwnedSemaphorePermit>> {
         if let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() {
             return Ok(Some(permit));

@@ -1,7 +1,8 @@
-//! [`Locator`], which connects to the primary that serves the store.
+//! [`Locator`], which discovers and connects to the primary that serves the store's keys.
 //!
-//! The driver's own cluster connection is shared between tasks, and reconnects by itself. Both would end a `WATCH`
-//! unnoticed. So the store only asks where its primary is, and opens ordinary connections to it.
+//! The driver's cluster connection is shared between tasks and reconnects automatically, and either behavior would
+//! silently cancel a `WATCH`. We therefore use Sentinel or `CLUSTER SLOTS` only to find the primary's address, and open
+//! plain connections to it.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -26,9 +27,10 @@ pub(crate) struct Locator {
     servers: Servers,
     credentials: Option<Credentials>,
     pub(super) slot: Slot,
-    /// Also set if the URL names a single server that turns out to be the node of a cluster.
+    /// Set for a cluster URL, and also when a single-server URL turns out to point at a cluster node.
     is_cluster: AtomicBool,
-    /// The sentinels or nodes to ask. They take turns, because one that is cut off keeps naming an old primary.
+    /// The sentinels or cluster nodes that we query for the primary's address. We rotate through them, because a
+    /// partitioned node keeps reporting the old primary.
     known: Mutex<VecDeque<ConnectionInfo>>,
     timeout: Duration,
 }
@@ -61,7 +63,7 @@ impl Locator {
         timeout(self.timeout, connect).await.map_err(|_| timed_out())?
     }
 
-    /// Opens a connection for subscriptions, which never enters the pool.
+    /// Opens a pub/sub connection, which is never pooled.
     pub(crate) async fn connect_subscriber(&self) -> RedisResult<PubSub> {
         let connect = async { Client::open(self.primary().await?)?.get_async_pubsub().await };
         timeout(self.timeout, connect).await.map_err(|_| timed_out())?
@@ -76,7 +78,8 @@ impl Locator {
         }
     }
 
-    /// Returns the current settings for a connection to the primary, or to any node of a cluster.
+    /// Returns the credentials and other connection settings for the primary, or for any cluster node. Calls the
+    /// credentials provider, if there is one.
     async fn login(&self) -> RedisResult<RedisConnectionInfo> {
         let from_url = match &self.servers.topology {
             Topology::Sentinel { primary, .. } => primary.clone(),
@@ -98,7 +101,7 @@ impl Locator {
         let mut sentinels = sentinel::client(&self.servers, &self.rotate_nodes(), name, login)?;
         loop {
             match sentinels.async_get_client().await {
-                // The driver waits only half a second for an answer. The caller has the real time limit.
+                // The driver's Sentinel client times out after only 500 ms. Retry until the caller's timeout fires.
                 Err(error) if error.is_timeout() => {}
                 primary => return Ok(primary?.get_connection_info().clone()),
             }
@@ -109,7 +112,7 @@ impl Locator {
         let mut last_error = timed_out();
         for node in self.rotate_nodes() {
             let node = node.set_redis_settings(login.clone());
-            // A silent node must leave time to ask others.
+            // Give each node a quarter of the timeout, so that an unresponsive node leaves time to try others.
             match timeout(self.timeout / 4, self.ask_node(&node)).await {
                 Ok(Ok(primary)) => return Ok(primary),
                 Ok(Err(error)) => last_error = error,
@@ -140,7 +143,7 @@ impl Locator {
         Ok(primary)
     }
 
-    /// Replaces the known nodes, and keeps their turns.
+    /// Replaces the known nodes with `members`, preserving the rotation order of the nodes that remain.
     fn update_known_nodes(&self, members: Vec<ConnectionInfo>) {
         let mut known = self.known.lock();
         known.retain(|node| members.iter().any(|member| member.addr() == node.addr()));
@@ -152,18 +155,20 @@ impl Locator {
     }
 }
 
-/// The driver uses the process's default provider of rustls, and panics if there is none. rustls chooses one by itself only
-/// if it is built with exactly one.
+/// Installs `ring` as the process-wide rustls crypto provider if any server uses TLS.
+///
+/// The driver panics if there is no default provider, and rustls picks a default automatically only when exactly one
+/// provider is compiled in.
 #[cfg(feature = "tls")]
 fn install_crypto_provider(servers: &Servers) {
     let uses_tls = |server: &ConnectionInfo| matches!(server.addr(), ConnectionAddr::TcpTls { .. });
     if servers.addresses.iter().any(uses_tls) {
-        // This fails if the application has installed its own, which then stays.
+        // This fails if the application has already installed a provider, in which case we use that provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
     }
 }
 
-/// Opens a connection without time limits of its own.
+/// Opens a connection with the driver's timeouts disabled, because callers apply their own.
 async fn open(address: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
     let config = AsyncConnectionConfig::new()
         .set_connection_timeout(None)
@@ -172,7 +177,8 @@ async fn open(address: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
     client.get_multiplexed_async_connection_with_config(&config).await
 }
 
-/// Reads a node in the reply to `CLUSTER SLOTS`. It gets the credentials and TLS settings of the node that was asked.
+/// Parses a node entry from a `CLUSTER SLOTS` reply. The result inherits the credentials and TLS settings of `asked`,
+/// the node that sent the reply.
 fn address(member: &Reply, asked: &ConnectionInfo) -> Option<ConnectionInfo> {
     let [member_host, member_port, ..] = member.as_sequence()? else {
         return None;
@@ -182,7 +188,7 @@ fn address(member: &Reply, asked: &ConnectionInfo) -> Option<ConnectionInfo> {
         return None;
     };
     *port = from_redis_value_ref(member_port).ok()?;
-    // Without a host, the member has the same one as the node that was asked.
+    // A null or empty host means that the member is on the same host as the node we queried.
     let member_host: Option<String> = from_redis_value_ref(member_host).ok()?;
     if let Some(member_host) = member_host.filter(|host| !host.is_empty()) {
         *host = member_host;

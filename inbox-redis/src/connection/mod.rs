@@ -1,4 +1,4 @@
-//! [`Connection`], on which one task talks to the primary.
+//! [`Connection`], a task's exclusive connection to the primary.
 
 #[cfg(feature = "tls-no-provider")]
 mod certificates;
@@ -36,29 +36,31 @@ use self::socket::Socket;
 use crate::error::{self, Rejection, server_error};
 use crate::schema::ScriptCall;
 
-/// How often to ask whether a hash slot has arrived at its new node.
+/// How often to retry a request while the store's hash slot is migrating to another node.
 const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A connection that follows failovers and moved slots **only until its first reply**. After that, it stays with its
-/// socket or fails, because watched keys, the cursor of a scan and `WAIT` mean nothing on another one.
+/// A connection that follows failovers and slot migrations **only until its first reply**.
+///
+/// After that, it is bound to its socket and fails rather than reconnecting, because watched keys, `SCAN` cursors and
+/// `WAIT` do not carry over to a new socket.
 pub(crate) struct Connection {
-    /// `None` if it has broken, or led to the wrong server.
+    /// `None` if the socket broke, or was connected to the wrong server.
     socket: Option<Socket>,
     state: State,
     purpose: Purpose,
     pool: Arc<Pool>,
-    /// The error of the last [`send`](Self::send), if it was temporary.
+    /// The error from the last [`send`](Self::send), if it was retryable.
     pub(crate) outage: Option<Error>,
     permit: Option<OwnedSemaphorePermit>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Nothing depends on the socket, so it can be replaced.
+    /// No server-side state depends on the socket, so we can reconnect transparently.
     Free,
-    /// Later commands depend on earlier ones.
+    /// Later commands may depend on earlier ones, such as a `WATCH`, so the socket cannot be replaced.
     Bound,
-    /// The future of a command was dropped, and the command may still be running.
+    /// A request was cancelled mid-flight, and its commands may still be running on the server.
     Interrupted,
 }
 
@@ -79,7 +81,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// The caller limits the number of these connections.
+    /// Checks out a connection without a [`ConnectionLimiter`] permit. The caller must limit concurrency itself.
     pub(crate) async fn open(pool: &Arc<Pool>, purpose: Purpose) -> Result<Self> {
         let socket = pool
             .take()
@@ -108,34 +110,34 @@ impl Connection {
         }
     }
 
-    /// Returns whether the socket may watch keys, and would answer at once.
+    /// Returns whether the socket may be watching keys, and is neither broken nor busy with a cancelled request.
     pub(crate) fn is_bound(&self) -> bool {
         self.state == State::Bound && self.socket.is_some()
     }
 
-    /// Notes that the socket watches no keys any more.
+    /// Marks the socket as no longer watching any keys.
     pub(crate) const fn unbind(&mut self) {
         self.state = State::Free;
     }
 
-    /// Keeps the socket from entering the pool.
+    /// Prevents the socket from being returned to the pool.
     pub(crate) const fn prevent_reuse(&mut self) {
         self.purpose = Purpose::Unpooled;
     }
 
-    /// Closes the socket, and the idle ones, which lead to the same server.
+    /// Closes this socket and all idle sockets in the pool, since they are connected to the same server.
     pub(crate) fn drop_all_sockets(&mut self) {
         self.socket = None;
         self.pool.idle.lock().clear();
     }
 
-    /// Runs one command. `what` completes the message "could not ..".
+    /// Runs one command. On failure, the error message reads "could not {what}".
     pub(crate) async fn run<T: FromRedisValue>(&mut self, command: &Cmd, what: &str) -> Result<T> {
         let (reply,) = self.send(&pipeline([command.clone()]), what).await?;
         Ok(reply)
     }
 
-    /// Runs a script. The command `before` travels in the same round trip.
+    /// Runs a script. If `before` is given, that command is pipelined ahead of the script.
     pub(crate) async fn call<T: FromRedisValue>(
         &mut self,
         before: Option<Cmd>,
@@ -145,14 +147,14 @@ impl Connection {
         let commands = |script| pipeline(before.clone().into_iter().chain([script]));
         let mut replies = self.send::<Vec<Reply>>(&commands(call.by_hash()), what).await;
         let code = replies.as_ref().err().and_then(error::code_of);
-        // A server forgets its scripts when it restarts, and a user may be allowed to run only `EVAL`.
+        // Fall back from `EVALSHA` to `EVAL`: a restart clears the script cache, and an ACL may allow only `EVAL`.
         if matches!(code, Some(error::NO_SCRIPT | error::NO_PERMISSION)) {
             replies = self.send(&commands(call.with_text()), what).await;
         }
         from_redis_value(replies?.pop().unwrap_or(Reply::Nil)).map_err(|error| error::command_error(what, error.into()))
     }
 
-    /// Sends commands and returns their replies. The commands may be sent more than once, so this must be safe.
+    /// Sends commands and returns their replies. The commands may be retried, so they must be safe to run twice.
     pub(crate) async fn send<T: FromRedisValue>(&mut self, commands: &Pipeline, what: &str) -> Result<T> {
         let failed = |error| error::command_error(what, error);
         let replies = self.try_send(commands).await.and_then(|replies| {
@@ -164,7 +166,7 @@ impl Connection {
         from_redis_value(Reply::Array(replies?)).map_err(|error| failed(error.into()))
     }
 
-    /// Like [`send`](Self::send), but the replies can include errors of single commands.
+    /// Like [`send`](Self::send), but returns per-command errors among the replies instead of failing.
     pub(crate) async fn try_send(&mut self, commands: &Pipeline) -> RedisResult<Vec<Reply>> {
         let is_free = self.state == State::Free;
         let mut is_new_socket = false;
@@ -178,9 +180,10 @@ impl Connection {
                 replies = Err(error::into_connection_error(error));
             }
             match replies.as_deref().map(|replies| self.rejection(replies)) {
-                // An idle socket may have broken long ago.
+                // The pooled socket may have broken while it was idle, so retry on a new one.
                 Err(error) if is_free && !is_new_socket && error.is_io_error() => {}
-                // Following `ASK` is of no use: a transaction needs all keys of the slot on one node.
+                // Wait for the slot migration to finish instead of following an `ASK` redirect, because a transaction
+                // needs all of the slot's keys on one node.
                 Ok(Some(Rejection::SlotMoved | Rejection::SlotMoving)) if is_free => {
                     if first_redirect.get_or_insert_with(Instant::now).elapsed() > self.pool.timeout {
                         return replies;
@@ -196,15 +199,18 @@ impl Connection {
         }
     }
 
-    /// Tells the error of a proxy from that of a command, because both can have any code. Proxies answer `PING`
-    /// themselves.
+    /// Returns whether even a harmless `GET` fails, which means that the connection or a proxy is at fault rather than
+    /// a particular command.
+    ///
+    /// The error code cannot tell us this, because a proxy may use any code. We avoid `PING` because proxies reply to
+    /// it without contacting Redis.
     async fn rejects_all_commands(&mut self) -> bool {
         let harmless = pipeline([cmd("GET").arg(&self.pool.absent_key).take()]);
         let replies = self.send_once(&harmless, Duration::ZERO).await;
         replies.map_or(true, |replies| unknown_error(&replies).is_some())
     }
 
-    /// Sends commands exactly once. The server may block for `extra_time` before the usual timeout starts.
+    /// Sends commands without retrying. `extra_time` extends the timeout for blocking commands such as `WAIT`.
     pub(crate) async fn send_once(&mut self, commands: &Pipeline, extra_time: Duration) -> RedisResult<Vec<Reply>> {
         let Some(socket) = &mut self.socket else {
             return Err((redis::ErrorKind::Io, "the connection broke earlier").into());
@@ -214,7 +220,7 @@ impl Connection {
         let replies = socket.request(commands, timeout).await;
         self.state = State::Bound;
         match replies.as_deref().map(|replies| self.rejection(replies)) {
-            // Only a new connection gets new credentials.
+            // Authentication failed. Drop the sockets, because only a new connection fetches fresh credentials.
             Ok(None) if replies.as_deref().is_ok_and(has_auth_error) => {}
             Ok(None | Some(Rejection::SlotMoving | Rejection::Overloaded)) => return replies,
             Ok(Some(Rejection::SlotMoved)) => self.pool.locator.note_cluster(),
@@ -225,7 +231,8 @@ impl Connection {
         replies
     }
 
-    /// Returns the error in a reply. A redirect for another hash slot than the store's is the caller's mistake.
+    /// Returns the error in a reply, if any. A redirect for a hash slot other than the store's becomes a `CROSSSLOT`
+    /// error, because it means that the caller used a key with the wrong hash tag.
     pub(crate) fn error_in(&self, reply: &Reply) -> Option<RedisError> {
         let error = server_error(reply)?;
         match error.redirect_node() {
@@ -242,7 +249,8 @@ impl Connection {
     }
 }
 
-/// Keeps the socket if it is idle and watches no keys. Otherwise, closes it, which also ends a blocking command.
+/// Returns the socket to the pool if it is idle and watches no keys. Otherwise the socket is closed, which also aborts
+/// any blocking command.
 impl Drop for Connection {
     fn drop(&mut self) {
         let is_reusable = match self.purpose {

@@ -1,4 +1,4 @@
-//! [`Pool`], the idle sockets of a store.
+//! [`Pool`], a store's connection pool.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -17,35 +17,41 @@ use super::socket::Socket;
 use crate::error;
 use crate::schema::Keys;
 
-/// The pause before a new connection if the last one led to a server that is not the primary.
+/// How long to wait before reconnecting after we reached a server that is not the primary.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
-/// The time between two looks for sockets that were not used since the last one.
+/// How often a background task closes the sockets that have been idle for at least this long.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// This many unused sockets stay open, so that rare messages need not connect.
+/// The number of idle sockets to keep open, so that infrequent messages do not have to wait for a new connection.
 const MIN_IDLE: usize = 2;
 
-/// The driver's buffers never shrink. A socket that has carried more bytes at once is closed by the next sweep.
+/// The next sweep closes an idle socket that has carried more than this many bytes in one round trip. The driver's
+/// buffers never shrink, so this is the only way to free their memory.
 const LARGE_BUFFERS: usize = 256 << 10;
 
-/// One that has carried more than this is closed at once, because connecting costs little beside such a request.
+/// A socket that has carried more than this many bytes in one round trip is closed instead of pooled, to free its
+/// buffers immediately. Reconnecting is cheap compared with such a large request.
 const HUGE_BUFFERS: usize = 4 << 20;
 
-/// Transactions, renewals, scans and other requests each have their own limit, so none waits for another kind.
+/// A pool of connections to the store's primary.
+///
+/// Transactions, lease renewals, scans and other requests have separate concurrency limits, so that one kind of work
+/// cannot starve another.
 pub(crate) struct Pool {
     pub(crate) locator: Locator,
     pub(crate) timeout: Duration,
-    /// A key of the store that never exists.
+    /// A key in the store's hash slot that never exists. We read it to test a connection.
     pub(super) absent_key: String,
-    /// These watch no keys. The last was used most recently.
+    /// Idle sockets, with the most recently used last. None of them is watching keys.
     pub(super) idle: Arc<Mutex<Vec<Socket>>>,
     sweeper: Mutex<Option<JoinHandle<()>>>,
     pub(crate) requests: ConnectionLimiter,
     pub(crate) renewals: ConnectionLimiter,
     pub(super) scans: ConnectionLimiter,
     connect_after: Mutex<Instant>,
-    /// The last timeline that a server has reported, and the time at which it replaced another one.
+    /// The last timeline that the server reported, and when we last saw it change. A timeline is the server's run id
+    /// and replication id, so it changes with every restart or failover.
     timeline: Mutex<(String, Option<Instant>)>,
 }
 
@@ -80,13 +86,13 @@ impl Pool {
             sleep_until(after).await;
         }
         let opened = Instant::now();
-        // This future is large and rare. Without the box, every transaction would copy it.
-        // The box also hides its type, which on Windows exceeds the compiler's recursion limit in the callers.
+        // Box the connect future, which is large and rarely needed, so that it does not inflate every transaction's
+        // future. Boxing also erases its type, which on Windows exceeds the compiler's recursion limit in callers.
         let driver = self.locator.connect().boxed().await;
         Ok(Socket::new(driver.map_err(error::into_connection_error)?, opened))
     }
 
-    /// Also replaces a sweeper whose runtime has ended.
+    /// Starts the task that closes idle sockets, or restarts it if its tokio runtime has shut down.
     fn start_sweeper(&self) {
         let mut sweeper = self.sweeper.lock();
         if sweeper.as_ref().is_none_or(JoinHandle::is_finished) {
@@ -94,8 +100,10 @@ impl Pool {
         }
     }
 
-    /// Stops using the existing sockets if the timeline is new. They may lead to a replaced primary, which accepts commits
-    /// for some more seconds and then forgets them. A checkpoint on the new primary must not cover those.
+    /// Records the server's timeline (its run id and replication id), and stops reusing existing sockets if it changed.
+    ///
+    /// After a failover, those sockets may still reach the old primary, which accepts commits for a few more seconds
+    /// and then loses them. A checkpoint written on the new primary must not cover such commits.
     pub(crate) fn note_timeline(&self, timeline: &str) {
         let (known, changed) = &mut *self.timeline.lock();
         if !known.is_empty() && known != timeline {
@@ -117,7 +125,7 @@ impl Pool {
     }
 }
 
-/// Closes the sockets that a burst has left behind, until the pool is dropped.
+/// Periodically closes surplus idle sockets and those with large buffers, until the pool is dropped.
 async fn sweep_idle_sockets(idle: Weak<Mutex<Vec<Socket>>>) {
     loop {
         sleep(SWEEP_INTERVAL).await;

@@ -8,18 +8,19 @@ use redis::{Cmd, Value as Reply, cmd};
 use super::{Connection, Database, Purpose, pipeline};
 use crate::schema::record;
 
-/// The usual step, which blocks the server for about a millisecond.
+/// The default `COUNT` for `SCAN`. A page of this size blocks the server for about a millisecond.
 const PAGE_SIZE: u64 = 500;
 
-/// Returns each key that exists during the whole scan at least once. Fails if the keys move to another server.
+/// A `SCAN` cursor. Yields every key that exists throughout the scan at least once, and fails if the keys move to
+/// another server.
 pub(crate) struct Scan<'a> {
     db: &'a Database,
-    /// What is changed on this connection is changed on the server that is scanned.
+    /// The scan's connection. Use it for writes that must reach the same server as the scan, even after a failover.
     pub(crate) connection: Connection,
     pattern: String,
-    /// The number of keys that one step looks at.
+    /// The number of keys that each `SCAN` call examines (`COUNT`).
     pub(crate) page_size: u64,
-    /// `None` after the last step.
+    /// `None` after the last page.
     cursor: Option<u64>,
 }
 
@@ -35,7 +36,7 @@ impl<'a> Scan<'a> {
         })
     }
 
-    /// Returns the keys of the next step, which may be none, or `None` at the end.
+    /// Returns the next page of keys, which may be empty, or `None` when the scan is complete.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<String>>> {
         let Some(cursor) = self.cursor else { return Ok(None) };
         let arguments = (cursor, "MATCH", &self.pattern, "COUNT", self.page_size);
@@ -46,7 +47,7 @@ impl<'a> Scan<'a> {
         Ok(Some(names.collect()))
     }
 
-    /// Returns the records among some keys, with their times. Skips those that have expired.
+    /// Reads those of `keys` that are records, and returns each with its timestamp. Skips records that have expired.
     pub(crate) async fn records(&mut self, keys: &[String]) -> Result<Vec<(Key, SystemTime)>> {
         let parse = |name: &String| self.db.keys.parse_record(name);
         let records = keys.iter().filter_map(|name| Some((name, parse(name)?)));

@@ -7,7 +7,7 @@ use super::servers::Servers;
 
 /// Returns a client that asks `sentinels` for the primary `name`, and then checks the primary's role with `login`.
 ///
-/// The builder is the driver's only way to use certificates for that check.
+/// We use `SentinelClientBuilder` because no other driver API applies custom TLS certificates to the role check.
 pub(super) fn client(
     servers: &Servers,
     sentinels: &[ConnectionInfo],

@@ -1,4 +1,4 @@
-//! [`Servers`], the address of one server, of sentinels, or of a cluster.
+//! [`Servers`], the address of a standalone server, a set of sentinels or a cluster.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ use url::{Url, form_urlencoded};
 use super::certificates;
 use crate::error;
 
-/// Says where Redis runs: on one server, behind sentinels, or in a cluster. Parse it from a URL:
+/// The location of a Redis deployment: a standalone server, Sentinel or a cluster. Parse it from a URL:
 ///
 /// ```text
 /// redis://[USER:PASSWORD@]HOST[:PORT][/DATABASE]
@@ -19,8 +19,9 @@ use crate::error;
 /// redis+cluster://[USER:PASSWORD@]HOST[:PORT],HOST[:PORT]
 /// ```
 ///
-/// `valkey` means the same as `redis`. For TLS, write `rediss` or `valkeys`, and enable the feature `tls`. `NAME` is the
-/// name under which the sentinels monitor the primary. Of a cluster, name some nodes; the store finds the others.
+/// The `valkey` scheme is an alias for `redis`. For TLS, use `rediss` or `valkeys`, and enable the `tls` feature.
+/// `NAME` is the name under which the sentinels monitor the primary. For a cluster, list some seed nodes; the store
+/// discovers the others.
 ///
 /// | parameter | meaning |
 /// | --- | --- |
@@ -43,11 +44,12 @@ use crate::error;
 /// `Display`, `Debug` and errors never show a password.
 #[derive(Clone)]
 pub struct Servers {
-    /// At least one server, sentinel or node.
+    /// The addresses of the server, the sentinels or the cluster's seed nodes. Never empty.
     pub(crate) addresses: Vec<ConnectionInfo>,
     pub(crate) topology: Topology,
     pub(crate) replicas: u32,
-    /// For the primary that the sentinels name. `addresses` already include these certificates.
+    /// The TLS certificates for connecting to a primary discovered through Sentinel. The entries in `addresses` already
+    /// include them.
     #[cfg(feature = "tls-no-provider")]
     pub(crate) certificates: Option<redis::TlsCertificates>,
 }
@@ -74,7 +76,7 @@ impl Servers {
         })
     }
 
-    /// Adds the certificates that the URL's parameters name.
+    /// Loads and applies the certificates specified by the URL's `ssl_*` parameters.
     fn with_certificates(self, parts: &Parts<'_>) -> Result<Self> {
         let file = |name| parts.parameter(name).filter(|path| !path.is_empty());
         let (ca, certificate, key) = (file("ssl_ca_certs"), file("ssl_certfile"), file("ssl_keyfile"));
@@ -107,7 +109,7 @@ impl Servers {
                 ..self
             })
         }
-        // The application has enabled TLS in its own dependency on the driver.
+        // A TLS URL only gets this far without our feature if the application enabled TLS on the `redis` crate itself.
         #[cfg(not(feature = "tls-no-provider"))]
         Err(invalid(
             "`ssl_ca_certs` and `ssl_certfile` need the `redis-tls` feature (in inbox-redis: `tls`)",
@@ -157,7 +159,7 @@ impl fmt::Debug for Servers {
     }
 }
 
-/// The parts of a URL that can have several hosts, which [`Url`] does not accept.
+/// The components of a URL with a comma-separated host list, which [`Url`] cannot parse.
 struct Parts<'a> {
     scheme: &'a str,
     topology: &'a str,

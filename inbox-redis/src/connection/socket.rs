@@ -1,4 +1,4 @@
-//! [`Socket`], a connection of the driver.
+//! [`Socket`], a wrapper around one driver connection.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -11,16 +11,16 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::error::{self, timed_out};
 
-/// A connection of the driver. It does **not** reconnect by itself, because a new connection would watch no keys.
+/// One driver connection. It does **not** reconnect automatically, because that would silently drop watched keys.
 pub(super) struct Socket {
     driver: MultiplexedConnection,
-    /// One timer for all requests. Postponing it is nearly free, but starting a new one costs a system call.
+    /// The timeout timer, reused across requests. Resetting it is nearly free, whereas a new timer costs a system call.
     timer: Pin<Box<Sleep>>,
-    /// When the search for its server began.
+    /// When the connection attempt began, including the discovery of the primary.
     pub(super) opened: Instant,
-    /// When its last request began.
+    /// When the most recent request began.
     pub(super) used: Instant,
-    /// The size of its largest request with the replies.
+    /// The size of the largest round trip so far, counting both commands and replies.
     pub(super) peak_bytes: usize,
 }
 
@@ -45,7 +45,7 @@ impl Socket {
         self.timer.as_mut().reset(self.used + timeout.min(YEAR));
         let replies = poll_fn(|context| match replies.as_mut().poll(context) {
             Poll::Pending => self.timer.as_mut().poll(context).map(|()| Err(timed_out())),
-            // For example, a load balancer answers in HTTP.
+            // The peer does not speak the Redis protocol. For example, a load balancer may respond in HTTP.
             Poll::Ready(Err(error)) if error.kind() == redis::ErrorKind::Parse => {
                 Poll::Ready(Err(error::into_connection_error(error)))
             }

@@ -1,7 +1,8 @@
-//! Finds out which format the stored data has.
+//! Detects the schema version of the stored data.
 //!
-//! Versions 2 and 3 have the same keys, so a store works without `setup`. Version 3 only adds the hash `PREFIX:schema`,
-//! which says that no keys of version 1 are left. Until it exists, each look-up also reads the record's old key.
+//! Versions 2 and 3 use the same keys, so a store works without `setup`. Version 3 only adds the `PREFIX:schema` hash,
+//! which records that no version 1 keys remain. Until that hash exists, every record lookup also reads the record's
+//! version 1 key.
 
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, SchemaVersion};
 use redis::cmd;
@@ -10,7 +11,8 @@ use super::{Database, RecordLookup};
 use crate::schema::OldKeys;
 
 impl Database {
-    /// Returns the old keys if a look-up must read them too. Fails if this store must not use the data.
+    /// Returns the schema version 1 key names if record lookups must still read those keys. Fails if the stored schema
+    /// is too new or is split into shards.
     pub(crate) async fn old_keys(&self) -> Result<Option<&OldKeys>> {
         let known = *self.record_lookup.lock();
         let record_lookup = match known {
@@ -28,14 +30,15 @@ impl Database {
         Ok(old_keys.map(|old| old.record(key.group(), key.id())))
     }
 
-    /// Reads the stored version again.
+    /// Rereads the stored schema version, and updates which keys record lookups read.
     pub(crate) async fn refresh_version(&self) -> Result<RecordLookup> {
         let record_lookup = match (accepted_version(self).await?, &self.v1_keys) {
             (None, Some(old)) => {
                 let any = old.record(&ConsumerGroup::new("check")?, MessageId::new("check")?);
                 match self.run(cmd("MGET").arg(any), "look up an old record").await {
                     Ok(()) => RecordLookup::BothKeys,
-                    // This user cannot have written such keys. If another one has, the survey fails.
+                    // This Redis user has no access to version 1 keys, so it cannot have written any. If another user
+                    // did, `Setup::search_old_keys` fails when it tries to read them.
                     Err(error) if error.kind() == ErrorKind::Denied => RecordLookup::CurrentKey,
                     Err(error) => return Err(error),
                 }
@@ -50,7 +53,8 @@ impl Database {
 /// The contents of the hash `PREFIX:schema`.
 pub(crate) struct StoredSchema {
     pub(crate) version: Option<SchemaVersion>,
-    /// Set if the records are in shards, which have their own prefixes.
+    /// The number of shards, if the inbox was opened with `connect_shards`. With several shards, each keeps its records
+    /// under its own prefix.
     pub(crate) shards: Option<u16>,
 }
 
@@ -63,7 +67,7 @@ impl StoredSchema {
     }
 }
 
-/// Returns the stored version, if a store without shards may use the data.
+/// Returns the stored schema version. Fails if that version is too new, or if the inbox has several shards.
 pub(crate) async fn accepted_version(db: &Database) -> Result<Option<SchemaVersion>> {
     let StoredSchema { version, shards } = StoredSchema::read(db).await?;
     require_shards(db, shards.unwrap_or(1), 1)?;

@@ -1,6 +1,7 @@
-//! [`Confirmations`]: hands out a lease only if it and its message are as durable as a commit.
+//! [`Confirmations`], which waits for a new lease and its message to be replicated before the lease is handed out.
 //!
-//! A primary that is cut off from its replicas shows messages that the next primary will never have.
+//! Without this, a primary that is partitioned from its replicas could hand out messages that will not exist after the
+//! failover.
 
 use std::sync::Arc;
 
@@ -11,23 +12,26 @@ use crate::connection::{Connection, Database};
 use crate::schema::{ScriptCall, lua};
 use crate::transaction::{Guards, WaitFor};
 
-/// Keeps the calls that undo unconfirmed leases, until the replicas have them too. The next primary may have got a
-/// lease, but not its undo.
+/// Tracks the script calls that undo leases whose replication was not confirmed.
+///
+/// We keep each undo until it has been replicated too, because a promoted replica may have received the lease but not
+/// its undo.
 #[derive(Default)]
 pub(crate) struct Confirmations {
     undos: Mutex<Vec<Arc<ScriptCall>>>,
 }
 
-/// Completes the message "could not ..".
+/// The operation's description in "could not ..." error messages.
 const UNDO: &str = "undo leases that the replicas have not confirmed";
 
-/// Starts the call that undoes leases.
+/// Starts building the script call that undoes leases. The caller appends the leases.
 pub(super) fn undo_leases(db: &Database, group: &ConsumerGroup) -> ScriptCall {
     db.script(lua!("undo_leases"), group).arg(&db.keys.probe)
 }
 
 impl Confirmations {
-    /// Waits for the leases that `connection` has just written. If that fails, their attempts do not count.
+    /// Waits until the leases just written on `connection` are replicated. On failure, runs `undo` to release the
+    /// leases without counting an attempt.
     pub(super) async fn confirm(
         &self,
         db: &Database,
@@ -41,12 +45,16 @@ impl Confirmations {
         drop(connection);
         let undo = Arc::new(undo);
         self.undos.lock().push(Arc::clone(&undo));
-        // At once, because the process may end. `finish_undos` repeats it, and reports its errors.
+        // Try the undo now, in case the process exits. Errors can be ignored, because `finish_undos` repeats the call
+        // and reports them.
         let _: Result<()> = db.call(&undo, UNDO).await;
         Err(error)
     }
 
-    /// Call this before a new lease. It fails while the replicas are still missing, so undos do not pile up.
+    /// Reruns all outstanding undos and waits for their replication.
+    ///
+    /// Call this before acquiring new leases. It fails while the replicas are still unreachable, which keeps more undos
+    /// from piling up.
     pub(super) async fn finish_undos(&self, guards: &Guards) -> Result<()> {
         let Some(wait_for) = guards.wait_for else { return Ok(()) };
         let undos = self.undos.lock().clone();

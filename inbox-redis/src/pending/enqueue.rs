@@ -9,23 +9,23 @@ use super::PendingStore;
 use crate::schema::{lua, record};
 use crate::transaction::{NewRecord, RedisTx};
 
-/// The most messages for one round trip, because the server does nothing else while it watches their keys.
+/// The maximum number of messages per round trip. The server blocks other clients while it runs `WATCH` on their keys.
 const CHUNK_SIZE: usize = 500;
 
-/// The most new messages in a transaction. Each has two keys to watch, and the time for that grows with the square of their
-/// number: see [`MAX_CLAIMS`](crate::claim::MAX_CLAIMS).
+/// The maximum number of new messages per transaction. Each adds two watched keys, and `WATCH` takes quadratic time in
+/// the number of keys (see [`MAX_CLAIMS`](crate::claim::MAX_CLAIMS)).
 const MAX_NEW: usize = 5_000;
 
-/// What the server has under an id.
+/// The result of looking up a message id.
 enum Found {
     Record(String),
     Lease,
-    /// With the time of the look-up.
+    /// The id has neither a record nor a live lease. Holds the server time of the lookup.
     Nothing(SystemTime),
 }
 
 impl PendingStore {
-    /// Returns whether a cluster would let `tx` write the keys of this store.
+    /// Returns whether `tx` has the same hash tag as this store, which a cluster requires for `tx` to write our keys.
     pub(crate) fn shares_slot_with(&self, tx: &RedisTx) -> bool {
         self.db.keys.tag() == tx.guards.db.keys.tag()
     }
@@ -42,7 +42,8 @@ impl PendingStore {
         Err(Error::new(ErrorKind::InvalidInput, message))
     }
 
-    /// Enqueues distinct messages of one group. After an error, the commit would write none of them.
+    /// Enqueues messages, which must be distinct and belong to one group. If the call fails, none of them is added to
+    /// `tx`.
     pub(crate) async fn enqueue_all(
         &self,
         tx: &mut RedisTx,
@@ -54,7 +55,8 @@ impl PendingStore {
         self.require_slot_of(tx)?;
         let mut ids: Vec<MessageId> = messages.iter().map(|(pending, _)| pending.message.id).collect();
         self.guards.finish_undos(group, &ids).await?;
-        // Duplicates are not watched. Otherwise, the commit would fail if a consumer finished one of them meanwhile.
+        // Look up the ids without `WATCH` first, and then watch only the new ones. If we watched a duplicate, a
+        // consumer finishing that message would make our commit fail.
         let mut found = self.find_ids(tx, group, &ids, false).await?;
         ids.retain(|id| matches!(found.get(id), Some(Found::Nothing(_))));
         if tx.enqueued + ids.len() > MAX_NEW {
@@ -100,7 +102,8 @@ impl PendingStore {
         Ok(results)
     }
 
-    /// Looks up records and leases. If it `watches` them, the commit fails after any of them has changed.
+    /// Looks up the record and lease of each id. If `watches` is set, also watches their keys, so that the commit fails
+    /// if any of them changes.
     async fn find_ids(
         &self,
         tx: &mut RedisTx,

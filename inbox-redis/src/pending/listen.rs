@@ -1,7 +1,7 @@
-//! Wakes consumers when another process has committed a due message.
+//! Uses pub/sub to notify consumers when another process commits a due message.
 //!
-//! The scripts publish with `PUBLISH`, which also reaches replicas and all nodes of a cluster. So a listener need not
-//! follow a failover or a moved hash slot, as long as its server answers.
+//! The scripts notify with `PUBLISH`, which propagates to replicas and to all cluster nodes. A listener therefore does
+//! not need to follow failovers or slot migrations, as long as its server stays responsive.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -21,29 +21,31 @@ use crate::connection::Database;
 use crate::error;
 use crate::schema::lua;
 
-/// Completes the message "could not ..".
+/// The operation's description in "could not ..." error messages.
 const LISTEN: &str = "listen for new messages";
 
-/// The shortest silence after which a listener tests its connection.
+/// The minimum time without notifications before a listener checks that its connection is still alive.
 const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The listeners of each channel.
+/// Maps each pub/sub channel name to the `watch` sender that wakes its listeners.
 type Channels = Mutex<HashMap<String, watch::Sender<()>>>;
 
-/// A store's subscriber. Locked while it connects, so that listeners that start together share one connection.
+/// Holds a store's shared [`Subscriber`]. The lock is held while connecting, so that listeners that start concurrently
+/// share one connection.
 #[derive(Default)]
 pub(crate) struct Listeners(tokio::sync::Mutex<Weak<Subscriber>>);
 
-/// The connection that the listeners of a store share. It closes with the last of them.
+/// The pub/sub connection shared by a store's listeners. It closes when the last listener stops.
 struct Subscriber {
     sink: PubSubSink,
-    /// Belongs to the reader, so that all listeners notice its end.
+    /// The reader task holds the strong reference. When that task exits, the `watch` senders are dropped, which tells
+    /// every listener that the connection has closed.
     channels: Weak<Channels>,
     reader: JoinHandle<()>,
 }
 
 impl Subscriber {
-    /// Returns the store's subscriber, or a new one if that has ended.
+    /// Returns the store's shared subscriber, and connects a new one if there is none or its connection has closed.
     async fn of(listeners: &Listeners, db: &Database) -> RedisResult<Arc<Self>> {
         let mut current = listeners.0.lock().await;
         if let Some(subscriber) = current.upgrade().filter(|current| current.channels.strong_count() > 0) {
@@ -67,7 +69,8 @@ impl Subscriber {
         Ok(subscriber)
     }
 
-    /// Calls `wake` for the messages of a channel, until the connection ends or the server refuses.
+    /// Subscribes to `channel`, and calls `wake` once subscribed and then on each notification. Runs until the
+    /// connection closes or the server rejects the subscription.
     async fn forward_notifications(
         &self,
         channel: &str,
@@ -82,13 +85,13 @@ impl Subscriber {
             match timeout(reply_timeout.max(MIN_KEEPALIVE_INTERVAL), notifications.changed()).await {
                 Ok(Ok(())) => wake(),
                 Ok(Err(_)) => return Err(closed()),
-                // This tests the connection like `PING`, but needs no further permission.
+                // Resubscribe as a keepalive. Unlike `PING`, this needs no additional ACL permission.
                 Err(_) => self.subscribe(channel, reply_timeout).await?,
             }
         }
     }
 
-    /// Returns `None` if the reader has ended.
+    /// Runs `action` on the channel map. Returns `None` if the reader task has exited.
     fn with_channels<T>(&self, action: impl FnOnce(&mut HashMap<String, watch::Sender<()>>) -> T) -> Option<T> {
         self.channels.upgrade().map(|channels| action(&mut channels.lock()))
     }
@@ -104,16 +107,17 @@ impl Subscriber {
 
     async fn unsubscribe(&self, channel: &str) -> RedisResult<()> {
         let mut sink = self.sink.clone();
-        // A user who may not run this command only keeps the subscription.
+        // Ignore errors: if the ACL forbids `UNSUBSCRIBE`, we simply stay subscribed.
         let _ = sink.unsubscribe(channel).await;
-        // A new listener may have subscribed just before.
+        // A new listener may have subscribed to this channel just before we unsubscribed. If so, subscribe again.
         if self.with_channels(|channels| channels.contains_key(channel)) == Some(true) {
             sink.subscribe(channel).await?;
         }
         Ok(())
     }
 
-    /// Closes the connection for all listeners if the server does not answer. Also ends unused subscriptions.
+    /// Subscribes to `channel`, and unsubscribes from channels that have no listeners left. On a timeout, closes the
+    /// connection for all listeners.
     async fn subscribe(&self, channel: &str, reply_timeout: Duration) -> RedisResult<()> {
         let subscribe = async {
             self.sink.clone().subscribe(channel).await?;
@@ -148,7 +152,8 @@ impl Listeners {
                 Err(failed(closed()))
             }
             Err(refusal) if error::kind_of(&refusal) != ErrorKind::Unavailable => {
-                // A proxy that cannot reach its server can answer with any error, but then refuses other commands too.
+                // Either `SUBSCRIBE` is not allowed, or a proxy cannot reach Redis, which can produce any error code.
+                // In the second case this `GET` fails too, and we return its error.
                 let _: Option<String> = db.run(cmd("GET").arg(&db.keys.absent), LISTEN).await?;
                 tracing::debug!(%group, %refusal, "the server rejects SUBSCRIBE, so consumers only poll");
                 Ok(())
@@ -158,7 +163,7 @@ impl Listeners {
     }
 }
 
-/// Warns if this user cannot send or receive wake-ups.
+/// Adds a warning to `health` if the Redis user cannot publish or subscribe to due-message notifications.
 pub(crate) async fn check(db: &Database, health: &mut Health) -> Result<()> {
     let ask = db.script(lua!("wake", "may_wake"), &ConsumerGroup::new("check")?);
     if !db.call::<bool>(&ask, "check the permissions for channels").await? {

@@ -12,18 +12,19 @@ use inbox_core::{
 use crate::schema::ScriptCall;
 use crate::schema::record::MICROSECOND;
 
-/// The fields of a message's hash, its id, and when it is available.
+/// A pending message as returned by the scripts: the fields of its hash, plus `id` and `available_at`.
 pub(crate) type Fields = HashMap<String, Vec<u8>>;
 
-/// Returns a duration in microseconds, at most 100 years, so that it can be added to a time.
+/// Converts a duration to microseconds, capped at 100 years so that adding it to a timestamp cannot overflow.
 pub(crate) fn micros(duration: Duration) -> i64 {
     duration_to_ticks(duration, MICROSECOND)
 }
 
-/// What scripts call the state of a dead letter that blocks its key.
+/// The state name that the scripts accept for a dead letter that blocks its ordering key.
 pub(crate) const BLOCKING: &str = "blocking";
 
-/// Adds the arguments of the Lua function `park`. Without `created_at`, the message goes behind all others.
+/// Appends a message to `call`, in the argument format of the Lua `park` function. If `created_at` is `None`, the
+/// script assigns a timestamp that sorts after all existing messages of the group.
 pub(crate) fn write(
     call: ScriptCall,
     pending: &PendingMessage,
@@ -57,7 +58,7 @@ pub(crate) fn write(
         .args(numbers)
 }
 
-/// Scripts return no fields for a message that does not exist.
+/// Parses a pending message. Returns `None` if `fields` is empty, which is how the scripts report a missing message.
 pub(crate) fn read_if_found(group: &ConsumerGroup, fields: &Fields) -> Result<Option<PendingMessage>> {
     (!fields.is_empty()).then(|| read(group, fields)).transpose()
 }

@@ -1,7 +1,7 @@
 //! Stores pending messages: retries, dead letters and leases.
 //!
-//! The hash `inbox:pending:ID:GROUP` contains a message. Sorted sets contain message ids, sorted by a time in
-//! microseconds since 1970:
+//! Each message is a hash at `inbox:pending:ID:GROUP`. Sorted sets index the message ids, scored by a timestamp in
+//! microseconds since the Unix epoch:
 //!
 //! | sorted set | messages | time |
 //! | --- | --- | --- |
@@ -13,16 +13,16 @@
 //! | `inbox:created-STATE:GROUP` | messages in this state | when they were parked |
 //! | `inbox:order:LENGTH:KEY:GROUP` | the queue of this ordering key | when they were parked |
 //!
-//! The queue of a key has its waiting and running messages, and the dead letters that block it. Nothing else marks
-//! those, so earlier versions also keep the key blocked. Only the first message of a queue can be due. The others have
-//! negative times in `inbox:waiting` and `inbox:running`.
+//! An ordering key's queue holds its waiting and running messages, and any dead letters that block the key. Queue
+//! membership is the only marker of a blocking dead letter, so older library versions also keep the key blocked. Only
+//! the head of a queue can be due. The messages behind it have negated scores in `inbox:waiting` and `inbox:running`.
 //!
 //! The set `inbox:groups` contains the groups that have pending messages.
 //!
 //! The hash of a discarded message expires together with its record. The sorted sets are cleaned up later.
 //!
-//! Transactions watch the hash. Renewing a lease does not change it, because only a sorted set contains the
-//! lease's end.
+//! Transactions `WATCH` the message's hash. A lease's expiry is stored only in a sorted set, so renewing the lease does
+//! not modify the hash or abort those transactions.
 
 pub(crate) mod confirm;
 mod enqueue;
@@ -47,7 +47,7 @@ use crate::schema::record::{self, MICROSECOND};
 use crate::schema::{ScriptCall, lua};
 use crate::transaction::{Guards, RedisTx};
 
-/// The pending messages of one store. The trait `Pending` describes the methods.
+/// A store's pending-message operations. See the `Pending` trait for the contract of each method.
 pub(crate) struct PendingStore {
     pub(crate) db: Arc<Database>,
     pub(crate) guards: Arc<Guards>,
@@ -133,8 +133,9 @@ impl PendingStore {
             let Some(pending) = pending else { continue };
             tx.pending.insert(pending.key(), None);
             let mut new_record = String::new();
-            // A running message has a record since it was parked. A leased one needs no undo: the broker still has it,
-            // and its redelivery is new without the record.
+            // Only a running message needs an undo in case the commit partly fails: it was acked and recorded when it
+            // was parked, so we must restore the pending entry. A leased message is still at the broker, and its
+            // redelivery counts as new once the record is removed.
             if pending.state == PendingState::Running {
                 new_record.extend(record.map(|record| record::with_time(&record, now)));
                 let undo = self.db.script_for(lua!("undo_settle"), &pending.key()).arg(&new_record);
@@ -149,7 +150,8 @@ impl PendingStore {
         Ok(states)
     }
 
-    /// Deletes messages without a transaction, which a full server would refuse, and without reading their payloads.
+    /// Deletes finished messages without reading their payloads. Avoids `MULTI`, because a server that is out of memory
+    /// would reject the transaction.
     pub(crate) async fn finish(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         for chunk in leases.chunks(MAX_CLAIMS) {
             let finish = self.db.script(lua!("finish"), group);
@@ -202,7 +204,8 @@ impl PendingStore {
         message::read_if_found(key.group(), &fields)
     }
 
-    /// Makes the commit store messages of one group. The caller has watched them, and seen that nobody has a lease.
+    /// Adds a script to `tx` that stores `messages` on commit. They must belong to one group, and the caller must
+    /// already have watched their keys and checked that no other consumer holds a lease on them.
     pub(crate) fn park_at_commit(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) {
         let Some((first, _)) = messages.first() else { return };
         let mut park = self.db.script(lua!("wake", "park"), &first.group);
@@ -216,14 +219,15 @@ impl PendingStore {
         tx.change(park.with_text(), Vec::new());
     }
 
-    /// Ends a lease after a failed attempt. `next` is the delay in microseconds, or the state of a dead letter.
+    /// Ends a lease after a failed attempt. `next` is either the retry delay in microseconds, or `dead` or `blocking`
+    /// to dead-letter the message.
     async fn end_attempt(&self, key: &Key, token: i64, error: &str, next: &str) -> Result<bool> {
         self.guards.finish_undos(key.group(), &[key.id()]).await?;
         let fail = self.db.script_for(lua!("drain", "fail"), key).arg((token, error, next));
         self.db.call(&fail, "store a failed attempt").await
     }
 
-    /// Ends leases without counting their attempts. Without a `reason`, the messages keep their errors.
+    /// Releases leases without counting an attempt. A `reason` replaces each message's stored error; `None` leaves it.
     pub(crate) async fn give_back(
         &self,
         group: &ConsumerGroup,
@@ -237,15 +241,16 @@ impl PendingStore {
         self.db.call(&release, "release leases").await
     }
 
-    /// Adds the ids and tokens of leases to a call, after it has finished the undos of their messages.
+    /// Appends each lease's message id and fencing token to `call`. First runs any undos that a partly failed commit
+    /// left outstanding for these messages.
     async fn with_leases(&self, call: ScriptCall, group: &ConsumerGroup, leases: &[Lease]) -> Result<ScriptCall> {
         let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
         self.guards.finish_undos(group, &ids).await?;
         Ok(call.args(leases.iter().map(|lease| (lease.id.to_string(), lease.token))))
     }
 
-    /// Watches messages, and runs a script that reads them. If one changes before the commit, the commit fails.
-    /// Renewing a lease does not count as a change.
+    /// Watches the messages' hashes and runs the `read` script on them. The commit then fails if any of the messages
+    /// changes. Renewing a lease does not count as a change.
     async fn watch<T: FromRedisValue>(
         &self,
         tx: &mut RedisTx,
@@ -263,7 +268,8 @@ impl PendingStore {
 
     /// Runs a script that changes messages, and waits for the replicas.
     ///
-    /// Renewing, failing and releasing do not wait. If a failover loses them, the message is only taken again.
+    /// Renewing, failing and releasing a lease skip this wait, because losing such a write in a failover only causes
+    /// the message to be dequeued again.
     pub(crate) async fn change_durably<T: FromRedisValue>(
         &self,
         group: &ConsumerGroup,
@@ -278,7 +284,7 @@ impl PendingStore {
         Ok(reply)
     }
 
-    /// Fails if a list of the group's pending messages would lack dead letters of version 1.
+    /// Fails if the group still has dead letters in the schema version 1 format, which our queries would silently miss.
     async fn require_no_old_dead_letters(&self, group: &ConsumerGroup) -> Result<()> {
         let Some(old) = self.db.old_keys().await? else {
             return Ok(());
@@ -292,9 +298,10 @@ impl PendingStore {
         Ok(())
     }
 
-    /// Refuses payloads for which the server would close the connection, because that would look like an outage.
+    /// Rejects payloads that exceed the server's request size limits. Redis would respond to them by closing the
+    /// connection, which we would mistake for an outage.
     pub(crate) async fn check_size(&self, messages: &[(&PendingMessage, Duration)]) -> Result<()> {
-        /// The lowest value of both limits.
+        /// The minimum that Redis allows for either size limit, so smaller payloads need no check.
         const MEGABYTE: usize = 1 << 20;
         let sizes = messages.iter().map(|(pending, _)| largest_field(pending));
         let largest = sizes.max().unwrap_or(0);
@@ -314,7 +321,7 @@ impl PendingStore {
     }
 }
 
-/// Copies what the answer of a later `replace` needs.
+/// Copies only the fields needed to return this message from a later `replace` in the same transaction.
 fn without_payload(pending: &PendingMessage) -> PendingMessage {
     let mut message = Message::new(pending.message.id, []);
     message.headers = pending.message.headers.clone();
@@ -323,7 +330,8 @@ fn without_payload(pending: &PendingMessage) -> PendingMessage {
     PendingMessage::new(pending.group.clone(), message, pending.state)
 }
 
-/// Returns the size of the payload, or that of the headers if they contain a larger original payload.
+/// Returns the size in bytes of the message's largest hash field. This is normally the payload, but the headers can be
+/// larger if they hold the message's original payload.
 fn largest_field(pending: &PendingMessage) -> usize {
     let headers = pending
         .original_payload()

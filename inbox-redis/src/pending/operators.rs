@@ -1,4 +1,4 @@
-//! Reads and changes many pending messages, mostly for operators.
+//! Bulk reads and updates of pending messages, used mostly by operator tools.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,7 +12,7 @@ use super::message::{self, Fields};
 use crate::schema::lua;
 use crate::schema::record::MICROSECOND;
 
-/// The most messages for one script, because the server does nothing else while it runs.
+/// The maximum number of messages per script call, because a running script blocks all other clients.
 const CHUNK_SIZE: usize = 250;
 
 impl PendingStore {
@@ -34,7 +34,8 @@ impl PendingStore {
         let set = state.map_or("created".into(), |state| format!("created-{state}"));
         let start = page.after.map(position);
         let limit = page.limit as usize;
-        // A time is unique only within a shard, so the time of the last message is read again.
+        // Resume at the previous page's last timestamp rather than after it. Timestamps are unique only within a shard,
+        // and that page may have ended with a message from another shard.
         let mut after = start.map_or(0, |(time, _)| time - 1);
         let mut found = Vec::new();
         while found.len() < limit {
@@ -87,7 +88,7 @@ impl PendingStore {
         limit: usize,
     ) -> Result<Vec<SystemTime>> {
         let mut times = Vec::new();
-        // The search continues at this time, after so many messages that have it.
+        // The pagination cursor: the due time to resume at, and how many messages with exactly that due time to skip.
         let mut position = (to_ticks(from, MICROSECOND), 0);
         while times.len() < limit {
             let arguments = (reason, position, CHUNK_SIZE, limit - times.len());

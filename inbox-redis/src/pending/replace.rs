@@ -1,4 +1,4 @@
-//! Replaces and deletes pending messages at the commit.
+//! Replaces or deletes a pending message as part of a transaction.
 
 use std::time::UNIX_EPOCH;
 
@@ -12,7 +12,10 @@ use crate::schema::record::MICROSECOND;
 use crate::transaction::RedisTx;
 
 impl PendingStore {
-    /// Takes one round trip. The commit fails if the message has changed by then.
+    /// Makes `tx` replace a pending message on commit, or delete it if `new` is `None`, and returns the previous
+    /// message.
+    ///
+    /// Costs one round trip. The commit fails if another client changes the message first.
     pub(crate) async fn replace_at_commit(
         &self,
         tx: &mut RedisTx,
@@ -39,7 +42,8 @@ impl PendingStore {
             tx.change(delete.with_text(), Vec::new());
             tx.pending.insert(key.clone(), None);
         } else {
-            // The commit may have nothing to wait for, and a failover could bring the message back.
+            // There is nothing to delete, so the commit may be empty and not wait for replicas. Wait here instead,
+            // because a failover could bring back a message whose deletion has not been replicated yet.
             self.guards.confirm(&mut tx.connection).await?;
         }
         Ok(previous)

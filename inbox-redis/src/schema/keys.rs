@@ -8,12 +8,14 @@ use redis::cluster_routing::Slot;
 
 pub(crate) struct Keys {
     pub(crate) prefix: String,
-    /// A hash with the schema version, or with the number of shards.
+    /// The hash that stores the schema version and the number of shards.
     pub(crate) schema: String,
-    /// A key that never exists, and that every script and scan declares. While a cluster moves a hash slot, it refuses
-    /// commands for missing keys. So they never run on a node that has only some of the store's keys.
+    /// A key that never exists, and that every script call and scan references.
+    ///
+    /// While a hash slot is migrating, Redis Cluster rejects commands for missing keys. Referencing this key therefore
+    /// keeps scripts and scans from running on a node that holds only some of the store's keys.
     pub(crate) absent: String,
-    /// A key that is written only to see whether the write is accepted and replicated.
+    /// A scratch key, written only to test that writes are accepted and replicated.
     pub(crate) probe: String,
 }
 
@@ -42,17 +44,18 @@ impl Keys {
         format!("{}:answer:{}:{}", self.prefix, key.id(), key.group())
     }
 
-    /// Returns the key that says for how long the group's records were last extended.
+    /// Returns the key of the marker that stores the retention to which the group's existing records were last
+    /// extended.
     pub(crate) fn extended(&self, group: &ConsumerGroup) -> String {
         format!("{}:extended:{group}", self.prefix)
     }
 
-    /// Returns the channel on which scripts say that a group has a due message.
+    /// Returns the pub/sub channel on which scripts announce that the group has a due message.
     pub(crate) fn channel(&self, group: &ConsumerGroup) -> String {
         format!("{}:due:{group}", self.prefix)
     }
 
-    /// Returns the message and group of a record's key, or `None` if this is another key.
+    /// Parses a record key into its group and message id. Returns `None` for any other kind of key.
     pub(crate) fn parse_record(&self, key: &str) -> Option<Key> {
         let (id, group) = key.strip_prefix(&self.prefix)?.strip_prefix(':')?.split_once(':')?;
         Some(Key::new(ConsumerGroup::new(group).ok()?, parse_id(id)?))
@@ -62,7 +65,7 @@ impl Keys {
         split_at_tag(&self.prefix).map(|(_, tag, _)| tag)
     }
 
-    /// Returns a key in the same hash slot as those of the store.
+    /// Prefixes `name` with the store's hash tag, if any, so that the key maps to the store's hash slot.
     pub(crate) fn tagged(&self, name: &str) -> String {
         match self.tag() {
             Some(tag) => format!("{{{tag}}}:{name}"),
@@ -89,7 +92,7 @@ pub(crate) fn split_at_tag(key: &str) -> Option<(&str, &str, &str)> {
 /// The number of hash slots in a cluster.
 pub(crate) const SLOTS: u16 = 16_384;
 
-/// Returns whether a slot has one of these numbers. The driver does not reveal the number itself.
+/// Returns whether the slot's number is in `numbers`. We compare one by one because `Slot` does not expose its number.
 pub(crate) fn is_slot_in(slot: Slot, mut numbers: impl Iterator<Item = u16>) -> bool {
     numbers.any(|number| Slot::new(number) == Some(slot))
 }

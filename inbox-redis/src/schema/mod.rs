@@ -1,4 +1,4 @@
-//! The names of the keys, the value of a record, and what all scripts begin with.
+//! The storage format: key names, record values and the Lua prelude shared by all scripts.
 
 mod keys;
 pub(crate) mod record;

@@ -1,4 +1,4 @@
-//! The value of a record: the time of the claim and, if there is one, the fingerprint of the payload.
+//! Encodes and parses record values, which consist of the claim time and an optional payload fingerprint:
 //!
 //! `2026-12-01T04:00:00.123456Z payload=FINGERPRINT`
 
@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use inbox_core::uuid::Uuid;
 use inbox_core::{Error, ErrorKind, Fingerprint, Processed, Result};
 
-/// The unit of the times in scripts and sorted sets.
+/// The unit of timestamps in scripts and sorted set scores.
 pub(crate) const MICROSECOND: Duration = Duration::from_micros(1);
 
-/// Follows the time in the records of schema version 1.
+/// The text that follows the timestamp in a schema version 1 record.
 pub(crate) const V1_CLAIM: &str = " claim=";
 
 /// Returns the value of a record without a fingerprint.
@@ -28,7 +28,7 @@ pub(crate) fn with_fingerprint(value: &str, fingerprint: Option<Fingerprint>) ->
     }
 }
 
-/// Returns the value of a record with another time.
+/// Returns a record value with its timestamp replaced by `time`.
 pub(crate) fn with_time(value: &str, time: SystemTime) -> String {
     match value.split_once(' ') {
         Some((_, fingerprint)) => format!("{} {fingerprint}", at(time)),

@@ -1,4 +1,4 @@
-//! The Lua scripts, and calls of them. Each file in a folder `lua` describes its arguments.
+//! Embeds the Lua scripts and builds calls to them. Each file in a `lua` directory documents its own arguments.
 
 use std::sync::OnceLock;
 
@@ -9,7 +9,7 @@ pub(crate) struct Script {
     pub(crate) hashed: OnceLock<redis::Script>,
 }
 
-/// Returns the [`Script`] that consists of `common.lua` and these files of the folder `lua` beside the caller.
+/// Builds a static [`Script`] from `common.lua` followed by the named files in the calling module's `lua` directory.
 macro_rules! lua {
     ($($name:literal),+) => {{
         static SCRIPT: $crate::schema::Script = $crate::schema::Script {
@@ -26,7 +26,7 @@ pub(crate) use lua;
 #[must_use]
 pub(crate) struct ScriptCall {
     script: &'static Script,
-    /// The one key that the call declares, and then the arguments.
+    /// The single key that the call declares (`KEYS[1]`), followed by the script arguments (`ARGV`).
     key_and_args: Vec<Vec<u8>>,
 }
 
@@ -45,7 +45,7 @@ impl ScriptCall {
         arguments.into_iter().fold(self, Self::arg)
     }
 
-    /// Returns a command that fails if the server has not cached the script.
+    /// Returns an `EVALSHA` command, which fails if the server has not cached the script.
     pub(crate) fn by_hash(&self) -> Cmd {
         let script = self.script.hashed.get_or_init(|| redis::Script::new(self.script.text));
         cmd("EVALSHA")
@@ -55,8 +55,8 @@ impl ScriptCall {
             .take()
     }
 
-    /// Returns a command that contains the script. A commit needs this form, because its other commands would run even
-    /// if the server did not know the hash.
+    /// Returns an `EVAL` command with the full script text. Commits must use this form: if `EVALSHA` failed with
+    /// `NOSCRIPT` inside `MULTI`, the transaction's other commands would still run.
     pub(crate) fn with_text(&self) -> Cmd {
         cmd("EVAL").arg(self.script.text).arg(1).arg(&self.key_and_args).take()
     }

@@ -1,8 +1,8 @@
-//! The keys of schema version 1.
+//! The key layout of schema version 1.
 //!
 //! | key | contents |
 //! | --- | --- |
-//! | `PREFIX:{TAG}:GROUP:ID` | a record; without a tag, the id stands between the braces |
+//! | `PREFIX:{TAG}:GROUP:ID` | a record; if the store has no tag, the message id is used as the tag |
 //! | `PREFIX:{TAG}:GROUP:ID:letter` | a dead letter |
 //! | `PREFIX:{TAG}:GROUP:dead_letters` | the list of dead letters; without a tag, the braces are empty |
 
@@ -10,17 +10,18 @@ use inbox_core::{ConsumerGroup, Key, MessageId};
 
 use super::keys::{parse_id, split_at_tag};
 
-/// The characters of a group that were escaped. The first must be escaped first, and restored last.
+/// The characters that version 1 percent-encoded in group names. `%` must be encoded first and decoded last.
 const ESCAPES: [(&str, &str); 4] = [("%", "%25"), (":", "%3A"), ("{", "%7B"), ("}", "%7D")];
 
-/// The prefix and the tag of a store of version 1.
+/// Builds and parses the keys that a store with this prefix and hash tag used in schema version 1.
 pub(crate) struct OldKeys {
     prefix: String,
     tag: Option<String>,
 }
 
 impl OldKeys {
-    /// Finds the old settings for today's prefix, which can be `PREFIX`, `{TAG}:PREFIX` or `PREFIX:{TAG}`.
+    /// Derives the version 1 prefix and hash tag from the current prefix. Returns `None` unless the current prefix has
+    /// the form `PREFIX`, `{TAG}:PREFIX` or `PREFIX:{TAG}`.
     pub(crate) fn of(prefix: &str) -> Option<Self> {
         let (prefix, tag) = match split_at_tag(prefix) {
             None => (prefix, None),
@@ -50,7 +51,7 @@ impl OldKeys {
         format!("{}:{{{tag}}}:{group}:{end}", self.prefix)
     }
 
-    /// Returns the tag and the message of an old record or dead letter with this prefix.
+    /// Parses the key of a version 1 record or dead letter with our prefix into its hash tag, group and message id.
     fn parse<'a>(&self, name: &'a str) -> Option<(Option<&'a str>, Key)> {
         let name = name.strip_suffix(":letter").unwrap_or(name);
         let (tag, rest) = name.strip_prefix(&self.prefix)?.strip_prefix(":{")?.split_once("}:")?;
@@ -61,7 +62,7 @@ impl OldKeys {
         Some(((tag != id).then_some(tag), key))
     }
 
-    /// If this is an old key with another tag, returns the prefix with which a store would find it.
+    /// If `name` is a version 1 key whose hash tag differs from ours, returns the prefix that a store needs to find it.
     pub(crate) fn other_prefix(&self, name: &str) -> Option<String> {
         match self.parse(name)? {
             (tag, _) if tag == self.tag.as_deref() => None,
@@ -70,13 +71,13 @@ impl OldKeys {
         }
     }
 
-    /// Returns the message of an old record or dead letter of this store.
+    /// Returns the group and message id if `name` is a version 1 record or dead letter with our prefix and hash tag.
     pub(crate) fn parse_own(&self, name: &str) -> Option<Key> {
         let (tag, key) = self.parse(name)?;
         (tag == self.tag.as_deref()).then_some(key)
     }
 
-    /// Returns what all old keys with this prefix start with.
+    /// Returns the string that all version 1 keys with our prefix start with, whatever their hash tag.
     pub(crate) fn start(&self) -> String {
         format!("{}:{{", self.prefix)
     }

@@ -19,8 +19,9 @@ const MAX_SHARDS: u16 = 256;
 
 /// Several stores with different hash tags, which spread one inbox over the primaries of a cluster.
 ///
-/// A transaction can only use the keys of one hash slot. So choose a message's shard by the business key whose data it
-/// changes. The message's record, its pending entry and its effects then have the hash tag of that shard.
+/// A cluster transaction can only use keys in one hash slot, so route each message to a shard by the business key (such
+/// as a customer id) whose data it changes. The message's record, pending entry and effects then share that shard's
+/// hash tag.
 ///
 /// ```no_run
 /// # use inbox_core::{BoxError, Inbox, MessageId, Upkeep};
@@ -38,14 +39,16 @@ const MAX_SHARDS: u16 = 256;
 /// # Ok(()) }
 /// ```
 ///
-/// **All deliveries of a message must have the same business key.** Another shard does not have its record.
+/// **All deliveries of a message must have the same business key.** Other shards do not have the message's record, and
+/// would process it again.
 ///
-/// For operators, `Shards` is itself a store: [`Upkeep`] and [`Pending`] find, count, retry and discard the messages of
-/// all shards, and an inbox with this store lists and resets their checkpoints, and pauses and resumes them all. Claims and
-/// leases need the store of one shard, and return [`ErrorKind::Unsupported`] if there are several.
+/// For operator tools, `Shards` is itself a store. Its [`Upkeep`] and [`Pending`] implementations find, count, retry
+/// and discard messages across all shards. An inbox built on it can list and reset the checkpoints of all shards, and
+/// pause and resume their consumers. Claims and leases require the store of a specific shard: on a `Shards` with more
+/// than one shard, they return [`ErrorKind::Unsupported`].
 #[derive(Debug, Clone)]
 pub struct Shards {
-    /// At least one.
+    /// One store per shard. Never empty.
     stores: Vec<RedisInbox>,
 }
 
@@ -55,10 +58,10 @@ impl Shards {
         &self.stores
     }
 
-    /// Returns the position in [`stores`](Self::stores) of the shard for a business key, such as a customer's id.
+    /// Returns the index in [`stores`](Self::stores) of the shard for a business key, such as a customer id.
     ///
-    /// The result is the same in every version. It is the last two bytes of the key's version 5 UUID in the nil
-    /// namespace, as a big-endian number, modulo the number of shards.
+    /// The mapping is stable across library versions. The index is the last two bytes of the key's version 5 UUID in
+    /// the nil namespace, read as a big-endian number, modulo the number of shards.
     pub fn index_of(&self, business_key: impl AsRef<[u8]>) -> usize {
         let [.., high, low] = Uuid::new_v5(&Uuid::nil(), business_key.as_ref()).into_bytes();
         usize::from(u16::from_be_bytes([high, low])) % self.stores.len()
@@ -71,17 +74,17 @@ impl Shards {
 }
 
 impl Builder {
-    /// Connects to an inbox with 1 to 256 [shards](Shards). The options apply to each of them. One shard has the same
-    /// keys as a store without shards.
+    /// Connects to an inbox with 1 to 256 [shards](Shards). The builder's options apply to each shard. With a single
+    /// shard, the keys are the same as for an unsharded store.
     ///
-    /// The first call stores the number, and **it cannot change later**. Choose a multiple of the number of primaries
-    /// that the cluster may grow to.
+    /// The first call stores the shard count, and **the count cannot be changed later**. Choose a multiple of the
+    /// number of primaries that the cluster may grow to.
     ///
     /// # Errors
     ///
     /// Returns the same errors as [`connect_to`](Self::connect_to). Also returns [`ErrorKind::InvalidInput`] if `count`
-    /// is out of range or several shards have a prefix without a hash tag, and [`ErrorKind::Schema`] if the inbox has
-    /// another number of shards.
+    /// is out of range, or is above 1 while the prefix has no hash tag, and [`ErrorKind::Schema`] if the inbox already
+    /// has a different shard count.
     pub async fn connect_shards(self, servers: &Servers, count: usize) -> Result<Shards> {
         let Ok(count @ 1..=MAX_SHARDS) = u16::try_from(count) else {
             let why = format!("it must be between 1 and {MAX_SHARDS}");
@@ -98,7 +101,8 @@ impl Builder {
         Ok(Shards { stores })
     }
 
-    /// Connects to an inbox with as many shards as it has, which is what tools for operators need. Writes nothing.
+    /// Connects to an existing inbox using its stored shard count, without writing anything. Intended for operator
+    /// tools.
     ///
     /// # Errors
     ///
@@ -106,7 +110,8 @@ impl Builder {
     pub async fn find_shards(self, servers: &Servers) -> Result<Shards> {
         let root = self.clone().connect_to(servers).await?;
         let count = match StoredSchema::read(&root.db).await {
-            // The store reads the number again before it is used, and its check can explain what is wrong.
+            // Assume a single shard. The store rereads the count before it is used, and `Upkeep::check` can then
+            // explain this error.
             Err(error) if !error.is_retryable() => None,
             stored => stored?.shards,
         };
@@ -138,7 +143,7 @@ async fn is_in_use(root: &RedisInbox) -> Result<bool> {
     Ok(root.setup.search_old_keys(&root.db, u64::MAX).await?.has_old_keys)
 }
 
-/// Stores the number of shards, unless another process was faster. Returns the stored number.
+/// Stores the shard count unless another process has already done so, and returns the stored count.
 async fn save_shard_count(root: &RedisInbox, count: u16) -> Result<u16> {
     let field = (&root.db.keys.schema, "shards");
     let mut commands = Pipeline::new();
@@ -149,8 +154,10 @@ async fn save_shard_count(root: &RedisInbox, count: u16) -> Result<u16> {
     Ok(stored)
 }
 
-/// Returns `TAG.INDEX.N`, with the lowest `N` that puts the shard in its own equal part of the hash slots. With random
-/// slots, a few shards would often leave a primary empty.
+/// Returns the hash tag of shard `index`, in the form `TAG.INDEX.N`.
+///
+/// We divide the hash slots into `count` equal ranges, and pick the lowest `N` that hashes the tag into this shard's
+/// range. With arbitrary slots, a small number of shards would often leave a primary without any.
 ///
 /// The result is part of the stored keys, and must never change.
 fn shard_tag(tag: &str, index: u16, count: u16) -> String {

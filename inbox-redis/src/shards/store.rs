@@ -1,4 +1,4 @@
-//! [`Shards`] as one store, for operators.
+//! Implements the store traits for [`Shards`], so that operator tools can treat all shards as one store.
 
 #![deny(
     clippy::missing_trait_methods,
@@ -26,11 +26,11 @@ use crate::pending::operators;
 use crate::store::RedisInbox;
 use crate::transaction::RedisTx;
 
-/// The name of the row that [`Inbox::pause`] writes.
+/// The name of the checkpoint row that [`Inbox::pause`] writes.
 const PAUSED: &str = "paused";
 
 impl Shards {
-    /// Returns the store for work that belongs to one shard.
+    /// Returns the only shard's store, for operations that need a specific shard. Fails if there are several shards.
     fn single_store(&self) -> Result<&RedisInbox> {
         if let [store] = self.stores() {
             return Ok(store);
@@ -40,7 +40,8 @@ impl Shards {
         Err(Error::new(ErrorKind::Unsupported, message))
     }
 
-    /// Returns the shard of a transaction. Any shard can explain why it refuses the transaction of another inbox.
+    /// Returns the shard that `tx` belongs to. If `tx` comes from another inbox, returns the first shard, which then
+    /// rejects the transaction with a descriptive error.
     fn shard_of(&self, tx: &RedisTx) -> &RedisInbox {
         let shard = self.stores().iter().find(|store| store.pending.shares_slot_with(tx));
         shard.unwrap_or(&self.stores()[0])
@@ -56,7 +57,7 @@ impl Shards {
         self.single_store()?.give_back(group, leases, reason, delay).await
     }
 
-    /// Asks one shard after the other.
+    /// Runs `operation` on each shard in sequence and collects the results.
     async fn map_shards<'a, T, F: Future<Output = Result<T>>>(
         &'a self,
         operation: impl Fn(&'a RedisInbox) -> F,
@@ -103,9 +104,11 @@ impl InboxStore for Shards {
     }
 }
 
-/// Has the rows of all shards. Those of the first have their own names, and the others end with `@` and the shard's index.
-/// The timeline lists those of the shards. A pause is written to all of them. That serves only direct callers, because an
-/// [`Inbox`] uses [`per_shard`](Checkpoints::per_shard).
+/// Presents the checkpoint rows of all shards as one set.
+///
+/// Rows of the first shard keep their names, and the others get the suffix `@INDEX`. The timeline is the
+/// comma-separated list of the shards' timelines. Pausing writes the pause row to every shard. This merged view exists
+/// only for direct callers of the trait, because an [`Inbox`] uses [`per_shard`](Checkpoints::per_shard).
 #[async_trait]
 impl Checkpoints for Shards {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
@@ -131,7 +134,7 @@ impl Checkpoints for Shards {
         let is_pause = name == PAUSED && swap.new.is_some();
         let is_swapped = store.swap_checkpoint(group, swap).await?;
         if is_swapped && is_pause {
-            // The consumer of a shard reads only that shard's row.
+            // Each consumer reads only its own shard's pause row, so write the row to every shard.
             for store in self.stores() {
                 Inbox::new(store.clone(), group.as_str())?.pause().await?;
             }
@@ -158,7 +161,10 @@ impl Checkpoints for Shards {
     }
 }
 
-/// The checkpoints of one shard. Unlike its store, whose consumers gain nothing from that, it looks records up.
+/// The checkpoints of one shard, as returned by `per_shard`.
+///
+/// Unlike `RedisInbox`, this type implements `may_have_records` with real lookups, because the inbox's statistics need
+/// exact results. Consumers would gain nothing from those lookups.
 struct ShardCheckpoints<'s>(&'s RedisInbox);
 
 #[async_trait]
@@ -314,7 +320,7 @@ impl Upkeep for Shards {
             .map(drop)
     }
 
-    /// Returns the lowest version of a shard.
+    /// Returns the lowest schema version among the shards.
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
         Ok(self
             .map_shards(RedisInbox::schema_version)
@@ -351,7 +357,8 @@ impl Upkeep for Shards {
         self.map_shards(|store| store.find(key)).await.map(first_found)
     }
 
-    /// Also keeps the checkpoints of each shard from skipping the message, because any of them may be its shard.
+    /// Forgets the message in every shard, and stops each shard's checkpoints from skipping it, because we cannot tell
+    /// which shard the message belongs to.
     async fn forget(&self, key: &Key) -> Result<bool> {
         let mut is_deleted = false;
         for store in self.stores() {
@@ -369,7 +376,7 @@ impl Upkeep for Shards {
         self.single_store()?.newest_record_age(group).await
     }
 
-    /// Does nothing, because the records of each shard expire.
+    /// Does nothing, because Redis expires the records itself.
     async fn purge(&self, _purge: &Purge) -> Result<Purged> {
         Ok(Purged::default())
     }
@@ -487,7 +494,7 @@ with_single_forms!(
             self.single_store()?.renew_batch(group, leases, duration).await
         }
 
-        /// An ordering key has a queue of its own in each shard.
+        /// Merges the queues of all shards. An ordering key used in several shards has a separate queue in each.
         async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
             let per_shard = self.map_shards(|store| store.queues(group, ordering_key, limit)).await?;
             let mut queues = per_shard.concat();

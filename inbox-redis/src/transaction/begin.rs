@@ -11,7 +11,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::{Guards, RedisTx};
 use crate::connection::{Connection, Purpose};
 
-/// One permit for each transaction that may be open. Clones share them.
+/// A semaphore that limits the number of open transactions. Clones share the same permits.
 #[derive(Clone)]
 pub(crate) struct Permits {
     pub(crate) count: NonZeroUsize,

@@ -1,4 +1,4 @@
-//! Commits a transaction, and undoes the inbox's part of it if one of the handler's commands fails.
+//! Commits a transaction. Redis cannot roll back, so if a command fails, we undo the inbox's own writes explicitly.
 
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
@@ -26,7 +26,8 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     for record in &tx.records {
         commands.add_command(set(record));
     }
-    // After the records, because the record of a pending message must not expire.
+    // Pending-message changes must run after the record writes above. `SET` gives each record a TTL, and parking a
+    // message removes it again, because a pending message's record must not expire.
     for change in &mut tx.changes {
         commands.add_command(change.command.take());
     }
@@ -47,7 +48,8 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
                        twice; connect to Redis without a proxy that shares connections";
         return Err(Error::new(ErrorKind::Store, message).with_possible_effects());
     }
-    // In a round trip of its own, so that slow replicas cannot delay an undo.
+    // Wait for replicas in a separate round trip. If `WAIT` were pipelined with `EXEC`, slow replicas would delay the
+    // undo of a partly failed commit.
     if let Some(wait_for) = tx.guards.wait_for {
         let waited = Box::pin(wait_for.wait(&mut tx.connection, None)).await;
         tx.connection.unbind();
@@ -56,7 +58,7 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     Ok(())
 }
 
-/// Returns the command that writes a record unless one exists, and sets its time to live.
+/// Returns the `SET NX PX` command that writes a record with its TTL, unless the record already exists.
 fn set(record: &NewRecord) -> Cmd {
     let mut set = Cmd::with_capacity(6, record.key.len() + record.value.len() + 30);
     set.arg(("SET", &record.key, &record.value, "NX", "PX", record.retention_millis));
@@ -79,7 +81,8 @@ fn has_run(reply: &Reply) -> bool {
     !is_queued(reply) && !matches!(reply, Reply::ServerError(_))
 }
 
-/// Returns the results of commands that ran one by one, because the server or a proxy has refused or lost `MULTI`.
+/// Handles a commit whose commands ran individually because the server or a proxy rejected or dropped `MULTI`. Logs an
+/// error, and returns the commands' results in the form that `EXEC` would have.
 fn non_atomic_results(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Vec<Reply> {
     tracing::error!(
         multi = ?replies.first(),
@@ -87,7 +90,7 @@ fn non_atomic_results(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Ve
          this user to run MULTI"
     );
     tx.guards.supports_multi.store(false, Ordering::Relaxed);
-    // It still watches keys.
+    // No transaction ran, so the connection is still watching keys and must not return to the pool.
     tx.connection.prevent_reuse();
     let results = replies.into_iter().skip(1);
     results
@@ -95,10 +98,11 @@ fn non_atomic_results(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Ve
         .collect()
 }
 
-/// Explains why `EXEC` returned no results. `replies` are those to `MULTI` and to the queued commands.
+/// Builds the error for an `EXEC` that returned no results. `replies` holds the replies to `MULTI` and to the queued
+/// commands.
 fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Reply], exec: &Reply) -> Error {
     let error = match tx.connection.error_in(exec) {
-        // A proxy may have lost its own connection after it sent the commit.
+        // The commit may have succeeded: a proxy could have lost its upstream connection after forwarding `EXEC`.
         Some(error) if error::is_unknown(&error) => return outcome_unknown("the commit got an unknown answer", error),
         error => error,
     };
@@ -106,13 +110,14 @@ fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[
     if is_aborted || *exec == Reply::Nil {
         tx.connection.unbind();
     }
-    // If the inbox's own commands are denied too, the handler is not to blame.
+    // Prefer a `Denied` error, which can only come from one of the inbox's own commands. In that case the ACL is at
+    // fault, even if the handler's commands were rejected too.
     let failures = failures(tx, commands, effects, &replies[1..], "no command ran");
     if let Some(failure) = failures.min_by_key(|failure| failure.kind() != ErrorKind::Denied) {
         return failure;
     }
     match error {
-        // The server accepted each command, and then ran out of memory or became a replica.
+        // The server queued every command, but ran out of memory or became a replica before `EXEC`.
         Some(error) if is_aborted => {
             let message = format!("could not commit: {error}; nothing was written, try again");
             Error::new(ErrorKind::Unavailable, message).with_source(error)
@@ -130,7 +135,7 @@ fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[
     }
 }
 
-/// Undoes the inbox's part of a commit in which a command has failed, and returns the commit's error.
+/// Undoes the inbox's own writes after a command failed inside `EXEC`, and returns the error to report for the commit.
 async fn undo_partial_commit(tx: RedisTx, effects: usize, results: &[Reply], failure: Error) -> Error {
     let changes = &results[effects + tx.records.len()..];
     let message = match undo(tx, changes).await {
@@ -140,7 +145,7 @@ async fn undo_partial_commit(tx: RedisTx, effects: usize, results: &[Reply], fai
     if effects == 0 {
         return Error::new(failure.kind(), message).with_source(failure);
     }
-    // An automatic retry would repeat the commands that ran.
+    // Make the error non-retryable, because an automatic retry would repeat the handler's commands that succeeded.
     let kind = if failure.is_retryable() {
         ErrorKind::Store
     } else {
@@ -152,10 +157,10 @@ async fn undo_partial_commit(tx: RedisTx, effects: usize, results: &[Reply], fai
         .with_source(failure)
 }
 
-/// Makes the messages of a transaction new or pending again.
+/// Reverts a partly failed commit's records and pending-message changes, so that its messages are new or pending again.
 ///
-/// If this also fails, this store tries it again before its next call for the message. Until then, other processes
-/// treat the message as a duplicate.
+/// If the undo fails too, this store retries it before its next operation on the same message. Until then, other
+/// processes treat the message as a duplicate.
 async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply]) -> Result<()> {
     let guards = tx.guards.clone();
     let changes = tx.changes.drain(..).zip(replies_to_changes);
@@ -168,12 +173,12 @@ async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply]) -> Result<()> {
     }));
     let keys: Vec<Key> = undos.keys().cloned().collect();
     guards.undos.lock().extend(undos);
-    // This frees the connection, so that the undo needs no new one.
+    // Return the transaction's connection to the pool, so that the undo can reuse it instead of opening a new one.
     drop(tx);
     guards.undo(&keys).await
 }
 
-/// Returns the errors of the commands that failed. The first `effects` commands are those of the handler.
+/// Returns an error for each command that failed. The first `effects` commands were queued by the handler.
 fn failures(
     tx: &RedisTx,
     commands: &Pipeline,
@@ -193,7 +198,7 @@ fn failure(command: &Cmd, is_effect: bool, error: RedisError, consequence: &str)
         kind if !is_effect || kind.is_retryable() => kind,
         _ => ErrorKind::Handler,
     };
-    // The command's name and key. In place of a key, a script has its long text.
+    // Identify the command by its name and key. For `EVAL`, the first argument is the multi-line script, so omit it.
     let words = command.args_iter().take(2).map(|argument| match argument {
         Arg::Simple(bytes) if !bytes.contains(&b'\n') => String::from_utf8_lossy(bytes).into_owned(),
         _ => String::new(),

@@ -1,4 +1,4 @@
-//! [`Guards`], which keep half a commit, or one that a failover can still lose, from counting as done.
+//! [`Guards`], which keeps a message from counting as processed after a partly failed or unreplicated commit.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,9 +15,10 @@ use crate::schema::ScriptCall;
 pub(crate) struct Guards {
     pub(crate) db: Arc<Database>,
     pub(crate) wait_for: Option<WaitFor>,
-    /// What must still be undone because one of the handler's commands failed in a commit.
+    /// Outstanding script calls, by message, that revert the inbox's writes from a commit in which a command failed.
     pub(super) undos: Mutex<HashMap<Key, ScriptCall>>,
-    /// Whether the server is known to accept `MULTI`. If it does not, it runs the commands of a commit one by one.
+    /// Whether the server is known to accept `MULTI`. A server that rejects it would run a commit's commands
+    /// individually, without atomicity.
     pub(super) supports_multi: AtomicBool,
 }
 
@@ -31,12 +32,12 @@ impl Guards {
         }
     }
 
-    /// Returns a write that leaves nothing behind.
+    /// Returns a dummy write to a scratch key that expires after one millisecond.
     pub(crate) fn probe(&self) -> Cmd {
         cmd("SET").arg(&self.db.keys.probe).arg("").arg("PX").arg(1).take()
     }
 
-    /// Runs an empty transaction, to find out whether the store [has them](Self::has_transactions).
+    /// Runs an empty transaction to check that the server accepts `MULTI`, and updates [`Self::supports_multi`].
     pub(crate) async fn check_multi_support(&self) -> Result<()> {
         let mut connection =
             Connection::open_limited(&self.db.pool, &self.db.pool.requests, Purpose::Transaction).await?;
@@ -46,16 +47,16 @@ impl Guards {
         result.inspect(|()| connection.unbind())
     }
 
-    /// Waits until everything that a connection has read or written is as durable as a commit.
+    /// Waits until everything that `connection` has read or written meets the store's [`WaitFor`] requirement, if any.
     pub(crate) async fn confirm(&self, connection: &mut Connection) -> Result<()> {
         match self.wait_for {
-            // `WAIT` only covers what came before the connection's own last write.
+            // `WAIT` only covers data up to the connection's own last write, so send a dummy write first.
             Some(wait_for) => Box::pin(wait_for.wait(connection, Some(self.probe()))).await,
             None => Ok(()),
         }
     }
 
-    /// Runs the [undos](Self::undos) of these messages, if they have any.
+    /// Runs any [undos](Self::undos) that a partly failed commit left outstanding for these messages.
     pub(crate) async fn finish_undos(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<()> {
         if self.undos.lock().is_empty() {
             return Ok(());
@@ -81,12 +82,13 @@ impl Guards {
         Ok(())
     }
 
-    /// Returns the command that watches keys, among which are records that the commit will write.
+    /// Returns the `WATCH` command for `keys`, which include records that the commit will write.
     pub(crate) fn watch_command(&self, keys: &[String]) -> Cmd {
         let mut watch = with_keys("WATCH", keys);
         if self.wait_for.is_some() || !self.db.pool.locator.is_single() {
-            // Before the commit, the server can become a replica, load a full copy with the record, and become the
-            // primary again. Redis reports this only to those who watch a key that already existed.
+            // Before we commit, the server could be demoted, receive the record in a full resync, and be promoted
+            // again. A resync only aborts transactions that watch a key that already existed, and a new record's key
+            // does not, so also watch the schema key.
             watch.arg(&self.db.keys.schema);
         }
         watch

@@ -23,10 +23,10 @@ use crate::schema::ScriptCall;
 
 /// An open transaction of a [`RedisInbox`](crate::RedisInbox), with its own connection.
 ///
-/// Redis runs all commands of a transaction at the commit. To change data, queue commands with [`pipe`](Self::pipe). To
-/// read data first, call [`watch`](Self::watch) for the keys, and then [`query`](Self::query). If another client
-/// changes a watched key before the commit, the commit fails with [`ErrorKind::Conflict`], and `process` runs the
-/// handler again.
+/// Redis runs all commands of a transaction at commit time. To change data, queue commands with [`pipe`](Self::pipe).
+/// To read data first, [`watch`](Self::watch) the keys and then call [`query`](Self::query). If another client changes
+/// a watched key before the commit, the commit fails with [`ErrorKind::Conflict`], and `process` runs the handler
+/// again.
 ///
 /// ```no_run
 /// # use inbox_core::{Inbox, MessageId};
@@ -45,21 +45,22 @@ use crate::schema::ScriptCall;
 /// # Redis does not roll back
 ///
 /// If Redis rejects a command when it is queued, for example because an argument is missing, no command runs. But if a
-/// command fails when it runs, such as `RPUSH` on a string, the changes of the other commands stay. In a batch, this
-/// includes changes for other messages. The commit then returns [`ErrorKind::Handler`] with
-/// [`Error::may_have_effects`], and the messages are new or pending again. Only if the process ends at this very
-/// moment, the records stay, and the messages count as processed.
+/// command fails during execution, such as `RPUSH` on a string, the other commands still take effect. In a batch, this
+/// includes the commands for other messages. The commit then returns [`ErrorKind::Handler`] with
+/// [`Error::may_have_effects`], and the store undoes its own writes, so that the messages are new or pending again. If
+/// the process exits before that undo, the records remain and the messages count as processed.
 pub struct RedisTx {
     pub(crate) connection: Connection,
     pub(crate) guards: Arc<Guards>,
     effects: Pipeline,
     pub(crate) records: Vec<NewRecord>,
     changes: Vec<Change>,
-    /// What the commit makes of the pending messages that it changes, without their payloads.
+    /// The pending messages that this transaction will write (without payloads) or delete (`None`) on commit. This lets
+    /// `replace` see the transaction's own changes.
     pub(crate) pending: HashMap<Key, Option<PendingMessage>>,
-    /// The ordering keys of messages that were parked.
+    /// The ordering keys that are blocked by messages parked in this transaction.
     pub(crate) ordering_keys: HashSet<String>,
-    /// The number of new messages that were enqueued.
+    /// The number of new messages enqueued in this transaction.
     pub(crate) enqueued: usize,
     pub(crate) enqueues: UnfinishedEnqueues,
     _permit: Option<OwnedSemaphorePermit>,
@@ -73,10 +74,10 @@ pub(crate) struct NewRecord {
     pub(crate) retention_millis: u64,
 }
 
-/// A command with which the commit writes an answer or changes pending messages.
+/// One of the inbox's own commands in a commit, which writes a stored answer or changes pending messages.
 struct Change {
     command: Cmd,
-    /// What must be undone for each message if one of the handler's commands fails.
+    /// Per-message script calls that revert `command` if another command in the commit fails.
     undos: Vec<(Key, ScriptCall)>,
 }
 
@@ -96,7 +97,8 @@ impl RedisTx {
         }
     }
 
-    /// Adds a command to the commit, with what undoes it for each message.
+    /// Queues one of the inbox's own commands for the commit. `undos` revert it, per message, if the commit partly
+    /// fails.
     pub(crate) fn change(&mut self, command: Cmd, undos: Vec<(Key, ScriptCall)>) {
         self.changes.push(Change { command, undos });
     }
@@ -106,8 +108,8 @@ impl RedisTx {
         self.guards.db.keys.tagged(name)
     }
 
-    /// Returns the pipeline in which to queue commands, for example `tx.pipe().incr("invoices", 1)`. The commands run
-    /// at the commit, in this order. Their replies are discarded.
+    /// Returns the pipeline for queuing commands, as in `tx.pipe().incr("invoices", 1)`. The commands run in order when
+    /// the transaction commits. Their replies are discarded.
     pub const fn pipe(&mut self) -> &mut Pipeline {
         &mut self.effects
     }
@@ -133,7 +135,8 @@ impl RedisTx {
         self.connection.run(&watch, "watch the handler's keys").await
     }
 
-    /// Also reports a temporary failure of the last command, because the handler's error type may hide it.
+    /// Rolls back by unwatching all keys. If the last command failed with a retryable error, returns that error,
+    /// because the handler's own error type may have hidden the outage.
     pub(crate) async fn rollback(mut self) -> Result<()> {
         let outage = self.connection.outage.take();
         let unwatched = self.unwatch().await;
@@ -150,7 +153,8 @@ impl RedisTx {
     }
 }
 
-/// Rolls back. Nothing has been written, so it is enough that the connection closes if it still watches keys.
+/// Rolls back. Nothing is written before the commit, so the only cleanup is closing the connection if it still watches
+/// keys, which happens when the connection is dropped.
 impl Drop for RedisTx {
     fn drop(&mut self) {}
 }

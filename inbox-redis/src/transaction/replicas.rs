@@ -8,17 +8,19 @@ use redis::{Cmd, Value as Reply, cmd, from_redis_value_ref};
 use crate::connection::{Connection, pipeline};
 use crate::error::{self, server_error};
 
-/// Where a commit must be before a message is acknowledged. See [`Builder::wait_for`](crate::Builder::wait_for).
+/// How durable a commit must be before its message is acknowledged. See
+/// [`Builder::wait_for`](crate::Builder::wait_for).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum WaitFor {
-    /// In the memory of replicas (`WAIT`).
+    /// Wait until replicas have the commit in memory (`WAIT`).
     Replicas {
         /// The number of replicas.
         count: u32,
         /// How long to wait, at least 1 millisecond.
         within: Duration,
     },
-    /// On the disks of the primary and of replicas (`WAITAOF`). Requires Redis 7.2 or Valkey, and `appendonly yes`.
+    /// Wait until the primary and replicas have written the commit to disk (`WAITAOF`). Requires Redis 7.2 or Valkey,
+    /// and `appendonly yes`.
     Disk {
         /// The number of replicas, which can be 0.
         replicas: u32,
@@ -39,7 +41,7 @@ impl WaitFor {
     }
 
     pub(crate) fn command(self) -> Cmd {
-        // With 0, the server would wait forever.
+        // Use at least 1 ms, because Redis treats a timeout of 0 as infinite.
         let millis = u32::try_from(self.within().as_millis()).unwrap_or(u32::MAX).max(1);
         match self {
             Self::Replicas { count, .. } => cmd("WAIT").arg(count).arg(millis).take(),
@@ -56,12 +58,12 @@ impl WaitFor {
         }
     }
 
-    /// Waits for the connection's last write, and so for everything that the server wrote before it. The command
-    /// `write` travels in the same round trip.
+    /// Waits until the connection's last write, and therefore every earlier write on the server, is durable. If `write`
+    /// is given, that command is pipelined ahead of the wait.
     pub(crate) async fn wait(self, connection: &mut Connection, write: Option<Cmd>) -> Result<()> {
         let failed = |error| {
             let message = format!("could not wait for the replicas: {error}");
-            // A primary that has just become a replica refuses `WAIT` without a code.
+            // A freshly demoted primary rejects `WAIT` with a generic error, so treat unclassified errors as outages.
             let kind = match error::kind_of(&error) {
                 ErrorKind::Store => ErrorKind::Unavailable,
                 kind => kind,
@@ -76,7 +78,7 @@ impl WaitFor {
         if replies.last().is_some_and(|reply| self.is_reached(reply)) {
             return Ok(());
         }
-        // A replica that does not answer may have become the primary.
+        // The unresponsive replica may have been promoted, so drop our sockets and rediscover the primary.
         connection.drop_all_sockets();
         let message = format!(
             "the latest writes did not reach the required replicas ({}) or disks within {:?}; check the replication",

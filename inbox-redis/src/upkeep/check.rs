@@ -1,4 +1,4 @@
-//! Finds privileges, settings and data with which the store fails or can lose commits.
+//! The health check, which finds permissions, settings and stored data that would make the store fail or lose commits.
 
 use inbox_core::store::internal::{Consequence, unless_provided};
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Health, Result};
@@ -12,7 +12,7 @@ use crate::pending::listen;
 use crate::schema::lua;
 use crate::transaction::{Guards, WaitFor};
 
-/// When the server writes a commit to its disk.
+/// How often the server fsyncs its append-only file (`appendfsync`), from least to most durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Fsync {
     Never,
@@ -34,7 +34,8 @@ pub(crate) async fn check(guards: &Guards, setup: &Setup, required: Fsync) -> Re
         check_checkpoints(db, &mut health).await?;
         listen::check(db, &mut health).await?;
     }
-    // The settings come last, because an unsafe one is no reason to skip a trial.
+    // Check the server settings last. The checks above only run while `health` has no faults, and an unsafe setting is
+    // no reason to skip them.
     match db.run(&cmd("INFO"), "read the server's settings").await {
         Ok(info) => {
             check_memory(&info, &mut health);
@@ -60,13 +61,14 @@ fn remedy_for_command(kind: ErrorKind) -> &'static str {
     }
 }
 
-/// Returns the driver's own words, without the remedy that the error adds.
+/// Returns the underlying driver error's message, without the advice that we append to it.
 fn cause_of(error: &Error) -> String {
     let reply = error.downcast_ref::<RedisError>();
     reply.map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-/// Reports necessary commands that the server rejects. Changes nothing, because it discards the transaction.
+/// Reports required commands that the server rejects. The write commands are only queued in a transaction that is then
+/// discarded, so no data changes.
 async fn check_commands(db: &Database, health: &mut Health) -> Result<()> {
     const COMMANDS: &str = "WATCH KEY;MGET KEY;GET KEY;TIME;UNWATCH;MULTI;EXEC;\
         MULTI;SET KEY 0 NX PX 1;EVAL 0 1 KEY;HSET KEY f 0;HGET KEY f;HMGET KEY f;HINCRBY KEY f 0;ZADD KEY 0 m;\
@@ -94,7 +96,8 @@ async fn check_commands(db: &Database, health: &mut Health) -> Result<()> {
         let problem = format!("the server rejects {name}, so records cannot be {lost}");
         health.warning(problem, remedy_for_command(error::kind_of(&error)));
     }
-    // A denied `EXEC` has the code of any aborted transaction. After a denied `MULTI`, others fail for that reason alone.
+    // A denied `EXEC` returns the generic `EXECABORT` code, so assume a permission problem if only `EXEC` failed. If
+    // anything was denied, report just those commands: after a denied `MULTI`, others fail as a side effect.
     let is_only_exec = matches!(&necessary[..], [("EXEC", _)]);
     let is_denied = |(_, error): &(_, _)| is_only_exec || error::kind_of(error) == ErrorKind::Denied;
     let mut rejected = necessary;
@@ -112,7 +115,8 @@ async fn check_commands(db: &Database, health: &mut Health) -> Result<()> {
     Ok(())
 }
 
-/// Reports a kind of key that the user may not read or write, and a server that restricts scripts.
+/// Reports a fault if the Redis user cannot read or write one of the store's key types, or if the server restricts
+/// scripts in a way that breaks ours.
 async fn check_keys(db: &Database, health: &mut Health) -> Result<()> {
     let keys = &db.keys;
     let group = ConsumerGroup::new("check")?;
@@ -136,7 +140,8 @@ async fn check_keys(db: &Database, health: &mut Health) -> Result<()> {
     Ok(())
 }
 
-/// Warns if consumers cannot keep checkpoints. Changes nothing, because no server has the timeline of its swap.
+/// Warns if consumers cannot read or write checkpoints. The test write changes nothing: it is a compare-and-swap that
+/// expects an empty timeline (server identity), which never matches.
 async fn check_checkpoints(db: &Database, health: &mut Health) -> Result<()> {
     const NAME: &str = "check";
     let group = ConsumerGroup::new(NAME)?;
@@ -201,7 +206,7 @@ async fn check_disk(guards: &Guards, info: &InfoDict, required: Fsync, health: &
             return Ok(());
         }
     };
-    // `WAITAOF` waits for the next fsync, however often that happens.
+    // `WAITAOF` blocks until the next fsync, so commits are durable regardless of the fsync interval.
     if matches!(guards.wait_for, Some(WaitFor::Disk { .. })) && fsync != Fsync::Never {
         return Ok(());
     }

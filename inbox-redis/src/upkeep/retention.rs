@@ -1,4 +1,4 @@
-//! Makes the records of a group last longer than the builder's retention.
+//! Extends a group's record retention beyond the default set in the builder.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
@@ -14,28 +14,28 @@ use crate::schema::record::MICROSECOND;
 
 pub(crate) const MAX_RETENTION: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
 
-/// Passes over the records are repeated, because processes with a shorter retention may have written more. After a pass
-/// that takes longer than this, all processes skip them for a while.
+/// If a scan that extends records takes longer than this, we write a marker that makes all processes skip the scan for
+/// a while. Otherwise every call scans again, because processes with a shorter retention may have added records.
 const SLOW_SCAN: Duration = Duration::from_secs(1);
 
-/// Completes the message "could not ..".
+/// The operation's description in "could not ..." error messages.
 const EXTEND: &str = "extend the retention of existing records";
 
 /// A group, and its retention in milliseconds.
 type ScanTarget = (ConsumerGroup, u64);
 
-/// The passes that are running in a store.
+/// The retention scans in progress in this store, tracked so that identical scans do not run concurrently.
 #[derive(Default)]
 pub(crate) struct RunningScans(Mutex<HashSet<ScanTarget>>);
 
-/// A pass counts as running until this is dropped.
+/// Keeps a scan registered in [`RunningScans`] until the guard is dropped.
 struct ScanGuard<'p> {
     running_scans: &'p RunningScans,
     target: ScanTarget,
 }
 
 impl RunningScans {
-    /// Returns `None` if the same pass is already running.
+    /// Registers a scan. Returns `None` if a scan for the same group and retention is already running.
     fn begin(&self, target: ScanTarget) -> Option<ScanGuard<'_>> {
         let is_new = self.0.lock().insert(target.clone());
         is_new.then(|| ScanGuard {
@@ -61,7 +61,8 @@ pub(crate) async fn raise(
     let retention = retention.clamp(db.retention, MAX_RETENTION);
     db.raise_retention(group, retention);
     match extend(db, running_scans, group).await {
-        // A user who may not scan can still set the same retention in the builder.
+        // Tolerate a missing `SCAN` permission if the builder's retention is already long enough. That gives Redis
+        // users without the permission a way to configure a longer retention.
         Err(error) if error.kind() == ErrorKind::Denied && retention == db.retention => Ok(()),
         extended => extended,
     }
@@ -77,7 +78,7 @@ async fn extend(db: &Database, running_scans: &RunningScans, group: &ConsumerGro
     }
     let start = Instant::now();
     let mut scan = Scan::starting_with(db, &db.keys.prefix).await?;
-    // Each caller takes the first step, which shows whether the user may scan.
+    // Scan the first page even if an identical scan is running, so that every caller sees a missing `SCAN` permission.
     extend_page(db, &mut scan, group).await?;
     let Some(_guard) = running_scans.begin((group.clone(), retention)) else {
         return Ok(());
@@ -87,7 +88,7 @@ async fn extend(db: &Database, running_scans: &RunningScans, group: &ConsumerGro
         let marker_ttl_secs = DAY.min(db.retention / 4).as_secs().max(1);
         let write_marker = cmd("SET").arg((&marker, retention, "EX", marker_ttl_secs)).take();
         match scan.connection.run(&write_marker, EXTEND).await {
-            // The note only saves work, and a failure would make the caller scan again.
+            // Ignore a full server. The marker is only an optimization, and an error would make the caller scan again.
             Err(failure) if failure.downcast_ref().is_some_and(error::is_out_of_space) => {}
             written => return written,
         }
@@ -95,7 +96,7 @@ async fn extend(db: &Database, running_scans: &RunningScans, group: &ConsumerGro
     Ok(())
 }
 
-/// Extends the group's records among the next keys. Returns `false` if the scan had ended.
+/// Extends the TTL of the group's records in the next page of the scan. Returns `false` if no pages were left.
 async fn extend_page(db: &Database, scan: &mut Scan<'_>, group: &ConsumerGroup) -> Result<bool> {
     let Some(mut keys) = scan.next().await? else {
         return Ok(false);

@@ -1,4 +1,4 @@
-//! [`Setup`]: searches for the keys of schema version 1, and migrates them.
+//! [`Setup`], which finds and migrates schema version 1 keys.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,40 +11,42 @@ use crate::connection::{Connection, Database, RecordLookup, Scan, pipeline};
 use crate::schema::record::{MICROSECOND, V1_CLAIM};
 use crate::schema::{OldKeys, lua};
 
-/// Completes the message "could not ..".
+/// The operation's description in "could not ..." error messages.
 const MIGRATE: &str = "read or migrate the keys of schema version 1";
 
-/// The number of keys that a quick survey looks at.
+/// The number of keys to examine in a quick search for schema version 1 data.
 pub(crate) const SAMPLED_KEYS: u64 = 20_000;
 
-/// Larger than usual, so that a check of a distant server gets its sample in time.
+/// The `SCAN` page size when searching for version 1 keys. It is larger than the default, so that sampling a
+/// high-latency server takes few round trips and does not time out.
 const SEARCH_PAGE_SIZE: u64 = SAMPLED_KEYS / 8;
 
 #[derive(Default)]
 pub(crate) struct Setup {
-    /// Whether a survey has found nothing to migrate. A probe does not repeat it then.
+    /// Set if the last search found no version 1 keys, so that readiness checks can skip the search.
     found_no_old_keys: AtomicBool,
 }
 
-/// A message that has a record or a dead letter of version 1.
+/// A message that has a record or a dead letter in the schema version 1 format.
 struct OldMessage {
     key: Key,
-    /// When its dead letter died and, if that is known, was published, in microseconds. Empty without a dead letter.
+    /// The dead letter's `died_at` timestamp, followed by `published_at` if known, in microseconds. Empty if the
+    /// message has no dead letter.
     times: Vec<i64>,
 }
 
-/// What a search for keys of version 1 has found.
+/// The result of searching for schema version 1 keys.
 #[derive(Default)]
 pub(crate) struct OldKeySearch {
     pub(crate) has_old_keys: bool,
-    /// The prefixes of other stores with old keys. They differ from this store's only in the hash tag.
+    /// The prefixes of other stores that have version 1 keys, and that differ from our prefix only in the hash tag.
     pub(crate) other_prefixes: BTreeSet<String>,
-    /// Whether the user may not run `SCAN`.
+    /// Whether the Redis user lacks permission to run `SCAN`.
     pub(crate) is_denied: bool,
 }
 
 impl Setup {
-    /// Fails if the data needs a migration, is too new, or has shards.
+    /// Fails if the stored data needs a migration, has a schema version that is too new, or is split into shards.
     pub(crate) async fn require_usable(&self, db: &Database) -> Result<()> {
         db.refresh_version().await?;
         if !self.found_no_old_keys.load(Ordering::Relaxed) && self.search_old_keys(db, SAMPLED_KEYS).await?.has_old_keys
@@ -54,7 +56,7 @@ impl Setup {
         Ok(())
     }
 
-    /// Searches about `limit` keys for those of version 1.
+    /// Scans up to about `limit` keys for schema version 1 data.
     pub(crate) async fn search_old_keys(&self, db: &Database, limit: u64) -> Result<OldKeySearch> {
         let mut search = OldKeySearch::default();
         let Some(old) = &db.v1_keys else { return Ok(search) };
@@ -89,10 +91,12 @@ impl Setup {
         Ok(stored)
     }
 
-    /// Moves all keys of version 1, and then stores the version. Each step can be repeated, also by other processes.
+    /// Migrates all version 1 keys, and then stores the current schema version. Every step is idempotent, so the
+    /// migration can be rerun or run by several processes.
     pub(crate) async fn migrate(&self, db: &Database, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
         let stored = accepted_version(db).await?;
-        // An old program may have run again since the last migration.
+        // Search even if a version is stored, because an old release may have written version 1 keys since the
+        // migration.
         let search = self.search_old_keys(db, SAMPLED_KEYS).await?;
         if search.is_denied || (stored.is_some() && !search.has_old_keys) {
             return Ok(());
@@ -109,7 +113,8 @@ impl Setup {
                         progress(SetupProgress::new("moving records and dead letters", done));
                     }
                 }
-                // After a failover, another connection could mark a server that lacks the last steps.
+                // Store the version over the scan's connection. After a failover, a new connection could mark a server
+                // as migrated that never received the last migration writes.
                 scan.connection
             }
         };
@@ -120,7 +125,8 @@ impl Setup {
     }
 }
 
-/// Returns the old messages among some keys. It looks at the values, because today's keys can have similar names.
+/// Returns the messages that have a version 1 record or dead letter among the keys in `names`. Checks the values as
+/// well, because a current key can have a name that looks like a version 1 key.
 async fn old_messages(old: &OldKeys, connection: &mut Connection, names: &[String]) -> Result<Vec<OldMessage>> {
     let keys: Vec<Key> = names.iter().filter_map(|name| old.parse_own(name)).collect();
     if keys.is_empty() {
@@ -144,14 +150,14 @@ async fn old_messages(old: &OldKeys, connection: &mut Connection, names: &[Strin
     Ok(messages.collect())
 }
 
-/// Moves each message in one step, so that a claim always finds its record under one of the two keys. Returns the
-/// number of messages that no other process has moved first.
+/// Migrates each message atomically, so that a concurrent claim always finds the record under either its old or its new
+/// key. Returns the number of messages migrated, excluding those that another process migrated first.
 async fn move_all(db: &Database, old: &OldKeys, connection: &mut Connection, messages: &[OldMessage]) -> Result<u64> {
     let commands = pipeline(messages.iter().enumerate().map(|(index, OldMessage { key, times })| {
         let record = old.record(key.group(), key.id());
         let names = (&record, format!("{record}:letter"), old.dead_letters(key.group()));
         let call = db.script_for(lua!("migrate"), key).arg(names).arg(times);
-        // The first command also loads the script.
+        // The first call uses `EVAL`, which also caches the script for the following `EVALSHA` calls.
         if index == 0 { call.with_text() } else { call.by_hash() }
     }));
     let moved: Vec<u64> = connection.send(&commands, MIGRATE).await?;

@@ -10,17 +10,17 @@ use redis::cmd;
 use crate::connection::{Database, Scan};
 use crate::schema::record::time;
 
-/// The maximum number of keys to read. This takes a quarter of a second of the server's time.
+/// The maximum number of keys to read when counting. Reading this many takes about 250 ms of server time.
 const MAX_KEYS: u64 = 50_000;
 
-/// How long estimates are used again. Operators ask for every group, and repeatedly.
+/// How long to cache estimates. One scan covers all groups, whereas operator tools query each group, repeatedly.
 const ESTIMATE_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The records of all groups.
+/// Record counts for all groups.
 #[derive(Clone, Default)]
 pub(crate) struct Statistics {
     pub(crate) groups: BTreeMap<ConsumerGroup, RecordCounts>,
-    /// If the numbers are estimates, the time at which they were made.
+    /// When the counts were estimated, or `None` if they are exact.
     pub(crate) estimated_at: Option<Instant>,
 }
 
