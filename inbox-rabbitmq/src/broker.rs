@@ -18,21 +18,24 @@ use crate::fetch::subscription::{Standby, Subscription};
 use crate::message::properties::MESSAGE_ID_HEADER;
 use crate::settings::queue::Queue;
 
-/// How often an ordered consumer that stands by looks whether it can take over.
+/// How often an ordered consumer on standby checks whether it can take over the queue.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The default prefetch of an ordered consumer. It depends on no setting, because a quorum queue can lose its order
-/// when the prefetch falls. So never lower it.
+/// The default prefetch of an ordered consumer. **Never lower this value.**
+///
+/// A quorum queue can redeliver messages out of order when a consumer has a lower prefetch than its predecessor. For
+/// the same reason, this default is a constant rather than derived from the batch size.
 const ORDERED_PREFETCH: u16 = 500;
 
 /// Connects a RabbitMQ queue to a [`Consumer`](inbox_consumer::Consumer), and reconnects when necessary.
 ///
-/// It subscribes only when the consumer asks for messages. So restarts during an outage of the database do not count as
-/// deliveries.
+/// The broker subscribes only once the consumer asks for messages, so restarting during a database outage does not
+/// increase delivery counts.
 ///
-/// With [ordering keys](inbox_consumer::Consumer::in_order_of), it subscribes only if the queue has no other consumer.
-/// It stands by for another ordered one; any other is an outage. For that, the user needs permission to configure the
-/// queue `NAME.inbox-lock`.
+/// With [ordering keys](inbox_consumer::Consumer::in_order_of), the broker subscribes only if the queue has no other
+/// consumer. If another ordered inbox consumer is active, the broker waits on standby. Any other kind of consumer on
+/// the queue is reported as an outage. Ordered consumers coordinate through a lock queue named `NAME.inbox-lock`, so
+/// the RabbitMQ user needs the configure permission on that queue.
 #[derive(Debug)]
 pub struct RabbitMq {
     endpoint: Endpoint,
@@ -42,8 +45,9 @@ pub struct RabbitMq {
     is_ordered: AtomicBool,
     state: Mutex<State>,
     idle_lock: Mutex<IdleLockDetector>,
-    /// Shows that the server is there while `state` has no connection. Only a fetch may replace that, and it reports
-    /// why.
+    /// A connection that `ping` opens to check that the server is reachable while `state` has no live connection.
+    /// `ping` must not reconnect `state` itself: only a fetch does that, because it also reports why the old connection
+    /// was lost.
     ping_connection: parking_lot::Mutex<Option<NodeConnection>>,
 }
 
@@ -56,7 +60,7 @@ enum State {
 }
 
 impl RabbitMq {
-    /// Declares the queue, and creates a broker for it. It reads message ids from the property `message_id`.
+    /// Declares the queue and creates a broker for it. By default, message ids come from the `message_id` property.
     ///
     /// # Errors
     ///
@@ -85,36 +89,36 @@ impl RabbitMq {
 
     /// Sets where message ids come from. A message without a usable id becomes a dead letter.
     ///
-    /// [Properties](crate#messages) count as headers. A queue has no positions, so [`IdSource::position`] stops the
-    /// consumer with [`ErrorKind::InvalidInput`] before its first message.
+    /// AMQP [properties](crate#messages) are available as headers. Queues have no offsets, so [`IdSource::position`]
+    /// stops the consumer with [`ErrorKind::InvalidInput`] before the first message.
     #[must_use]
     pub fn ids(mut self, source: impl Into<IdSource>) -> Self {
         self.ids = Some(source.into());
         self
     }
 
-    /// Sets how many unacknowledged messages the server sends to this process, at least 1. They are all in memory,
-    /// whatever their size.
+    /// Sets the maximum number of unacknowledged messages that the server sends to this process. The minimum is 1. All
+    /// of these messages are held in memory, regardless of their size.
     ///
-    /// The default is four times the consumer's batch size or prefetch, whichever is greater, and at least 100. Raise
-    /// it if it is not above the batch size times the concurrency. Lower it for large messages or slow handlers.
+    /// The default is four times the consumer's batch size or prefetch, whichever is greater, and at least 100. The
+    /// value should exceed the batch size times the concurrency. Lower it for large messages or slow handlers.
     ///
     /// With ordering keys, the default is 500. **On a quorum queue, give all ordered consumers the same prefetch, and
-    /// lower it only while the queue is empty.** Otherwise, redeliveries can come
-    /// [out of order](Fetched::is_out_of_order).
+    /// lower it only while the queue is empty.** Otherwise, redeliveries can arrive [out of
+    /// order](Fetched::is_out_of_order).
     #[must_use]
     pub fn prefetch(mut self, messages: u16) -> Self {
         self.prefetch = Some(messages.max(1));
         self
     }
 
-    /// Connects if necessary, and subscribes unless it is another consumer's turn.
+    /// Connects if necessary, then subscribes, or goes on standby if another ordered consumer holds the queue's lock.
     async fn subscribe(&self, state: State, limit: FetchLimit) -> Result<State> {
         if self.ids.as_ref().is_some_and(IdSource::is_position) {
             let text = "messages in RabbitMQ have no position; take their ids from a property, a header or the payload";
             return Err(Error::new(ErrorKind::InvalidInput, text));
         }
-        // Close the spare connection first, because the server may limit their number.
+        // Close the ping connection before opening another, because the server may limit the number of connections.
         *self.ping_connection.lock() = None;
         let was_standing_by = matches!(state, State::StandingBy(_));
         let standby = match state {
@@ -172,7 +176,8 @@ impl Broker for RabbitMq {
         fetched.inspect_err(|_| *state = State::Disconnected)
     }
 
-    /// RabbitMQ does not confirm acknowledgements. If many overtake an open delivery, they are sent up to 50 ms later.
+    /// Acks a delivery. RabbitMQ does not confirm acks. If many deliveries finish while an earlier one is still in
+    /// progress, their acks are delayed by up to 50 ms so that they can be combined.
     async fn ack(&self, delivery: Committed<Receipt>) -> Result<()> {
         self.ack_batch(vec![delivery]).await.into_iter().collect()
     }
@@ -187,7 +192,7 @@ impl Broker for RabbitMq {
         results
     }
 
-    /// Keeps the message unacknowledged, and delivers it again from memory.
+    /// Redelivers the message from memory after `delay`. At the server, the message stays unacknowledged.
     async fn nack(&self, delivery: &Receipt, delay: Duration) -> Result<()> {
         delivery.owner()?.redeliver_after(delivery.clone(), delay);
         Ok(())
@@ -202,7 +207,8 @@ impl Broker for RabbitMq {
         None
     }
 
-    /// Relies on the heartbeats of an open connection. If there is none, it opens one that does not subscribe.
+    /// Checks that the server is reachable. An open connection is sufficient, because heartbeats monitor it. If no
+    /// connection is open, opens one without subscribing.
     async fn ping(&self) -> Result<()> {
         let is_connected = match &*self.state.lock().await {
             State::Disconnected => false,

@@ -1,4 +1,4 @@
-//! Converts the errors of the client.
+//! Converts lapin errors to inbox errors.
 
 use std::error::Error as _;
 use std::io;
@@ -8,14 +8,14 @@ use inbox_core::{Error, ErrorKind, Result};
 use lapin::types::{ShortString, is_sendable_short_string};
 use tokio::time::timeout;
 
-// Reply codes of AMQP.
+// AMQP reply codes.
 const ACCESS_REFUSED: u16 = 403;
 const NOT_FOUND: u16 = 404;
 pub(crate) const RESOURCE_LOCKED: u16 = 405;
 pub(crate) const PRECONDITION_FAILED: u16 = 406;
 const NOT_ALLOWED: u16 = 530;
 
-/// The time limit for a few requests to the server.
+/// The timeout for a short sequence of requests, such as declaring a queue or subscribing.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn reply_code(error: &lapin::Error) -> Option<u16> {
@@ -25,7 +25,7 @@ pub(crate) fn reply_code(error: &lapin::Error) -> Option<u16> {
     }
 }
 
-/// Returns an error that begins with "cannot" and the action.
+/// Converts a lapin error to an inbox error with the message "cannot {action}", followed by advice on fixing it.
 pub(crate) fn cannot(action: &str, error: lapin::Error) -> Error {
     let (kind, advice) = match (reply_code(&error), error.kind()) {
         (Some(ACCESS_REFUSED), _) => (ErrorKind::Denied, "check the user's password and permissions"),
@@ -47,12 +47,14 @@ pub(crate) fn cannot(action: &str, error: lapin::Error) -> Error {
     Error::new(kind, format!("cannot {action}; {advice}")).with_source(error)
 }
 
-/// Converts the error of a consumer that subscribes to a queue which was in order at its start. Only
-/// [`ErrorKind::Broker`] stops a consumer that has worked.
+/// Reclassifies an error from subscribing to a queue that we already declared successfully at startup.
+///
+/// [`ErrorKind::Broker`] stops a running consumer, so we use it only if the queue has become unsuitable. The consumer
+/// treats the other errors as an outage and retries.
 pub(crate) fn subscribe_error(error: Error) -> Error {
     let cause = error.source().and_then(|source| source.downcast_ref());
     match cause.and_then(reply_code) {
-        // This does not prove that the queue is gone. A classic one is also "not found" while its node restarts.
+        // The queue may still exist: RabbitMQ also returns `NOT_FOUND` for a classic queue whose node is restarting.
         Some(NOT_FOUND) => unavailable("the queue is unavailable").with_source(error),
         Some(PRECONDITION_FAILED) => Error::new(ErrorKind::Broker, "the queue is unsuitable").with_source(error),
         _ => error,
@@ -73,7 +75,7 @@ pub(crate) async fn with_timeout<T>(requests: impl Future<Output = Result<T>>) -
         .unwrap_or_else(|_| Err(timed_out()))
 }
 
-/// Converts a name. The client's own conversion panics if it is too long.
+/// Converts `text` to an AMQP short string, or returns an error. lapin's own conversion panics if the text is too long.
 pub(crate) fn short_string(what: &str, text: &str) -> Result<ShortString> {
     if is_sendable_short_string(text) {
         return Ok(text.into());

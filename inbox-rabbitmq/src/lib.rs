@@ -1,5 +1,5 @@
-//! Consumes messages from **RabbitMQ** with the [consumer of the inbox pattern](inbox_consumer::Consumer), and
-//! publishes those of an outbox.
+//! Consumes messages from **RabbitMQ** with the [inbox consumer](inbox_consumer::Consumer), and publishes outbox
+//! messages to RabbitMQ.
 //!
 //! ```no_run
 //! use inbox_consumer::Consumer;
@@ -25,11 +25,11 @@
 //!
 //! # Messages
 //!
-//! The subject of a message is its routing key, and its id is the property `message_id`. Properties appear as the
-//! headers `Amqp-Message-Id`, `Amqp-Correlation-Id`, `Amqp-Content-Type`, `Amqp-Content-Encoding`, `Amqp-Reply-To`,
-//! `Amqp-Type`, `Amqp-App-Id`, `Amqp-User-Id` and `Amqp-Timestamp`. In headers, numbers become text, an array becomes
-//! one header per element, and a table becomes JSON. The header `Amqp-Exchange` names the exchange, unless that is the
-//! default one.
+//! A message's subject is its routing key, and its id is the `message_id` property. AMQP properties appear as the
+//! `Amqp-Message-Id`, `Amqp-Correlation-Id`, `Amqp-Content-Type`, `Amqp-Content-Encoding`, `Amqp-Reply-To`,
+//! `Amqp-Type`, `Amqp-App-Id`, `Amqp-User-Id` and `Amqp-Timestamp` headers. AMQP header values are converted as
+//! follows: a number becomes text, an array becomes one header per element, and a table becomes JSON. The
+//! `Amqp-Exchange` header holds the exchange name, and is absent for the default exchange.
 
 mod broker;
 mod connection;

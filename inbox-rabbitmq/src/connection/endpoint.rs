@@ -1,4 +1,4 @@
-//! [`Endpoint`], which says how to connect, and [`NodeConnection`], an open connection.
+//! [`Endpoint`], which holds the connection settings, and [`NodeConnection`], an open connection.
 
 use std::fmt;
 use std::sync::Arc;
@@ -16,10 +16,11 @@ use tokio::time::timeout;
 use super::wire::{self, Observed};
 use crate::error::{cannot, unavailable};
 
-/// The default heartbeat. With the server's own of 60 seconds, the messages of a lost machine would wait for minutes.
+/// The default heartbeat interval. With RabbitMQ's default of 60 seconds, the server would take minutes to detect a
+/// dead consumer host and requeue its messages.
 const HEARTBEAT_SECONDS: u16 = 10;
 
-/// The time limit for the connection to one node.
+/// The timeout for connecting to one node.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The address and credentials of a RabbitMQ server or cluster.
@@ -27,14 +28,14 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct Endpoint {
     nodes: Vec<AMQPUri>,
     tls: Option<OwnedTLSConfig>,
-    /// The position of the node to try first. It moves on when that node fails.
+    /// The index of the node to try first. Shared between clones, and advanced when that node fails.
     preferred: Arc<AtomicUsize>,
 }
 
 impl Endpoint {
     /// Creates an endpoint from a URL such as `amqp://user:password@host:5672/vhost`. It does not connect yet.
     ///
-    /// `amqps://` requires the feature `tls`. The heartbeat is 10 seconds, unless the URL has `?heartbeat=SECONDS`.
+    /// `amqps://` requires the `tls` feature. The heartbeat is 10 seconds, unless the URL has `?heartbeat=SECONDS`.
     ///
     /// # Errors
     ///
@@ -48,7 +49,7 @@ impl Endpoint {
         })
     }
 
-    /// Adds another node of the same cluster, which is used if the others do not answer.
+    /// Adds another node of the same cluster, which is used if the other nodes do not respond.
     ///
     /// # Errors
     ///
@@ -78,16 +79,17 @@ impl Endpoint {
         self.preferred.load(Ordering::Relaxed)
     }
 
-    /// Stops preferring the node at this position. One that is cut off from its cluster may still accept connections.
+    /// Makes new connections start with the node after `node`. Call this when requests fail, because a node that is
+    /// partitioned from its cluster may still accept connections.
     pub(crate) fn skip_node(&self, node: usize) {
         let next = (node + 1) % self.nodes.len();
-        // Change nothing if a clone has moved on already.
+        // Do nothing if another task has already switched to a different node.
         let _ = self
             .preferred
             .compare_exchange(node, next, Ordering::Relaxed, Ordering::Relaxed);
     }
 
-    /// Tries each node once. Operators see `name` in the server's list of connections.
+    /// Connects to the first reachable node, trying each node once. `name` appears in the server's connection list.
     pub(crate) async fn connect(&self, name: &str) -> Result<NodeConnection> {
         let first = self.preferred();
         let mut index = first;
@@ -111,7 +113,8 @@ impl Endpoint {
             let text = format!("cannot {action} with TLS; begin the URL with amqps://");
             return Err(Error::new(ErrorKind::InvalidInput, text));
         }
-        // The client's own recovery stays off, so a delivery tag means one message for the life of its channel.
+        // Leave lapin's automatic recovery off, so that a delivery tag refers to the same message for a channel's
+        // lifetime.
         let properties = ConnectionProperties::default().with_connection_name(name.into());
         let tls = self.tls.clone().unwrap_or_default();
         let observed = Arc::default();
@@ -141,7 +144,8 @@ impl fmt::Debug for Endpoint {
 }
 
 fn parse(url: &str) -> Result<AMQPUri> {
-    // The other URLs would become part of the virtual host, which `Debug` and errors show, along with their passwords.
+    // Reject a list of URLs. The parser would treat the later URLs as part of the virtual host, which would leak their
+    // passwords through `Debug` output and error messages.
     if is_list(url) {
         let text = "the URL of RabbitMQ is a list of URLs; pass the first to `Endpoint::new`, and each other to \
                     `Endpoint::or`";
@@ -152,26 +156,28 @@ fn parse(url: &str) -> Result<AMQPUri> {
         Error::new(ErrorKind::InvalidInput, text).with_source(cause)
     })?;
     node.query.heartbeat.get_or_insert(HEARTBEAT_SECONDS);
-    // Like most clients, take a trailing slash for the default virtual host.
+    // Like most AMQP clients, treat a bare trailing slash as the default virtual host.
     if node.vhost.is_empty() {
         node.vhost = "/".into();
     }
     Ok(node)
 }
 
-/// A separator alone does not make a list, because passwords and virtual hosts can contain `,` and `;`.
+/// Returns whether `url` is a list of URLs. A `,` or `;` only counts as a separator if an AMQP scheme follows it,
+/// because passwords and virtual hosts can contain those characters.
 fn is_list(url: &str) -> bool {
     let url = url.to_ascii_lowercase();
     let mut after_separators = url.split([',', ';']).skip(1).map(str::trim_start);
     after_separators.any(|rest| rest.starts_with("amqp://") || rest.starts_with("amqps://"))
 }
 
-/// A connection that closes when it is dropped. The client would keep it open for its channels and consumers.
+/// A connection to one node, which closes when dropped. A plain lapin connection stays open for as long as any of its
+/// channels or consumers exist.
 #[derive(Debug)]
 pub(crate) struct NodeConnection {
     connection: Connection,
     pub(crate) observed: Arc<Observed>,
-    /// The position of its node in the endpoint.
+    /// The index of the connected node in the [`Endpoint`].
     pub(crate) node: usize,
 }
 
@@ -185,7 +191,7 @@ impl NodeConnection {
         channel.map_err(|error| cannot("open a channel", error))
     }
 
-    /// Waits until the connection has ended, in whatever way.
+    /// Closes the connection and waits until it has ended. Errors are ignored.
     pub(crate) async fn close(&self) {
         let _ = self.connection.close(REPLY_SUCCESS, "OK".into()).await;
     }
@@ -193,7 +199,7 @@ impl NodeConnection {
 
 impl Drop for NodeConnection {
     fn drop(&mut self) {
-        // The first poll passes the request to the client's own task.
+        // Polling once is enough: the first poll hands the close request to lapin's background task.
         self.close().now_or_never();
     }
 }

@@ -1,4 +1,4 @@
-//! Connects to a node, and reads what it sends before the client does.
+//! Opens connections to RabbitMQ, and filters incoming frames before lapin parses them.
 
 pub(crate) mod endpoint;
 pub(crate) mod wire;

@@ -1,4 +1,4 @@
-//! Converts deliveries.
+//! Converts AMQP deliveries to inbox messages.
 
 use std::fmt::Write;
 use std::sync::LazyLock;
@@ -12,17 +12,19 @@ use super::receipt::Receipt;
 use crate::message::properties::{EXCHANGE_HEADER, MESSAGE_ID_HEADER, delivery_count, to_headers};
 use crate::settings::queue::Kind;
 
-/// Converts a delivery. Without `ids`, its id is the property `message_id`.
+/// Converts a delivery to a fetched message. If `ids` is `None`, the message id comes from the `message_id` property.
 pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Option<&IdSource>) -> Fetched<Receipt> {
     static PROPERTY: LazyLock<IdSource> = LazyLock::new(|| IdSource::header(MESSAGE_ID_HEADER));
 
     let mut message = content(&receipt);
-    // A message without an id gets one from its origin. A hash of the content would drop the second of two equal ones.
+    // If the message has no id, one is derived from this origin (subscription and delivery tag). A content hash would
+    // not work, because two distinct messages with the same content would count as duplicates.
     message.origin = origin(subscription, receipt.tag());
     let mut fetched = ids.unwrap_or(&PROPERTY).identify(message, receipt);
 
     if ids.is_none() && fetched.invalid.is_some() && fetched.message.headers.get_bytes(MESSAGE_ID_HEADER).is_none() {
-        // The consumer knows a stored message without an id by the words "nothing links this message to a copy".
+        // Do not reword "nothing links this message to a copy". The consumer matches that phrase in the stored error to
+        // recognize messages that had no id.
         let text = format!(
             "the message has no property message_id; read the id from a header or from a field of the payload with \
              `RabbitMq::ids`, as \"Producers\" in the guide shows, or let the producer set the property; {}; \
@@ -40,12 +42,14 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
     }
     let delivery = &fetched.receipt.delivery;
     if delivery.redelivered {
-        // In a first delivery and in other queues, the count is whatever the producer wrote.
+        // Trust `x-delivery-count` only on a redelivery from a quorum queue. In all other cases RabbitMQ does not set
+        // the header, so any value came from the producer.
         let earlier = delivery_count(&delivery.properties).filter(|_| kind == Kind::Quorum);
         fetched.deliveries = earlier.unwrap_or(1).saturating_add(1);
         fetched.is_suspect = earlier.is_none();
         if let Some(cause) = fetched.invalid.take_if(|_| !has_id) {
-            // Flag this dead letter, because retrying both copies would repeat the effect.
+            // Without an id, we cannot tell whether an earlier delivery of this message was already dead-lettered. Flag
+            // this dead letter, because retrying both would apply the effect twice.
             let duplicate = Error::new(cause.kind(), "this redelivery may be a copy of another dead letter");
             fetched.invalid = Some(duplicate.with_source(cause).with_possible_effects());
         }
@@ -54,7 +58,8 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
     fetched
 }
 
-/// Copies the message. The receipt keeps the original, because a nack repeats it from memory.
+/// Copies the delivery's content into a [`Message`]. The receipt keeps the original, so that a nack can redeliver it
+/// from memory.
 fn content(receipt: &Receipt) -> Message {
     let delivery = &receipt.delivery;
     let unreadable = receipt.unreadable.as_deref();
@@ -74,7 +79,7 @@ fn content(receipt: &Receipt) -> Message {
     message
 }
 
-/// Allocates once, whereas `format!` would grow the text.
+/// Formats `SUBSCRIPTION/TAG` with a single allocation. `format!` would reallocate as the string grows.
 fn origin(subscription: &str, tag: DeliveryTag) -> String {
     const MAX_DIGITS: usize = 20;
     let mut origin = String::with_capacity(subscription.len() + 1 + MAX_DIGITS);

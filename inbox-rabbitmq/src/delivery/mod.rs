@@ -1,4 +1,4 @@
-//! Keeps each delivery until its ack, and sends the acks.
+//! Tracks deliveries until they are acked, and sends the acks.
 
 pub(crate) mod convert;
 pub(crate) mod receipt;

@@ -17,27 +17,31 @@ use super::tags::Tags;
 use crate::error::{cannot, unavailable};
 use crate::message::withheld::Unreadable;
 
-/// If a batch overtakes an earlier one, each of its messages needs an ack, which a quorum queue writes to its log. So
-/// more than this many wait until one ack covers them all, but not longer than [`ACK_DELAY`].
+/// The maximum number of individual acks that we send without delay.
+///
+/// When a batch finishes before an earlier one, a cumulative ack is not possible yet, so each message needs its own
+/// ack, which a quorum queue writes to its log. Above this many, we wait up to [`ACK_DELAY`] for the earlier batch, so
+/// that one cumulative ack can cover both.
 const MAX_SINGLE_ACKS: usize = 32;
 const ACK_DELAY: Duration = Duration::from_millis(50);
 
-/// Used instead of longer delays, which cannot be added to the current time.
+/// The cap on nack delays, which prevents an overflow when a delay is added to the current time.
 const YEAR: Duration = Duration::from_hours(365 * 24);
 
 /// Identifies a delivery when it is acknowledged.
 #[derive(Clone)]
 pub struct Receipt {
-    /// A receipt reaches only its own channel. On another one, its tag would acknowledge a different message.
+    /// The channel that received the delivery. Delivery tags are per channel, so using this tag on another channel
+    /// would ack a different message.
     owner: Weak<Deliveries>,
     pub(crate) delivery: Arc<Delivery>,
     pub(crate) unreadable: Option<Arc<Unreadable>>,
-    /// How often the delivery was repeated from memory.
+    /// How many times the delivery has been nacked and redelivered from memory.
     pub(crate) nacks: u32,
 }
 
 impl Receipt {
-    /// Fails if the channel has ended.
+    /// Returns the state of the channel that received this delivery. Fails if that channel has closed.
     pub(crate) fn owner(&self) -> Result<Arc<Deliveries>> {
         let owner = self.owner.upgrade().filter(|owner| owner.is_connected());
         owner.ok_or_else(|| unavailable("the channel of this delivery has ended, so RabbitMQ redelivers the message"))
@@ -52,7 +56,7 @@ impl Receipt {
     }
 }
 
-/// Omits the message, because it may be secret.
+/// Omits the message, because it may contain sensitive data.
 impl fmt::Debug for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Receipt")
@@ -65,9 +69,10 @@ impl fmt::Debug for Receipt {
 pub(crate) struct Deliveries {
     channel: Channel,
     tags: Mutex<Tags>,
-    /// Open deliveries after a nack, by the time at which they are due.
+    /// Nacked deliveries that await redelivery from memory, ordered by due time.
     delayed: Mutex<BTreeMap<(Instant, DeliveryTag), Receipt>>,
-    /// Keeps acks in order. The server closes the channel if it gets a tag that an earlier ack has covered.
+    /// Serializes the sending of acks. The server closes the channel if it receives an ack for a tag that an earlier
+    /// cumulative ack already covered.
     sending: tokio::sync::Mutex<()>,
 }
 
@@ -85,11 +90,11 @@ impl Deliveries {
         self.channel.status().connected()
     }
 
-    /// **Every** delivery of the channel must pass through here, in order, before a fetch returns it. Otherwise, the
-    /// ack of a later one covers it.
+    /// Registers deliveries as in progress. **Every** delivery on the channel must be registered, in order, before a
+    /// fetch returns it. Otherwise, a cumulative ack for a later delivery would ack it too.
     pub(crate) fn open<'a>(&self, receipts: impl Iterator<Item = &'a Receipt>) {
         let mut tags = self.tags.lock();
-        // A repeated delivery was opened before, and may be acknowledged by now.
+        // Skip redeliveries from memory. They were registered the first time, and may have been acked since.
         for receipt in receipts.filter(|receipt| receipt.nacks == 0) {
             tags.open(receipt.tag());
         }
@@ -107,12 +112,13 @@ impl Deliveries {
     pub(crate) async fn ack(self: Arc<Self>, tags: Vec<DeliveryTag>) -> Result<()> {
         let last = self.tags.lock().finish(tags);
         self.send_acks(MAX_SINGLE_ACKS).await?;
-        // Waiting tags leave from the lowest up, so the last one stands for all.
+        // If any of these acks were deferred, flush them after a delay. Deferred acks are sent lowest tag first, so
+        // checking the highest tag is enough.
         if let Some(last) = last.filter(|last| self.tags.lock().is_ack_pending(*last)) {
             tokio::spawn(async move {
                 sleep(ACK_DELAY).await;
                 if self.tags.lock().is_ack_pending(last) {
-                    // The next fetch reports a broken channel.
+                    // Ignore errors, because the next fetch reports a broken channel.
                     let _ = self.flush().await;
                 }
             });
@@ -120,7 +126,7 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Sends the acks that wait.
+    /// Sends all deferred acks.
     pub(crate) async fn flush(&self) -> Result<()> {
         self.send_acks(usize::MAX).await
     }
@@ -136,7 +142,8 @@ impl Deliveries {
         sent.map(drop).map_err(|error| cannot("acknowledge a message", error))
     }
 
-    /// Repeats a delivery from memory. The server's own nack has no delay, and counts towards the delivery limit.
+    /// Schedules a redelivery from memory after `delay`. We avoid `basic.nack` because it supports no delay and counts
+    /// toward the queue's delivery limit.
     pub(crate) fn redeliver_after(&self, mut receipt: Receipt, delay: Duration) {
         receipt.nacks = receipt.nacks.saturating_add(1);
         let due = Instant::now() + delay.min(YEAR);

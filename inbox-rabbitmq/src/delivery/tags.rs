@@ -1,4 +1,4 @@
-//! [`Tags`]: finds the fewest acks for the finished deliveries of a channel.
+//! [`Tags`], which computes the fewest acks that cover a channel's finished deliveries.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -8,7 +8,8 @@ use lapin::types::DeliveryTag;
 
 pub(crate) type Ack = (DeliveryTag, BasicAckOptions);
 
-/// The tags that the server still waits for.
+/// A channel's unacked delivery tags. A tag is `open` while its message is being processed, and then `finished` until
+/// its ack is sent.
 #[derive(Debug, Default)]
 pub(crate) struct Tags {
     open: BTreeSet<DeliveryTag>,
@@ -24,25 +25,28 @@ impl Tags {
         self.open.contains(&tag)
     }
 
-    /// Ignores tags that are not open, because a second ack would close the channel. Returns the highest of the others.
+    /// Marks `tags` as finished, and returns the highest tag that was open. Tags that are not open are ignored, because
+    /// acking a tag twice would close the channel.
     pub(crate) fn finish(&mut self, tags: impl IntoIterator<Item = DeliveryTag>) -> Option<DeliveryTag> {
         let mut tags: Vec<_> = tags.into_iter().filter(|tag| self.open.remove(tag)).collect();
         let last = *tags.iter().max()?;
         if self.open.first().is_none_or(|first| last < *first) {
-            // Keep only the last tag, because its ack covers the others.
+            // No earlier delivery is still open, so a cumulative ack of the highest tag covers all the others.
             tags.retain(|tag| *tag == last);
         }
         self.finished.extend(tags);
         Some(last)
     }
 
-    /// Returns whether a tag is finished, and has no ack yet.
+    /// Returns whether `tag` is finished but its ack has not been sent yet.
     pub(crate) fn is_ack_pending(&self, tag: DeliveryTag) -> bool {
         self.finished.contains(&tag)
     }
 
-    /// Returns one ack for all finished tags before the first open one. The others need one each, and stay here if they
-    /// are more than `max_single`.
+    /// Removes and returns the acks to send now.
+    ///
+    /// One cumulative ack covers all finished tags below the lowest open tag. Each finished tag above it needs an
+    /// individual ack. If there are more than `max_single` of those, they are all deferred.
     pub(crate) fn take_acks(&mut self, max_single: usize) -> Vec<Ack> {
         let after = self.open.first().map(|first| self.finished.split_off(first));
         let before = mem::replace(&mut self.finished, after.unwrap_or_default());

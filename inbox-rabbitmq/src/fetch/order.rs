@@ -1,10 +1,11 @@
-//! Lets one ordered consumer at a time subscribe to a queue.
+//! Ensures that only one ordered consumer at a time subscribes to a queue.
 //!
-//! A queue with one consumer keeps its order, because it first delivers the messages of a lost connection.
-//! [`ReorderDetector`] detects the exceptions.
+//! A queue with a single consumer preserves order, because it redelivers a lost connection's messages before any newer
+//! ones. [`ReorderDetector`] detects the exceptions.
 //!
-//! Quorum queues ignore a request for an exclusive consumer, and `x-single-active-consumer` can neither be read from a
-//! queue nor added to it. So the lock is an empty exclusive queue, which the server deletes with its connection.
+//! RabbitMQ's built-in mechanisms are not usable here: quorum queues ignore the exclusive consumer flag, and
+//! `x-single-active-consumer` can neither be read from an existing queue nor added to it. Instead, the lock is an empty
+//! exclusive queue, which the server deletes when the holder's connection closes.
 
 use std::mem;
 use std::time::Duration;
@@ -21,22 +22,23 @@ use crate::error::{RESOURCE_LOCKED, cannot, reply_code, short_string, unavailabl
 use crate::message::properties::delivery_count;
 use crate::settings::queue::{Kind, Queue};
 
-/// How long the new holder of the lock waits for the previous one's subscription to end.
+/// After acquiring the lock, we poll up to this many times for the previous holder's subscription to end.
 const MAX_HANDOVER_POLLS: usize = 50;
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long another connection may hold the lock without subscribing before we report an outage.
 const IDLE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The highest priority that is normal for a quorum queue with two of them.
+/// The highest message priority that a quorum queue with two priority levels treats as normal rather than high.
 const NORMAL_PRIORITY: u8 = 4;
 
-/// Finds the deliveries of a subscription at which the order may have broken.
+/// Detects deliveries that may have arrived out of order. There are two causes.
 ///
-/// A quorum queue puts returned messages behind those that were returned before. So a consumer whose prefetch takes
-/// only some of these, and that returns them again, moves them to the back. The counts show that: as long as the order
-/// holds, no message was delivered more often than one before it.
+/// A quorum queue puts requeued messages behind those that were requeued earlier. If a consumer prefetches only some of
+/// the requeued messages and then requeues them again, they move behind the rest. Delivery counts reveal this: while
+/// the order is intact, no message has a higher count than a message delivered before it.
 ///
-/// A queue with priorities shows nothing. But it keeps the order within one priority, so between two messages that have
-/// changed places, the priority of the deliveries changes.
+/// Priorities reorder messages without leaving any trace. However, order is preserved within each priority, so the
+/// priority must change somewhere between two swapped messages. We flag every such change.
 #[derive(Debug)]
 pub(crate) struct ReorderDetector {
     queue: String,
@@ -47,12 +49,12 @@ pub(crate) struct ReorderDetector {
     has_warned: bool,
 }
 
-/// The priorities that a queue may tell apart.
+/// The priority levels that a queue may distinguish.
 #[derive(Debug, Clone, Copy)]
 enum Priorities {
     None,
     Two,
-    /// Has the priority of a message without one.
+    /// Every priority is its own level. Holds the default for messages that have no priority.
     Many(u8),
 }
 
@@ -88,7 +90,7 @@ impl ReorderDetector {
         }
     }
 
-    /// Call this for each delivery from the server, in order.
+    /// Returns whether `delivery` may be out of order. Must be called for every delivery from the server, in order.
     pub(crate) fn is_out_of_order(&mut self, delivery: &Delivery) -> bool {
         let was_moved_back = self.was_moved_back(delivery);
         let changes_priority = self.changes_priority(delivery);
@@ -112,7 +114,7 @@ impl ReorderDetector {
         let count = match self.kind {
             _ if !delivery.redelivered => 0,
             Kind::Classic => 1,
-            // If a producer wrote the count, the worst result is a needless report.
+            // A producer could have set the count header itself, but at worst that causes a false out-of-order report.
             Kind::Quorum | Kind::Unknown => delivery_count(&delivery.properties).unwrap_or(1),
         };
         self.lowest_count = self.lowest_count.min(count);
@@ -120,20 +122,23 @@ impl ReorderDetector {
     }
 }
 
-/// Who may subscribe.
+/// Whether this consumer may subscribe to the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum QueueAccess {
     Granted,
     HeldByOther,
-    /// Another connection has the lock, but the queue has no consumer. That lasts only a moment, unless the connection
-    /// is that of a node which is down.
+    /// Another connection holds the lock, but the queue has no consumer. This normally lasts only a moment, unless the
+    /// lock belongs to a connection on a node that is down.
     LockIdle,
 }
 
-/// Finds out who may subscribe now. If another connection has the lock, the server logs that and closes the channel. So
-/// it asks for the lock of a queue with a consumer only if `verify_holder` that this consumer has it.
+/// Tries to become the queue's only consumer by acquiring its lock.
 ///
-/// Fails if the consumer does not have the lock. That may be another application, so subscribing could break the order.
+/// A failed lock attempt is costly, because the server logs it and closes our channel. If the queue already has a
+/// consumer, we therefore assume that it holds the lock, and try the lock only if `verify_holder` is set.
+///
+/// Fails if we get the lock but the queue still has a consumer. That consumer may be another application, so
+/// subscribing alongside it could break the order.
 pub(crate) async fn try_acquire_queue(channel: &Channel, queue: &Queue, verify_holder: bool) -> Result<QueueAccess> {
     let had_no_consumer = has_no_consumer(channel, queue).await?;
     if !((verify_holder || had_no_consumer) && try_lock(channel, queue).await?) {
@@ -143,7 +148,7 @@ pub(crate) async fn try_acquire_queue(channel: &Channel, queue: &Queue, verify_h
             QueueAccess::HeldByOther
         });
     }
-    // The queue must have taken back the messages of the lock's previous holder.
+    // Wait for the previous lock holder's subscription to end, so that its messages are requeued before we subscribe.
     for _ in 0..MAX_HANDOVER_POLLS {
         if has_no_consumer(channel, queue).await? {
             return Ok(QueueAccess::Granted);
@@ -157,14 +162,15 @@ pub(crate) async fn try_acquire_queue(channel: &Channel, queue: &Queue, verify_h
     )))
 }
 
-/// Notices a lock whose holder does not subscribe.
+/// Detects a connection that holds the queue's lock but never subscribes.
 #[derive(Debug, Default)]
 pub(crate) struct IdleLockDetector {
     idle_since: Option<Instant>,
 }
 
 impl IdleLockDetector {
-    /// Fails once the turn has been unused for longer than a handover takes.
+    /// Records the result of a lock attempt. Fails once the lock has been held without a consumer for longer than
+    /// [`IDLE_LOCK_TIMEOUT`].
     pub(crate) fn observe(&mut self, access: QueueAccess, queue: &Queue) -> Result<()> {
         self.idle_since = (access == QueueAccess::LockIdle).then(|| self.idle_since.unwrap_or_else(Instant::now));
         if self.idle_since.is_some_and(|since| since.elapsed() > IDLE_LOCK_TIMEOUT) {

@@ -25,20 +25,23 @@ use crate::settings::queue::{Kind, Queue};
 /// How long a fetch waits for its first message.
 const FETCH_WAIT: Duration = Duration::from_millis(100);
 
-/// The server pushes messages one by one. While more keep coming, a fetch pauses this often, so that batches fill up.
+/// The server pushes messages one at a time. To fill its batch, a fetch sleeps for [`LINGER`] up to this many times
+/// while messages keep arriving.
 const MAX_LINGER_ROUNDS: usize = 5;
 const LINGER: Duration = Duration::from_millis(1);
 
-/// So many messages at once mean a backlog. A pause without messages then only means that the server is busy.
+/// Once a fetch has this many messages, we assume that the queue has a backlog. The fetch then keeps waiting even if
+/// nothing arrived during a [`LINGER`] interval, because the server is probably just busy.
 const BACKLOG_THRESHOLD: usize = 32;
 
-/// How often to look whether the server has ended the subscription.
+/// How often to check whether the server has cancelled the subscription or closed its channel.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a standby believes a count of consumers that may be wrong. Each check replaces its connection.
+/// How long a standby trusts a consumer count that may be stale before it tries the lock again. A failed attempt forces
+/// a reconnect, so the interval is long.
 const CONSUMER_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A connection that has declared the queue, and gets no messages yet.
+/// A connection that has declared the queue but has not subscribed yet.
 #[derive(Debug)]
 pub(crate) struct Standby {
     conn: NodeConnection,
@@ -58,7 +61,8 @@ impl Standby {
         })
     }
 
-    /// Returns whether it is time to make sure that the consumer which the queue counts still exists.
+    /// Returns whether it is time to verify that the queue's reported consumer still exists. Before RabbitMQ 4, a
+    /// quorum queue can keep counting a consumer whose node is down.
     pub(crate) fn should_verify_consumer(&self, queue: &Queue) -> bool {
         let version = self.conn.observed.version();
         let may_miscount = queue.kind != Kind::Classic && version < Some(Version::COUNTS_LIVE_CONSUMERS);
@@ -67,7 +71,7 @@ impl Standby {
 
     pub(crate) async fn subscribe(self, queue: &Queue, prefetch: u16, is_ordered: bool) -> Result<Subscription> {
         let failed = |error| cannot(&format!("subscribe to the queue {}", queue.name), error);
-        // Quorum queues refuse a global limit.
+        // Set the prefetch per consumer, because quorum queues reject a global prefetch limit.
         let limit = self.channel.basic_qos(prefetch, BasicQosOptions { global: false });
         limit.await.map_err(failed)?;
         let consume = self.channel.basic_consume(
@@ -98,33 +102,36 @@ impl Standby {
     }
 }
 
-/// Frees the lock of an ordered consumer when the server closes its channel or cancels it. Without its database, the
-/// consumer makes no fetch that would.
+/// Closes an ordered consumer's connection, which releases its lock, once the server closes the channel or cancels the
+/// subscription.
+///
+/// A fetch would normally detect this, but the consumer does not fetch during a database outage.
 async fn close_with_subscription(conn: Weak<NodeConnection>, channel: ChannelStatus) {
     while channel.connected() && conn.upgrade().is_some_and(|conn| !conn.observed.is_cancelled()) {
         sleep(CANCEL_POLL_INTERVAL).await;
     }
-    // Lets the server's reason reach the stream first.
+    // Wait before closing, so that the server's error reaches the delivery stream first and the next fetch reports it.
     sleep(CANCEL_POLL_INTERVAL).await;
     if let Some(conn) = conn.upgrade() {
         conn.close().await;
     }
 }
 
-/// A connection that gets messages. When it is dropped, the server takes back all that are not acknowledged.
+/// A connection that is subscribed to the queue. Dropping it makes the server requeue all unacked messages.
 #[derive(Debug)]
 pub(crate) struct Subscription {
     conn: Arc<NodeConnection>,
     channel: Channel,
     stream: lapin::Consumer,
     deliveries: Arc<Deliveries>,
-    /// Unique among all subscriptions, because each counts its delivery tags from 1.
+    /// A globally unique name. Combined with a delivery tag, it identifies a delivery; tags alone restart at 1 for each
+    /// subscription.
     name: String,
     kind: Kind,
-    /// Only for an ordered consumer.
+    /// `None` unless the consumer is ordered.
     reorder_detector: Option<ReorderDetector>,
     losses: LossWarnings,
-    /// Messages that no fetch has returned yet.
+    /// Messages that were received but not yet returned by a fetch.
     ready: Vec<Fetched<Receipt>>,
 }
 
@@ -133,7 +140,7 @@ impl Subscription {
         self.deliveries.is_connected()
     }
 
-    /// Drop the subscription after an error. Cancel safe.
+    /// Returns the next batch, which may be empty. Cancel safe. After an error, the caller must drop the subscription.
     pub(crate) async fn fetch(&mut self, limit: FetchLimit, ids: Option<&IdSource>) -> Result<Vec<Fetched<Receipt>>> {
         while self.ready.len() < limit.messages
             && let Some(receipt) = self.deliveries.take_due()
@@ -154,7 +161,8 @@ impl Subscription {
             self.receive_arrived(limit.messages, ids)?;
         }
         if !self.deliveries.is_connected() {
-            // The server has taken back the messages of a closed channel. The reason follows them in the stream.
+            // The channel has closed, so the server has requeued our buffered messages. Drain the stream to reach the
+            // error that follows them, and discard the buffer.
             self.receive_arrived(usize::MAX, ids)?;
             self.ready.clear();
         }
@@ -173,7 +181,7 @@ impl Subscription {
         self.ready.drain(..count).collect()
     }
 
-    /// Receives without waiting, until `limit` messages are ready.
+    /// Buffers the deliveries that have already arrived, until `ready` holds `limit` messages. Does not wait for more.
     fn receive_arrived(&mut self, limit: usize, ids: Option<&IdSource>) -> Result<()> {
         while self.ready.len() < limit
             && let Some(received) = self.receive(ids).now_or_never()
@@ -218,8 +226,8 @@ impl Subscription {
     pub(crate) async fn close(self) -> Result<()> {
         let failed = |error| cannot("end the subscription", error);
         self.deliveries.flush().await?;
-        // A channel holds acks back while its quorum queue is busy, and forgets them when it closes. This request waits
-        // for the queue.
+        // Cancel the subscription before closing the channel. The server's channel buffers acks while a quorum queue is
+        // busy, and drops them on close. `basic.cancel` waits for the queue, so the acks get through.
         let cancel = self
             .channel
             .basic_cancel(self.stream.tag(), BasicCancelOptions::default());

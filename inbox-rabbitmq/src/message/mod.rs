@@ -1,4 +1,4 @@
-//! How a message of the inbox looks in AMQP.
+//! The AMQP representation of inbox messages.
 
 pub(crate) mod properties;
 pub(crate) mod withheld;

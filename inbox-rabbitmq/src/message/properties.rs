@@ -1,4 +1,5 @@
-//! Converts between the properties of AMQP and [`Headers`], which every store keeps through a retry.
+//! Converts between AMQP properties and [`Headers`]. We expose properties as headers because every store preserves
+//! headers across retries.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -10,26 +11,25 @@ use serde_json::Value;
 
 use crate::error::short_string;
 
-/// The header in which a handler finds the property `message_id`.
+/// The header that holds the AMQP `message_id` property.
 pub const MESSAGE_ID_HEADER: &str = "Amqp-Message-Id";
 
-/// The header in which a handler finds the exchange that a message was published to. It is absent for the default
-/// exchange.
+/// The header that holds the name of the exchange that a message was published to. Absent for the default exchange.
 pub const EXCHANGE_HEADER: &str = "Amqp-Exchange";
 
 const USER_ID_HEADER: &str = "Amqp-User-Id";
 const TIMESTAMP_HEADER: &str = "Amqp-Timestamp";
 
-/// The number of earlier deliveries from a quorum queue.
+/// The header in which a quorum queue reports how many times it delivered the message before.
 const DELIVERY_COUNT_HEADER: &str = "x-delivery-count";
 
-/// The delivery mode in which a classic queue writes a message to disk.
+/// The `delivery_mode` value that makes a classic queue write the message to disk.
 pub(crate) const PERSISTENT: u8 = 2;
 
 type Get = fn(&BasicProperties) -> &Option<ShortString>;
 type Set = fn(BasicProperties, ShortString) -> BasicProperties;
 
-/// The properties that the application can both read and set.
+/// The string properties that the application can both read and set through headers: header name, getter and setter.
 const STRING_PROPERTIES: [(&str, Get, Set); 6] = [
     ("Amqp-App-Id", BasicProperties::app_id, BasicProperties::with_app_id),
     (
@@ -55,7 +55,8 @@ const STRING_PROPERTIES: [(&str, Get, Set); 6] = [
     ("Amqp-Type", BasicProperties::kind, BasicProperties::with_type),
 ];
 
-/// Headers with these names are dropped in both directions, so that none passes for what the server says.
+/// Returns whether `name` is reserved for an AMQP property or for server metadata. Ordinary headers with such a name
+/// are dropped when consuming and publishing, so that they cannot spoof those values.
 fn is_reserved(name: &str) -> bool {
     let others = [
         MESSAGE_ID_HEADER,
@@ -112,7 +113,8 @@ fn to_bytes(value: &AMQPValue) -> Cow<'_, [u8]> {
         AMQPValue::LongString(text) => text.as_bytes().into(),
         AMQPValue::ByteArray(bytes) => bytes.as_slice().into(),
         value => Cow::Owned(match to_json(value) {
-            // Not "null", which would be a valid id that all such messages share.
+            // Use an empty value rather than "null". If this header is the id source, "null" would be a valid id, and
+            // all messages with a void value would be duplicates of each other.
             Value::Null => Vec::new(),
             Value::String(text) => text.into(),
             json => json.to_string().into(),
@@ -134,7 +136,7 @@ fn to_json(value: &AMQPValue) -> Value {
         AMQPValue::Timestamp(seconds) => (*seconds).into(),
         AMQPValue::Float(number) => (*number).into(),
         AMQPValue::Double(number) => (*number).into(),
-        // The client reads it as unsigned, but producers write it with a sign.
+        // lapin decodes the decimal's value as unsigned, but producers encode it as signed.
         AMQPValue::DecimalValue(decimal) => format!("{}e-{}", decimal.value.cast_signed(), decimal.scale).into(),
         AMQPValue::ShortString(text) => text.as_str().into(),
         AMQPValue::LongString(text) => {
@@ -149,7 +151,7 @@ fn to_json(value: &AMQPValue) -> Value {
     }
 }
 
-/// Returns the header `Content-Type`, if a property can hold it.
+/// Returns the `Content-Type` header, if it is valid as an AMQP short string.
 fn content_type(headers: &Headers) -> Option<&str> {
     let (_, value) = headers
         .iter()
@@ -157,9 +159,10 @@ fn content_type(headers: &Headers) -> Option<&str> {
     str::from_utf8(value).ok().filter(|text| is_sendable_short_string(text))
 }
 
-/// Returns the properties with which a message is published.
+/// Builds the AMQP properties for publishing `message`.
 pub(crate) fn from_message(message: &Message) -> Result<BasicProperties> {
-    // The receiver's inbox derives the same id from both texts.
+    // If the original id does not fit in a short string, send its UUID instead. The receiving inbox derives the same
+    // message id from either form.
     let id = if is_sendable_short_string(&message.original_id) {
         message.original_id.clone()
     } else {
@@ -168,7 +171,8 @@ pub(crate) fn from_message(message: &Message) -> Result<BasicProperties> {
     let mut properties = BasicProperties::default()
         .with_message_id(id.into())
         .with_delivery_mode(PERSISTENT);
-    // Other clients choose their decoder by the property. The header `Amqp-Content-Type` replaces this value.
+    // Other AMQP clients pick their decoder from the `content_type` property, so fill it from `Content-Type`. An
+    // `Amqp-Content-Type` header overrides this value below.
     if let Some(content_type) = content_type(&message.headers) {
         properties = properties.with_content_type(content_type.into());
     }

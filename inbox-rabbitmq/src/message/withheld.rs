@@ -1,5 +1,5 @@
-//! Decodes the parts of a delivery that the [filter](crate::connection::wire) has kept from the client, as far as
-//! possible.
+//! Best-effort decoding of the parts of a delivery that the [frame filter](crate::connection::wire) withheld from
+//! lapin.
 
 use std::fmt::{self, Write};
 
@@ -12,18 +12,18 @@ use lapin::types::{AMQPValue, FieldTable};
 
 use super::properties::{MESSAGE_ID_HEADER, push_header};
 
-/// Has all properties as the server sent them, if even their lengths are wrong.
+/// The header that holds the raw property bytes, if they are too malformed to split into individual properties.
 const RAW_HEADER: &str = "Amqp-Raw-Properties";
 
 enum Field {
-    /// Has the name of its header.
+    /// A short string property, with the name of the header that represents it.
     Text(&'static str),
     Table,
-    /// Has its size.
+    /// A fixed-width number, with its size in bytes.
     Number(usize),
 }
 
-/// The properties in the order of their flags, from the highest bit down.
+/// The AMQP basic properties in wire order, which is the order of their flags from the highest bit down.
 const FIELDS: [Field; 14] = [
     Field::Text("Amqp-Content-Type"),
     Field::Text("Amqp-Content-Encoding"),
@@ -41,6 +41,7 @@ const FIELDS: [Field; 14] = [
     Field::Text("Amqp-Cluster-Id"),
 ];
 
+/// The raw parts of a delivery that the frame filter removed, because lapin might have failed to decode them.
 #[derive(Default)]
 pub(crate) struct Withheld {
     /// The exchange and the routing key.
@@ -48,14 +49,14 @@ pub(crate) struct Withheld {
     pub(crate) properties: Option<Vec<u8>>,
 }
 
-/// Omits the content, because it may be secret.
+/// Omits the content, because it may contain sensitive data.
 impl fmt::Debug for Withheld {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Withheld").finish_non_exhaustive()
     }
 }
 
-/// The parts of a message that do not fit the client's types.
+/// The parts of a delivery that lapin's types cannot represent, such as strings that are not UTF-8.
 #[derive(Default)]
 pub(crate) struct Unreadable {
     /// The exchange and the routing key, escaped.
@@ -64,7 +65,7 @@ pub(crate) struct Unreadable {
 }
 
 impl Withheld {
-    /// Puts back what is readable, and returns the rest.
+    /// Restores the decodable properties to `delivery`. Returns the undecodable parts, or `None` if there are none.
     pub(crate) fn restore(self, delivery: &mut Delivery) -> Option<Unreadable> {
         let mut unreadable = Unreadable {
             route: self.route.map(|route| route.map(|name| escaped(&name))),
@@ -96,15 +97,16 @@ impl Unreadable {
     }
 }
 
-/// Returns whether the client would decode the properties.
+/// Returns whether lapin can decode these encoded properties.
 pub(crate) fn is_readable(bytes: &[u8]) -> bool {
     skip_common_properties(bytes).is_some_and(<[u8]>::is_empty) || decode(bytes).is_some()
 }
 
-/// Skips the most common forms of readable properties, which is much cheaper than decoding them.
+/// A fast path for [`is_readable`] that validates the most common property encodings without decoding them. Returns the
+/// remaining bytes, or `None` if the input is invalid or needs the full decoder.
 fn skip_common_properties(bytes: &[u8]) -> Option<&[u8]> {
     let (flags, mut rest) = bytes.split_first_chunk()?;
-    // The two lowest bits belong to no property.
+    // The two lowest flag bits do not correspond to any property, so leave such input to the full decoder.
     let flags = Some(u16::from_be_bytes(*flags)).filter(|flags| flags.trailing_zeros() >= 2)?;
     for (field, _) in present_fields(flags) {
         match field {
@@ -127,19 +129,20 @@ fn skip_common_properties(bytes: &[u8]) -> Option<&[u8]> {
     Some(rest)
 }
 
-/// Returns the fields that `flags` announce, each with its flag.
+/// Returns the fields whose bits are set in `flags`, each with its bit.
 fn present_fields(flags: u16) -> impl Iterator<Item = (&'static Field, u16)> {
     let fields = FIELDS.iter().zip((0..16).rev().map(|bit| 1_u16 << bit));
     fields.filter(move |(_, flag)| flags & flag != 0)
 }
 
-/// Decodes properties exactly if the client would.
+/// Decodes properties. Succeeds if and only if lapin would accept them.
 fn decode(bytes: &[u8]) -> Option<BasicProperties> {
     let (rest, properties) = parse_properties(bytes).ok()?;
     rest.is_empty().then_some(properties)
 }
 
-/// Returns the readable properties, and the others as headers.
+/// Splits partly invalid properties into those that lapin can represent and the rest, which become raw headers. Returns
+/// `None` if the bytes cannot be split into fields.
 fn salvage(bytes: &[u8]) -> Option<(BasicProperties, Headers)> {
     let (&flags, mut rest) = bytes.split_first_chunk()?;
     let flags = u16::from_be_bytes(flags);
@@ -178,7 +181,7 @@ fn salvage_table(mut rest: &[u8], others: &mut Headers) -> Option<FieldTable> {
             rest = after;
             value
         } else {
-            // Only an array or a table can contain something unreadable.
+            // Only an array (`A`) or a table (`F`) can have undecodable contents. Keep those as raw bytes.
             rest.split_off_first().filter(|kind| b"AF".contains(kind))?;
             AMQPValue::ByteArray(take_long_string(&mut rest)?.into())
         };
@@ -191,19 +194,20 @@ fn salvage_table(mut rest: &[u8], others: &mut Headers) -> Option<FieldTable> {
     Some(table)
 }
 
-/// Takes bytes that follow their length in one byte.
+/// Splits an AMQP short string (a one-byte length, then the data) off the front of `rest`.
 pub(crate) fn take_short_string<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
     let length = *rest.split_off_first()?;
     rest.split_off(..usize::from(length))
 }
 
-/// Takes bytes that follow their length in four bytes.
+/// Splits an AMQP long string (a four-byte length, then the data) off the front of `rest`.
 fn take_long_string<'b>(rest: &mut &'b [u8]) -> Option<&'b [u8]> {
     let length = u32::from_be_bytes(rest.split_off(..4)?.try_into().ok()?);
     rest.split_off(..length as usize)
 }
 
-/// Writes bytes that are not UTF-8 like `\xff`. A replacement character would make different names equal.
+/// Converts bytes to a string, escaping invalid UTF-8 as in `\xff`. Lossy conversion to U+FFFD would make distinct
+/// names collide.
 fn escaped(bytes: &[u8]) -> String {
     let mut text = String::new();
     for chunk in bytes.utf8_chunks() {

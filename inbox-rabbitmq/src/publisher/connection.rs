@@ -1,4 +1,4 @@
-//! [`LazyConnection`]: a connection of the publisher, which is replaced when necessary.
+//! [`LazyConnection`], a publisher connection that opens on first use and reconnects when necessary.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ enum State {
 }
 
 impl LazyConnection {
-    /// Connects if necessary. Calls that wait for the same attempt share its result.
+    /// Returns the current sender, and connects first if necessary. Concurrent callers share the result of a single
+    /// connection attempt, including its error.
     pub(super) async fn sender(&self, connect: impl Future<Output = Result<Sender>>) -> Result<Arc<Sender>> {
         let requested_at = Instant::now();
         let mut state = self.0.lock().await;
@@ -31,7 +32,7 @@ impl LazyConnection {
             _ => {}
         }
         let connected = connect.await.map(Arc::new).map_err(|error| match error.kind() {
-            // A wrong setting must not turn messages into dead letters.
+            // Report a configuration error as an outage, because `InvalidInput` would dead-letter the messages.
             ErrorKind::InvalidInput => unavailable("the publisher's settings are invalid").with_source(error),
             _ => error,
         });

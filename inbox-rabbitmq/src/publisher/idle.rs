@@ -1,5 +1,5 @@
-//! [`IdleChannels`]: keeps channels for their next use. A burst with many subjects opens hundreds, which should not
-//! stay.
+//! [`IdleChannels`], a pool of reusable publisher channels. Idle channels expire, because a burst of messages with many
+//! different subjects can open hundreds of them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,10 +7,10 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// An unused channel is dropped after one to two times this.
+/// The idle timeout, and also the interval between sweeps. A channel is dropped after one to two such intervals.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The channels with the times of their last use, oldest first.
+/// Idle channels, each with the time it was last used, oldest first.
 #[derive(Debug)]
 pub(super) struct IdleChannels<C>(Arc<Mutex<Vec<(C, Instant)>>>);
 
@@ -36,7 +36,8 @@ impl<C: Send + 'static> IdleChannels<C> {
         self.0.lock().pop().map(|(channel, _)| channel)
     }
 
-    /// Keeps the newest, so that a rare message does not wait for a channel.
+    /// Drops expired channels, except the most recently used, so that an infrequent message need not wait for a new
+    /// one.
     fn drop_unused(&self) {
         let mut channels = self.0.lock();
         let newest = channels.pop();

@@ -18,43 +18,45 @@ use self::sender::Sender;
 use crate::connection::endpoint::Endpoint;
 use crate::error::timed_out;
 
-/// The time limit for one call of `publish`.
+/// The timeout for one `publish` call.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(14);
 
-/// How long a subject stays on the second connection after it has got no answer.
+/// How long a subject is published on the secondary connection after a publish to it timed out.
 const QUARANTINE_DURATION: Duration = Duration::from_mins(10);
 
-/// Publishes the messages of an outbox to RabbitMQ, and reconnects when necessary.
+/// Publishes outbox messages to RabbitMQ, and reconnects when necessary.
 ///
-/// Messages are persistent. The subject is the routing key, and the id is the property `message_id`. An id of more than
-/// 255 bytes is sent as its UUID. The [headers for properties](crate#messages) set these, except for the id, the user
-/// and the timestamp. Without `Amqp-Content-Type`, the header `Content-Type` also sets the property `content_type`.
+/// Messages are persistent. The subject becomes the routing key, and the id becomes the `message_id` property. An id
+/// longer than 255 bytes is sent as its UUID. The [`Amqp-*` headers](crate#messages) set the corresponding properties,
+/// except for the message id, user id and timestamp. If `Amqp-Content-Type` is absent, the `Content-Type` header also
+/// sets the `content_type` property.
 ///
-/// A message that no queue is bound for, or that is too large, becomes a dead letter. If the exchange or a permission
-/// is missing, or a queue is full and rejects messages, they wait in the outbox.
+/// A message that is unroutable (no queue is bound for it) or too large becomes a dead letter. If the exchange or a
+/// permission is missing, or a full queue rejects messages, the messages wait in the outbox.
 ///
-/// A queue that does not answer delays only its own subjects. Each call has a channel to itself, and a subject that has
-/// got no answer for 14 seconds uses a second connection for the next ten minutes.
+/// An unresponsive queue delays only its own subjects. Each call uses its own channel, and a subject whose publish is
+/// not confirmed within 14 seconds moves to a second connection for the next ten minutes.
 ///
-/// **A cluster of RabbitMQ 3.10 or earlier skips a classic queue whose node is down.** It confirms a message that has
-/// reached another queue, and otherwise says that no queue is bound. So with these versions, the publisher logs a
-/// warning, and a message without a queue waits in the outbox, unless you call [`single_node`](Self::single_node).
+/// **A cluster running RabbitMQ 3.10 or earlier skips a classic queue whose node is down.** It confirms the message if
+/// any other queue received it, and otherwise returns the message as unroutable. With these versions, the publisher
+/// therefore logs a warning, and keeps unroutable messages in the outbox instead of dead-lettering them, unless you
+/// call [`single_node`](Self::single_node).
 #[derive(Debug)]
 pub struct RabbitMqPublisher {
     endpoint: Endpoint,
     exchange: String,
     is_single_node: bool,
     main: LazyConnection,
-    /// The connection for the `quarantined`. It tries one node after the other, while the main connection continues to
-    /// work.
+    /// The connection for quarantined subjects. It moves to the next node after each timeout, without disrupting the
+    /// traffic on `main`.
     secondary: LazyConnection,
-    /// The subjects that have got no answer, with the last time of that.
+    /// The subjects whose publishes timed out, each with the time of its latest timeout.
     quarantined: Mutex<HashMap<String, Instant>>,
 }
 
 impl RabbitMqPublisher {
-    /// Creates a publisher for the default exchange, where the subject of a message is the name of its queue. It
-    /// connects when it has something to publish.
+    /// Creates a publisher for the default exchange, which routes each message to the queue named by its subject. The
+    /// publisher connects on first use.
     pub fn new(endpoint: Endpoint) -> Self {
         Self {
             endpoint,
@@ -73,8 +75,8 @@ impl RabbitMqPublisher {
         self
     }
 
-    /// Declares that the server is not part of a cluster, which a client cannot see. RabbitMQ 3.10 and earlier are then
-    /// treated like later versions: a message that no queue is bound for becomes a dead letter.
+    /// Declares that the server is not part of a cluster, which a client cannot detect. RabbitMQ 3.10 and earlier are
+    /// then treated like later versions: an unroutable message becomes a dead letter.
     #[must_use]
     pub const fn single_node(mut self) -> Self {
         self.is_single_node = true;
@@ -94,14 +96,15 @@ impl RabbitMqPublisher {
         quarantined.extend(messages.iter().map(|message| (message.subject.clone(), now)));
     }
 
-    /// Appends results in the order of the messages. An error applies to all messages that have no result yet.
+    /// Publishes `messages`, and appends one result per message to `results`, in order. A returned error applies to all
+    /// messages that have no result yet.
     async fn publish_into(&self, results: &mut Vec<Result<()>>, messages: &[&Message]) -> Result<()> {
         let deadline = Instant::now() + PUBLISH_TIMEOUT;
         let mut size = messages.len();
         let is_quarantined = self.any_quarantined(messages);
         let connection = if is_quarantined { &self.secondary } else { &self.main };
         while let rest @ [_, ..] = &messages[results.len()..] {
-            // Boxed at its first poll, because it is large and rarely needed.
+            // The connect future is large and rarely needed, so box it, and allocate only if it is actually polled.
             let connect =
                 async { Box::pin(Sender::connect(&self.endpoint, &self.exchange, self.is_single_node)).await };
             let sender = timeout_at(deadline, connection.sender(connect))
@@ -109,7 +112,8 @@ impl RabbitMqPublisher {
                 .map_err(|_| timed_out())??;
             let completed_batches = sender.completed_batches();
             let Ok(sent) = timeout_at(deadline, sender.send(&rest[..size])).await else {
-                // An alarm blocks the whole cluster, so it is no reason to suspect these subjects or this node.
+                // A memory or disk alarm blocks publishers across the whole cluster. In that case, the timeout is no
+                // reason to quarantine these subjects or to switch nodes.
                 if !sender.is_blocked() {
                     self.quarantine(&rest[..size]);
                     self.endpoint.skip_node(sender.node());
@@ -125,7 +129,8 @@ impl RabbitMqPublisher {
                     return Err(error);
                 }
                 Err(error) if size == 1 => results.push(Err(error)),
-                // The server has closed the channel because of one message, and does not say which.
+                // The server closed the channel because of one message, without saying which. Send the remaining
+                // messages one at a time to isolate it.
                 Err(_) => size = 1,
             }
         }

@@ -1,4 +1,4 @@
-//! [`Sender`]: publishes batches on one connection, and reads the confirmations.
+//! [`Sender`], which publishes batches on one connection and collects the publisher confirms.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,14 +16,14 @@ use crate::connection::wire::version::Version;
 use crate::error::{cannot, reply_code, short_string, unavailable};
 use crate::message::properties;
 
-/// The most bytes that AMQP adds to the name and the value of a header.
+/// The maximum number of bytes that AMQP encoding adds to a header's name and value.
 const HEADER_OVERHEAD: usize = 11;
 
-/// The bytes of a frame that are left for the id, and for headers that the server adds.
+/// The number of bytes reserved in the header frame for the message id and for headers that the server adds.
 const FRAME_RESERVE: usize = 1_024;
 
-/// The most unconfirmed messages of a channel. If a queue does not answer, its channel stops reading, and with more
-/// than this waiting for it, the server may stop reading the whole connection.
+/// The maximum number of unconfirmed messages per channel. An unresponsive queue stalls its channel, and if more
+/// messages than this back up behind that channel, the server may stop reading from the whole connection.
 const MAX_UNCONFIRMED: usize = 200;
 
 #[derive(Debug)]
@@ -31,22 +31,24 @@ pub(super) struct Sender {
     conn: NodeConnection,
     exchange: ShortString,
     routing: DownQueueRouting,
-    /// Channels without unconfirmed messages. Each batch has one to itself, so it sees only its own returns and errors.
+    /// Idle channels, which have no unconfirmed messages. Each batch uses a channel exclusively, so that it sees only
+    /// its own returned messages and errors.
     idle: IdleChannels<Channel>,
-    /// One permit for each channel in use. They are half of the connection's limit, because dropped channels take time
-    /// to close.
+    /// Limits the channels in use to half of the connection's `channel_max`. The other half is headroom for dropped
+    /// channels that are still closing.
     permits: Semaphore,
-    /// How many batches the server has answered.
+    /// The number of batches that the server has responded to. Used after a timeout to tell whether the connection is
+    /// still making progress.
     completed_batches: AtomicU64,
     is_abandoned: AtomicBool,
 }
 
-/// What the server does with a classic queue whose node is down.
+/// How the server routes messages for a classic queue whose node is down.
 #[derive(Debug, Clone, Copy)]
 enum DownQueueRouting {
-    /// It refuses the messages for that queue, or has no other nodes.
+    /// The queue's bindings stay in effect and the server nacks its messages. Also used for a single-node server.
     Kept,
-    /// It routes as if the queue did not exist.
+    /// The server routes messages as if the queue did not exist.
     Forgotten,
 }
 
@@ -65,11 +67,11 @@ impl DownQueueRouting {
     }
 }
 
-/// The routing key and the id, by which a returned message is recognized.
+/// The routing key and message id, which we use to match a `basic.return` to the published message.
 type ReturnKey = (ShortString, Option<ShortString>);
 
 enum PublishOutcome {
-    /// The message was not sent.
+    /// The message could not be encoded, and was not sent.
     Invalid(Error),
     Confirmed {
         return_key: ReturnKey,
@@ -123,13 +125,15 @@ impl Sender {
         self.completed_batches.load(Ordering::Relaxed)
     }
 
-    /// Makes later batches use a new connection. Those that have begun continue on this one.
+    /// Makes future batches use a new connection. Batches already in flight continue on this connection.
     pub(super) fn abandon(&self) {
         self.is_abandoned.store(true, Ordering::Relaxed);
     }
 
-    /// Returns one result per message. Fails as a whole if a confirmation is missing, because that one might have
-    /// carried the return of another message.
+    /// Publishes a batch and returns one result per message.
+    ///
+    /// The whole batch fails if any confirm is missing. lapin can attach a `basic.return` to a different message's
+    /// confirm, so a missing confirm could hide that another message was unroutable.
     pub(super) async fn send(&self, messages: &[&Message]) -> Result<Vec<Result<()>>> {
         if self.is_blocked() {
             return Err(unavailable(
@@ -144,14 +148,15 @@ impl Sender {
             .collect();
         let outcomes: Vec<_> = stream::iter(sends).buffered(MAX_UNCONFIRMED).collect().await;
         self.completed_batches.fetch_add(1, Ordering::Relaxed);
-        // Prefer the server's reason to the errors that follow from it.
+        // Report the error with which the server closed the channel, rather than the follow-on errors that it caused.
         let errors = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
         if let Some(error) = errors.max_by_key(|error| (error.is_amqp_soft_error(), reply_code(error))) {
             let action = format!("publish to the exchange {:?}", self.exchange.as_str());
             return Err(cannot(&action, error.clone()));
         }
         let outcomes: Vec<_> = outcomes.into_iter().flatten().collect();
-        // A channel remembers the leader of a quorum queue, which may be the reason for a refusal.
+        // Do not reuse a channel after a nack. The server caches a quorum queue's leader per channel, and a stale
+        // leader may have caused the nack.
         if !outcomes
             .iter()
             .any(|outcome| matches!(outcome, PublishOutcome::Confirmed { is_ack: false, .. }))
@@ -177,7 +182,7 @@ impl Sender {
             Err(error) => return Ok(PublishOutcome::Invalid(error)),
         };
         let return_key = (key.clone(), properties.message_id().clone());
-        // Without `mandatory`, the server confirms and drops a message that no queue is bound for.
+        // Without `mandatory`, the server would confirm an unroutable message and silently drop it.
         let options = BasicPublishOptions {
             mandatory: true,
             immediate: false,
@@ -194,7 +199,7 @@ impl Sender {
     }
 
     fn encode(&self, message: &Message) -> Result<(ShortString, BasicProperties)> {
-        // Headers that exceed one frame would end the connection.
+        // Headers must fit in a single frame. Sending an oversized frame would close the connection.
         let limit = (self.conn.connection().configuration().frame_max() as usize).saturating_sub(FRAME_RESERVE);
         let size = message.size() - message.payload.len() + message.headers.len() * HEADER_OVERHEAD;
         if size > limit {
@@ -209,7 +214,8 @@ impl Sender {
 }
 
 fn results(outcomes: &[PublishOutcome], routing: DownQueueRouting) -> Vec<Result<()>> {
-    // The client attaches a return to whichever confirmation comes next, which can be that of another message.
+    // Match returned messages by routing key and id. lapin attaches a `basic.return` to whichever confirm arrives next,
+    // which may belong to a different message.
     let returns = outcomes.iter().filter_map(|outcome| match outcome {
         PublishOutcome::Confirmed { returned, .. } => returned.as_ref(),
         PublishOutcome::Invalid(_) => None,

@@ -1,6 +1,7 @@
-//! Warns of settings with which RabbitMQ deletes messages that nobody has processed.
+//! Warns about settings that make RabbitMQ delete unprocessed messages.
 //!
-//! AMQP cannot read the settings of a queue. What is left are our own arguments, and what the deliveries show.
+//! AMQP cannot read a queue's settings, so we can only inspect the arguments that we declare and the deliveries that we
+//! receive.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use lapin::types::AMQPValue;
 use super::queue::{Kind, Queue};
 use crate::message::properties::{PERSISTENT, delivery_count};
 
-/// Half of the default delivery limit of RabbitMQ 4.
+/// The delivery count at which we warn about the delivery limit. It is half of RabbitMQ 4's default limit.
 const MANY_DELIVERIES: u32 = 10;
 
 pub(crate) fn warn_about_arguments(queue: &str, arguments: &BTreeMap<String, AMQPValue>) {
@@ -29,7 +30,7 @@ pub(crate) fn warn_about_arguments(queue: &str, arguments: &BTreeMap<String, AMQ
     }
 }
 
-/// Looks at the deliveries of a subscription, and warns once of each setting.
+/// Inspects a subscription's deliveries for signs of settings that can lose messages, and warns once per setting.
 #[derive(Debug)]
 pub(crate) struct LossWarnings {
     queue: String,

@@ -1,4 +1,4 @@
-//! Declares a queue, and warns of settings with which it loses messages.
+//! Declares a queue, and warns about settings that can lose messages.
 
 pub(crate) mod losses;
 pub(crate) mod queue;

@@ -12,8 +12,8 @@ use super::losses::warn_about_arguments;
 use crate::connection::endpoint::Endpoint;
 use crate::error::{PRECONDITION_FAILED, cannot, reply_code, short_string, with_timeout};
 
-/// The delivery limit of a quorum queue. It is not -1 for "unlimited": RabbitMQ 3 takes that for 0, and RabbitMQ 4 then
-/// requeues messages out of order.
+/// The `x-delivery-limit` for the quorum queues that we declare. We avoid -1 (unlimited), because RabbitMQ 3 treats it
+/// as 0, and it makes RabbitMQ 4 requeue messages out of order.
 const DELIVERY_LIMIT: i32 = 1_000_000;
 
 /// The queue to consume from. The consumer declares it, with its bindings, each time that it connects.
@@ -21,11 +21,11 @@ const DELIVERY_LIMIT: i32 = 1_000_000;
 pub struct Queue {
     pub(crate) name: String,
     pub(crate) kind: Kind,
-    /// Whether someone else declares it.
+    /// Whether the queue is managed externally, in which case we only declare it passively.
     pub(crate) is_existing: bool,
     arguments: BTreeMap<String, AMQPValue>,
-    /// Logs the warnings only once, because an application may declare the queue again and again, to count its
-    /// messages.
+    /// Ensures that warnings about `arguments` are logged only once, because an application may call `declare`
+    /// repeatedly to poll the message count.
     warnings: Arc<Once>,
     /// Pairs of an exchange and a routing key.
     bindings: Vec<(String, String)>,
@@ -35,7 +35,7 @@ pub struct Queue {
 pub(crate) enum Kind {
     Quorum,
     Classic,
-    /// AMQP has no way to read the type and the arguments of a queue.
+    /// An externally managed queue. AMQP provides no way to read a queue's type or arguments.
     Unknown,
 }
 
@@ -46,15 +46,18 @@ impl Queue {
         Self::new(name.into(), Kind::Quorum)
     }
 
-    /// A durable classic queue. It does not count deliveries, so the store takes over each redelivered message.
+    /// A durable classic queue.
+    ///
+    /// Classic queues do not count deliveries, so any redelivered message may have crashed a process. The consumer
+    /// therefore moves each redelivered message into the store, which counts its attempts.
     pub fn classic(name: impl Into<String>) -> Self {
         Self::new(name.into(), Kind::Classic)
     }
 
-    /// A classic or quorum queue that someone else declares. Streams are not supported.
+    /// A classic or quorum queue that is declared outside this application. Streams are not supported.
     ///
-    /// **Its settings cannot be checked**, so the consumer logs a warning. Make sure that it is durable, and that a
-    /// quorum queue has a delivery limit of 1,000,000.
+    /// **The queue's settings cannot be checked**, so the consumer logs a warning. Make sure that the queue is durable,
+    /// and that a quorum queue has a delivery limit of 1,000,000.
     pub fn existing(name: impl Into<String>) -> Self {
         Self {
             is_existing: true,
@@ -62,8 +65,10 @@ impl Queue {
         }
     }
 
-    /// Like [`existing`](Self::existing), for a quorum queue. The consumer trusts its count of deliveries, so the store
-    /// does not take over all prefetched messages after a restart.
+    /// Like [`existing`](Self::existing), for a queue that is known to be a quorum queue.
+    ///
+    /// The consumer trusts the queue's delivery counts. After a restart, it therefore does not need to move every
+    /// redelivered message into the store to count its attempts.
     pub fn existing_quorum(name: impl Into<String>) -> Self {
         Self {
             kind: Kind::Quorum,
@@ -89,9 +94,11 @@ impl Queue {
         self
     }
 
-    /// Adds an argument to the declaration, such as `x-quorum-initial-group-size`. The declaration fails if this is
-    /// `x-queue-type` or `x-delivery-limit`, or if the queue is [`existing`](Self::existing).
-    /// [`declare`](Self::declare) logs a warning for an argument with which RabbitMQ deletes messages.
+    /// Adds an argument to the queue declaration, such as `x-quorum-initial-group-size`.
+    ///
+    /// The declaration fails if the argument is `x-queue-type` or `x-delivery-limit`, or if the queue is
+    /// [`existing`](Self::existing). [`declare`](Self::declare) logs a warning for arguments that make RabbitMQ delete
+    /// messages.
     #[must_use]
     pub fn argument(mut self, name: impl Into<String>, value: impl Into<AMQPValue>) -> Self {
         self.arguments.insert(name.into(), value.into());
@@ -107,7 +114,7 @@ impl Queue {
     /// - [`ErrorKind::InvalidInput`] if a name or an argument is invalid, or the queue exists with other arguments.
     /// - [`ErrorKind::Broker`] if an exchange or an [existing](Self::existing) queue is missing.
     /// - [`ErrorKind::Denied`] if the password is wrong, or the virtual host or a permission is missing.
-    /// - [`ErrorKind::Unavailable`] if the server does not answer.
+    /// - [`ErrorKind::Unavailable`] if the server does not respond.
     pub async fn declare(&self, endpoint: &Endpoint) -> Result<u32> {
         self.warnings
             .call_once(|| warn_about_arguments(&self.name, &self.arguments));
@@ -168,7 +175,7 @@ impl Queue {
 
     pub(crate) fn short_name(&self) -> Result<ShortString> {
         if self.name.is_empty() {
-            // The server would create another queue for each connection.
+            // Given an empty name, the server would generate a new queue for each connection.
             return Err(self.invalid("give it a name"));
         }
         short_string("the name of the queue", &self.name)

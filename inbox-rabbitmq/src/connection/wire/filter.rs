@@ -1,4 +1,5 @@
-//! [`Filter`]: withholds the parts of deliveries that would end the client's connection.
+//! [`Filter`], which removes the parts of a delivery that would make lapin close the connection, and saves them
+//! separately.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -13,18 +14,18 @@ use parking_lot::Mutex;
 use super::version::Version;
 use crate::message::withheld::{Withheld, is_readable, take_short_string};
 
-/// The bytes before the payload of a frame: its type, channel and size.
+/// The number of bytes before a frame's payload: the frame type, channel and payload size.
 const FRAME_PREFIX_LEN: usize = 7;
 
-// The class and the number with which a method begins.
+// The class id and method id at the start of a method frame's payload.
 const CONNECTION_START: [u8; 4] = [0, 10, 0, 10];
 const BASIC_CANCEL: [u8; 4] = [0, 60, 0, 30];
 const BASIC_DELIVER: [u8; 4] = [0, 60, 0, 60];
 
-/// The bytes of a content header before the properties: the class, a weight and the size of the body.
+/// The offset of the properties in a content header. They follow the class id, weight and body size.
 const PROPERTIES_OFFSET: usize = 12;
 
-/// What the filter has seen on a connection with at most one subscription.
+/// The information that the [`Filter`] extracts from a connection. Assumes at most one subscription per connection.
 #[derive(Debug, Default)]
 pub(crate) struct Observed {
     version: OnceLock<Version>,
@@ -33,7 +34,7 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
-    /// Returns the server's version, if it has named one.
+    /// Returns the RabbitMQ version, if the server reported one in its handshake.
     pub(crate) fn version(&self) -> Option<Version> {
         self.version.get().copied()
     }
@@ -43,20 +44,22 @@ impl Observed {
         self.is_cancelled.load(Ordering::Relaxed)
     }
 
-    /// Returns what is missing from a delivery.
+    /// Takes the parts that the filter removed from the delivery with this tag, if any.
     pub(crate) fn take_withheld(&self, tag: DeliveryTag) -> Option<Withheld> {
         self.withheld.lock().remove(&tag)
     }
 }
 
-/// Passes on whole frames. Whatever it does not understand stays unchanged, for the client to refuse.
+/// Splits the incoming bytes into AMQP frames, and rewrites delivery frames that lapin could not decode. Malformed or
+/// unrecognized input passes through unchanged, so that lapin reports the protocol error.
 pub(super) struct Filter {
     observed: Arc<Observed>,
-    /// The beginning of a frame.
+    /// An incomplete frame, buffered until the rest arrives.
     partial: Vec<u8>,
-    /// The delivery whose content header comes next.
+    /// The tag of the last `basic.deliver`, until its content header frame arrives.
     delivery: Option<DeliveryTag>,
-    /// Whether the server has sent something else than a frame. Nobody then knows where a next one would begin.
+    /// Set once the server sends something that is not an AMQP frame. Frame boundaries are unknown from then on, so all
+    /// further input passes through unchanged.
     is_other_protocol: bool,
 }
 
@@ -80,7 +83,8 @@ impl Filter {
         let mut rest = &bytes[..];
         while let Some(&[kind, _, _, size @ ..]) = rest.first_chunk::<FRAME_PREFIX_LEN>() {
             if !matches!(kind, FRAME_METHOD | FRAME_HEADER | FRAME_BODY | FRAME_HEARTBEAT) {
-                // Its "size" means nothing, so do not wait for more.
+                // This is not an AMQP frame, so its size field is garbage. Forward the bytes instead of waiting for
+                // more.
                 self.is_other_protocol = true;
                 output.extend(mem::take(&mut rest));
                 break;
@@ -108,14 +112,14 @@ impl Filter {
         self.partial = bytes;
     }
 
-    /// Returns a replacement for the payload, if it needs one.
+    /// Inspects a method frame. Returns a replacement payload if the frame must be rewritten.
     fn method(&mut self, payload: &[u8]) -> Option<Vec<u8>> {
         let (&method, arguments) = payload.split_first_chunk()?;
         match method {
             BASIC_DELIVER => return self.deliver(arguments),
             BASIC_CANCEL => self.observed.is_cancelled.store(true, Ordering::Relaxed),
             CONNECTION_START => {
-                // The server's properties follow two bytes with the version of the protocol.
+                // Skip the two protocol version bytes that precede the server properties.
                 let (_, properties) = parse_field_table(arguments.get(2..)?).ok()?;
                 let _ = self.observed.version.set(Version::of(&properties)?);
             }
@@ -143,7 +147,8 @@ impl Filter {
     fn content_header(&mut self, payload: &[u8], frame_length: usize) -> Option<Vec<u8>> {
         let tag = self.delivery.take()?;
         let (before, properties) = payload.split_at_checked(PROPERTIES_OFFSET)?;
-        // The server sends headers in one frame, even if that exceeds the agreed size. Each agreement allows this one.
+        // Also withhold large headers: RabbitMQ sends them in one frame even if that exceeds the negotiated
+        // `frame_max`. A frame of up to `FRAME_MIN_SIZE` bytes is valid under any negotiated limit.
         if frame_length <= FRAME_MIN_SIZE as usize && is_readable(properties) {
             return None;
         }

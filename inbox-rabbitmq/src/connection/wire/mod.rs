@@ -1,8 +1,9 @@
-//! Reads what the server sends before the client does.
+//! Intercepts the bytes that the server sends before lapin, the AMQP client, parses them.
 //!
-//! The client ends its connection at a message that it cannot decode, but the server accepts such messages and delivers
-//! them again and again. The client also hides the server's version, and shows a cancellation only behind the
-//! prefetched messages. So its stream passes through a [`Filter`], which reports to [`Observed`].
+//! lapin closes the connection when it cannot decode a message, but RabbitMQ accepts such messages and keeps
+//! redelivering them. lapin also does not expose the server version, and reports a cancelled subscription only after
+//! all prefetched messages have been read. We therefore pass the input through a [`Filter`], which removes the
+//! undecodable parts and records them, the version and any cancellation in [`Observed`].
 
 mod filter;
 mod reactor;
@@ -26,7 +27,7 @@ use tokio::time::timeout;
 use self::filter::Filter;
 pub(crate) use self::filter::Observed;
 
-/// Connects like [`Connection::connect_uri_with_config`].
+/// Connects like [`Connection::connect_uri_with_config`], but passes incoming bytes through a [`Filter`].
 pub(crate) async fn connect(
     node: AMQPUri,
     properties: ConnectionProperties,
@@ -37,7 +38,7 @@ pub(crate) async fn connect(
     let open = async move |node: AMQPUri, _| {
         let limit = node.query.connection_timeout().unwrap_or(Duration::MAX);
         let socket = timeout(limit, node.connect_with_config_async(tls.as_ref(), &sockets)).await;
-        // "Plain" only means that the client adds nothing. TLS is below the filter.
+        // `Plain` only stops lapin from adding its own TLS layer. `socket` already handles TLS, below the filter.
         Ok(AsyncTcpStream::Plain(FilteredSocket {
             socket: socket.map_err(io::Error::from)??,
             filter: Filter::new(Arc::clone(&observed)),
@@ -51,7 +52,7 @@ pub(crate) async fn connect(
 struct FilteredSocket {
     socket: AsyncTcpStream<<async_rs::Tokio as Reactor>::TcpStream>,
     filter: Filter,
-    /// What the client reads next.
+    /// Filtered bytes that lapin has not read yet.
     output: VecDeque<u8>,
 }
 

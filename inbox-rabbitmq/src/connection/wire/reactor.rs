@@ -1,4 +1,5 @@
-//! The client takes the type of its socket from its runtime. This one is Tokio with the type [`FilteredSocket`].
+//! A tokio runtime adapter whose socket type is [`FilteredSocket`]. We need it because lapin takes its socket type from
+//! the runtime.
 
 use std::future::ready;
 use std::io;
@@ -17,7 +18,7 @@ pub(super) fn runtime() -> Runtime<RuntimeParts<Tokio, TimerReactor>> {
     Runtime::new(RuntimeParts::new(Tokio::current(), TimerReactor(Tokio::current())))
 }
 
-/// Opens no sockets, because the client gets its own from [`connect`](super::connect).
+/// A reactor that only provides timers. It never opens sockets, because [`connect`](super::connect) supplies them.
 #[derive(Debug, Clone)]
 pub(super) struct TimerReactor(Tokio);
 

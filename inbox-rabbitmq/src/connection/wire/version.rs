@@ -4,21 +4,23 @@ use std::fmt;
 
 use lapin::types::FieldTable;
 
-/// The major and the minor number.
+/// A RabbitMQ major and minor version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Version(u32, u32);
 
 impl Version {
-    /// Earlier clusters route as if a classic queue did not exist while its node is down.
+    /// Before this version, a cluster routes messages as if a classic queue did not exist while the queue's node is
+    /// down.
     pub(crate) const KEEPS_ROUTES: Self = Self(3, 11);
-    /// Earlier quorum queues may count a consumer for as long as its node is down.
+    /// Before this version, a quorum queue may keep counting a consumer for as long as that consumer's node is down.
     pub(crate) const COUNTS_LIVE_CONSUMERS: Self = Self(4, 0);
-    /// Quorum queues have two priorities, without any setting.
+    /// From this version, every quorum queue has two priority levels, without any configuration.
     pub(crate) const TWO_PRIORITIES: Self = Self(4, 0);
-    /// Quorum queues have many priorities.
+    /// From this version, quorum queues have more than two priority levels.
     pub(crate) const MANY_PRIORITIES: Self = Self(4, 3);
 
-    /// Reads the properties with which a server greets. Other products have their own numbers.
+    /// Parses the version from the server properties in `connection.start`. Returns `None` for AMQP servers other than
+    /// RabbitMQ, whose version numbers are unrelated.
     pub(crate) fn of(server: &FieldTable) -> Option<Self> {
         let text = |name: &str| str::from_utf8(server.inner().get(name)?.as_long_string()?.as_bytes()).ok();
         text("product").filter(|product| product.contains("RabbitMQ"))?;
