@@ -64,7 +64,7 @@ async fn escaped_form_finds_json_escaped_text() {
     let store = SqliteInbox::builder().table(&cli.table).open(cli.path("inbox.db"));
     let inbox = Inbox::new(store.await.unwrap(), "billing").unwrap();
     let timer = Timer::new("reminder", r#"{"name": "M\u00fcller"}"#).unwrap();
-    let timer = timer.after(Duration::from_hours(24));
+    let timer = timer.id("reminder-1").after(Duration::from_hours(24));
     let mut tx = inbox.store().begin().await.unwrap();
     inbox.set_timer(&mut tx, timer).await.unwrap();
     inbox.store().commit(tx).await.unwrap();
