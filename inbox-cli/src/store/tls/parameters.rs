@@ -11,7 +11,7 @@ pub(super) struct Parameter {
 }
 
 impl Parameter {
-    /// Names the file in an error message. PEM text in place of a path may contain a private key, so it is never quoted.
+    /// Names the file in an error. PEM text in place of a path may contain a private key, so it is never quoted.
     pub(super) fn file_name(&self) -> String {
         if self.value.contains("-----BEGIN") {
             format!("in `{}` (give a path, not PEM text)", echo(&self.name))
