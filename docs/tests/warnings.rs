@@ -99,14 +99,14 @@ fn logged(code: &str) -> Vec<String> {
         .collect()
 }
 
-/// Returns the first cell of each row of the page of warnings that has a link.
+/// Returns the log prefixes in `warnings.md`: the items nested under each list item that starts with a link.
 fn beginnings() -> Vec<String> {
     let page = page("warnings.md");
-    let rows = page
-        .lines()
-        .filter_map(|line| line.strip_prefix("| ")?.split_once(" | "));
-    rows.filter(|(_, advice)| advice.contains("]("))
-        .map(|(beginning, _)| beginning.to_owned())
+    page.split("\n- ")
+        .filter(|item| item.starts_with('[') && item.contains("]("))
+        .flat_map(str::lines)
+        .filter_map(|line| line.strip_prefix("  - "))
+        .map(|beginning| beginning.trim_end_matches(" *(error)*").to_owned())
         .collect()
 }
 
@@ -178,11 +178,7 @@ fn runbooks_have_the_same_shape_and_are_in_the_index() {
         let name = format!("runbooks/{}", path.file_name().unwrap().to_string_lossy());
         let text = page(&name);
         let headings: Vec<_> = text.lines().filter_map(|line| line.strip_prefix("## ")).collect();
-        assert_eq!(
-            headings,
-            ["Symptom", "Confirm it", "Steps", "When it is over"],
-            "in {name}"
-        );
+        assert_eq!(headings, ["Symptom", "Diagnosis", "Steps", "Verification"], "in {name}");
         assert!(
             text.contains("\n## Steps\n\n1. "),
             "the steps of {name} have no numbers"
