@@ -1,10 +1,10 @@
-# Alert rules for Prometheus. The page "Monitoring" of the guide explains the metrics. The annotation `runbook` names the
-# page of the guide that has the steps for an alert.
+# Prometheus alert rules. The guide's "Monitoring" page explains the metrics, and each rule's `runbook` annotation names
+# the guide page that says what to do.
 #
-# Every process reports the pending messages of its whole group, so the rules take the maximum.
+# Every instance reports its whole group's pending messages, so the rules aggregate with `max`.
 #
-# `increase` misses what a process counted before its first scrape. So the rules take the whole value of a counter that
-# is new: `counter unless counter offset 10m`.
+# `increase` misses anything counted before an instance's first scrape, so the rules use the full value of a new
+# counter: `counter unless counter offset 10m`.
 groups:
   - name: inbox
     rules:
@@ -35,7 +35,7 @@ groups:
             For an outbox, check its relay and the broker. Messages that were enqueued with a delay also count.
 
       - alert: InboxNothingSucceeds
-        # A single bad message fails ten times at most, and must not wake anybody.
+        # A single bad message fails at most ten times by default, which should not page anyone.
         expr: >-
           sum by (messaging_consumer_group_name) (
             (messaging_client_consumed_messages_total{inbox_outcome="failed"}
@@ -104,7 +104,7 @@ groups:
             order", and check the data that belongs to these messages.
 
       - alert: InboxStoreUnavailable
-        # A server that answers only for a moment must not start the five minutes again.
+        # `max_over_time` keeps a brief recovery from resetting the five-minute wait.
         expr: max by (messaging_consumer_group_name) (max_over_time(inbox_outages{inbox_server="store"}[2m])) > 0
         for: 5m
         labels:
@@ -117,7 +117,7 @@ groups:
             warnings, such as "the store is unavailable" or "the store is out of space".
 
       - alert: InboxBrokerUnavailable
-        # A server that answers only for a moment must not start the five minutes again.
+        # `max_over_time` keeps a brief recovery from resetting the five-minute wait.
         expr: max by (messaging_consumer_group_name) (max_over_time(inbox_outages{inbox_server="broker"}[2m])) > 0
         for: 5m
         labels:
@@ -130,7 +130,7 @@ groups:
             unavailable".
 
       - alert: InboxPaused
-        # A pause outlasts restarts, so a restart must not start the hour again.
+        # A pause survives restarts, so `max_over_time` keeps a restart from resetting the one-hour wait.
         expr: max by (messaging_consumer_group_name) (max_over_time(inbox_paused[5m])) > 0
         for: 1h
         labels:
@@ -143,7 +143,8 @@ groups:
             run: inbox resume --group '{{ $labels.messaging_consumer_group_name }}'.
 
       - alert: InboxNotPublished
-        # While a relay runs, old messages are delayed on purpose, or one of the three rules above fires.
+        # If a relay is running, old messages are either delayed on purpose or covered by InboxStoreUnavailable,
+        # InboxBrokerUnavailable or InboxPaused.
         expr: >-
           max by (messaging_consumer_group_name) (
             inbox_pending_age_seconds{messaging_consumer_group_name=~".+-outbox", inbox_state=~"waiting|running"}
@@ -189,8 +190,8 @@ groups:
             If the producer reuses ids, their effects are missing. First, read the warnings "skipped a message".
 
       - alert: InboxPurgeBehind
-        # Records may outlive the retention by half of it, but by at least an hour and at most a day. The shards of a
-        # process report in turns, so the rule takes the maximum of the last minutes.
+        # Allows a margin of half the retention, clamped to between an hour and a day. An instance's shards take turns
+        # reporting, so the rule uses the maximum over 20 minutes.
         expr: >-
           max by (messaging_consumer_group_name) (
             max_over_time(inbox_oldest_record_age_seconds[20m]) - inbox_retention_seconds
@@ -264,7 +265,7 @@ groups:
             Otherwise, first see why its message waits: inbox pending list --group '{{ $labels.messaging_consumer_group_name }}'.
 
       - alert: InboxTimersPaused
-        # A pause outlasts restarts, so a restart must not start the hour again.
+        # A pause survives restarts, so `max_over_time` keeps a restart from resetting the one-hour wait.
         expr: max by (messaging_consumer_group_name) (max_over_time(inbox_timers_paused[5m])) > 0
         for: 1h
         labels:
