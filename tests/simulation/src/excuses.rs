@@ -72,16 +72,16 @@ impl Excuse {
 
     pub const fn in_the_guide(self) -> &'static str {
         match self {
-            Self::Operator => "An operator has asked for it",
-            Self::SecondCopy => "A producer has sent a second copy",
+            Self::Operator => "An operator asked for it",
+            Self::SecondCopy => "A producer published a duplicate",
             Self::RecordsDeleted => "Records were deleted too early",
-            Self::MessagesDeleted => "The broker has lost messages",
-            Self::SubscriptionChanged => "The subscription has changed",
-            Self::OtherName => "The log has another name",
+            Self::MessagesDeleted => "The broker lost messages",
+            Self::SubscriptionChanged => "The subscription changed",
+            Self::OtherName => "The log has a different name",
             Self::NoCheckpoint => "There was no checkpoint",
             Self::OtherDatabase => "Another database shares the subscription",
             Self::ShardsChanged => "The shards have not caught up",
-            Self::OtherIds => "The source of ids has changed",
+            Self::OtherIds => "The id source changed",
         }
     }
 }
