@@ -185,7 +185,7 @@ mod registry {
     include!("guide/confluent.rs");
 
     pub(super) const JSON: Cell<Decode> = payload!(Confluent<T>, |confluent| confluent.0);
-    pub(super) const AVRO: Cell<Decode> = Cell(|message| Ok(avro(&message.payload[5..])), "your decoder of Avro");
+    pub(super) const AVRO: Cell<Decode> = Cell(|message| Ok(avro(&message.payload[5..])), "your Avro decoder");
 
     fn avro(mut record: &[u8]) -> T {
         T {
@@ -269,7 +269,7 @@ pub(crate) fn debezium_changes() -> Recipe {
 
 pub(crate) fn debezium_cloud_events() -> Recipe {
     let route = code!(Route::cloud_event("io.debezium.connector.postgresql.DataChangeEvent"));
-    changes("the same as CloudEvents")
+    changes("change events as CloudEvents")
         .ids(code!(change_ids("/iodebeziumlsn", "/iodebeziumop")))
         .shown_route("any", route)
 }
