@@ -29,7 +29,7 @@ pub type Write = (Vec<u8>, Option<Vec<u8>>);
 ///    therefore sync that log before it serves requests.
 /// 3. **Scans are fresh, and never wait.** A [scan](Self::scan) reads a consistent snapshot that includes every commit
 ///    that has already returned.
-/// 4. **Keys are bytes**, sorted lexicographically as unsigned bytes.
+/// 4. **Keys are bytes**, sorted lexicographically as unsigned bytes. In SQL, use a binary column.
 ///
 /// Keys are 1 to 400 bytes long and begin with the byte 0 or 1, so you can keep your own keys in the same map. Values
 /// are never empty, and are at most a few bytes larger than a message or a stored answer. Store a value in full or
@@ -37,7 +37,8 @@ pub type Write = (Vec<u8>, Option<Vec<u8>>);
 ///
 /// # Errors
 ///
-/// The error's [kind](ErrorKind) decides how the inbox reacts. The caller drops the transaction after any error.
+/// The error's [kind](ErrorKind) decides [how the inbox reacts](inbox_core::InboxStore#error-kinds). The caller drops
+/// the transaction after any error.
 ///
 /// | Kind | Return it when |
 /// | --- | --- |
@@ -64,6 +65,8 @@ pub trait KeyValue: Send + Sync + 'static {
     /// In a single-writer or serializable database, this is a plain read. A database that can only lock existing rows
     /// may insert a row without a value for an absent key. The caller writes or deletes every absent key that it locked
     /// before it commits.
+    ///
+    /// Snapshot isolation does not protect a key that is only read. In such a database, write the value back.
     async fn lock(&self, tx: &mut Self::Tx, key: &[u8]) -> Result<Option<Vec<u8>>>;
 
     /// Sets or deletes keys. The keys are distinct, and need not exist or be locked.
@@ -88,6 +91,12 @@ pub trait KeyValue: Send + Sync + 'static {
     /// The inbox keeps its own transactions and batches within the limit, and rejects a caller's transaction that
     /// exceeds it at commit time. The inbox cannot count what handlers write, so when the database itself rejects a
     /// transaction as too large, return [`ErrorKind::InvalidInput`].
+    ///
+    /// With a limit, purges and lease renewals are split across transactions. Batches, dequeues and batches of due
+    /// timers contain one message per 16 keys, which leaves each handler at least 7 keys.
+    ///
+    /// A transaction that is still too large fails with `InvalidInput` and stores nothing. A consumer then halves the
+    /// batch. A message that is too large on its own uses up its attempts.
     fn transaction_limit(&self) -> Option<TransactionLimit> {
         None
     }
@@ -127,6 +136,13 @@ pub trait KeyValue: Send + Sync + 'static {
     /// If a handler can end its transaction with a statement such as `COMMIT`, both this method and
     /// [`commit`](Self::commit) must detect that and return [`ErrorKind::TransactionEnded`], marked [with possible
     /// effects](inbox_core::Error::with_possible_effects).
+    ///
+    /// One way to detect it is to set a savepoint in [`begin`](Self::begin), and check that the savepoint still exists.
+    ///
+    /// On MariaDB and MySQL, a deadlock also removes the savepoint. To tell a deadlock from a commit, turn `autocommit`
+    /// off, insert a row with a random key in `begin`, and delete that row in `commit`. Start this method with
+    /// `SHOW ERRORS`. If that reports error 1213 and the row is gone, return [`ErrorKind::Conflict`], which does not
+    /// count as an attempt. This only misses a handler that commits after a rollback and then deadlocks.
     async fn rollback(&self, tx: Self::Tx) -> Result<()> {
         drop(tx);
         Ok(())

@@ -37,15 +37,38 @@ pub use crate::broker::publisher::is_named_follow_up;
 ///
 /// Implement this trait to connect a broker, as the `inbox-nats` crate does for JetStream. The consumer limits attempts
 /// itself, so the broker must redeliver a message **without limit** until it is acknowledged.
+///
+/// # Rules
+///
+/// - **Turn off automatic acks.**
+/// - **Subscribe in the first [`fetch`](Self::fetch)**, not earlier. The consumer fetches only once the store responds,
+///   so a process that restarts during a database outage receives no messages and does not raise their delivery counts.
+/// - **Set [`Fetched::deliveries`]** if the broker counts deliveries. The consumer uses the count to recognize a
+///   message that crashes its process. If the broker has no count, set [`Fetched::is_suspect`] on every message that
+///   may have been unacknowledged during a crash.
+/// - **Handle reserved headers.** Put the broker's native key, such as a partition key, in
+///   [`Message::KEY_HEADER`](inbox_core::Message::KEY_HEADER), which
+///   [`Consumer::in_order_of_keys`](crate::Consumer::in_order_of_keys) reads. From incoming messages, strip
+///   [`Message::REREAD_HEADER`](inbox_core::Message::REREAD_HEADER) and any header that you set yourself.
+/// - **Warn at startup about broker settings that delete messages.** If you lack permission to read the settings, warn
+///   once and continue.
 #[async_trait]
 pub trait Broker: Send + Sync + 'static {
     /// Identifies a delivery when it is acknowledged.
+    ///
+    /// If each connection numbers its deliveries from 1, the receipt must also identify the connection. Otherwise, a
+    /// late ack would delete a different message.
     type Receipt: Clone + Send + Sync + 'static;
 
     /// Waits briefly for messages, and returns at most `limit` of them. Return an empty list only if the broker is
     /// healthy and has no messages, because the consumer treats any successful fetch as the end of an outage.
     ///
-    /// The consumer always awaits the result, unless the shutdown times out.
+    /// The consumer runs one fetch at a time and always awaits the result, unless the shutdown times out. Return within
+    /// about a second, so that a shutdown is not delayed. Run longer polls in a task that only this method starts, and
+    /// return that task's leftover messages to the broker in [`close`](Self::close).
+    ///
+    /// `limit` depends on the consumer's batch size and prefetch, and is 1 by default. If you buffer messages, extend
+    /// their ack deadlines yourself, because the consumer may not fetch for hours.
     ///
     /// # Errors
     ///
@@ -60,8 +83,8 @@ pub trait Broker: Send + Sync + 'static {
 
     /// Acknowledges a message, and waits for the broker's confirmation if it sends one.
     ///
-    /// Acks can arrive in any order. A broker that commits offsets may defer the commit, at the latest until
-    /// [`close`](Self::close).
+    /// Acks can arrive in any order. A broker that commits offsets must never move an offset past an unacknowledged
+    /// message. It may defer the commit, at the latest until [`close`](Self::close).
     ///
     /// # Errors
     ///
@@ -71,6 +94,8 @@ pub trait Broker: Send + Sync + 'static {
 
     /// Tells the broker to redeliver a message after `delay`.
     ///
+    /// Never sleep in this method. If the broker cannot delay a redelivery, keep the message in memory, unacknowledged.
+    ///
     /// # Errors
     ///
     /// Implementations return an error if the request failed. The broker then redelivers the message after its
@@ -79,13 +104,19 @@ pub trait Broker: Send + Sync + 'static {
 
     /// Tells the broker that a message is still being processed, which resets its ack deadline.
     ///
+    /// The consumer calls this method and [`nack`](Self::nack) once per message, for many messages concurrently. To
+    /// send batch requests, collect the calls for a moment.
+    ///
     /// # Errors
     ///
-    /// Implementations return an error if the request failed.
+    /// Implementations return an error if the request failed. The consumer logs it only at the `debug` level, so log
+    /// your own warning if the cause is persistent, such as a missing permission.
     async fn extend(&self, delivery: &Self::Receipt) -> Result<()>;
 
     /// Returns how long the broker waits for an ack before it redelivers a message, or `None` if it waits for as long
     /// as this client is connected. [`extend`](Self::extend) resets the deadline.
+    ///
+    /// The consumer reads this value only at startup, and extends its messages every third of the deadline.
     fn ack_deadline(&self) -> Option<Duration>;
 
     /// Like [`fetch`](Self::fetch), but also limits the total size. This is the method that the consumer calls, and it
@@ -129,6 +160,9 @@ pub trait Broker: Send + Sync + 'static {
     ///
     /// The consumer uses it to check at startup that the [ordered ids](crate::OrderedIds) setting matches the group's
     /// records, and fails to start otherwise. The default implementation returns `None`, which counts as unordered.
+    ///
+    /// By convention, a broker lets applications set this source with an `ids(impl Into<IdSource>)` method, and exports
+    /// the name of its id header as a constant.
     fn id_source(&self) -> Option<IdSource> {
         None
     }
@@ -139,7 +173,8 @@ pub trait Broker: Send + Sync + 'static {
     /// accurate while it is on standby, paused or at capacity. The default implementation returns `Ok`, in which case
     /// only fetches reveal an outage.
     ///
-    /// The future is dropped when the shutdown begins.
+    /// If requests cost money, report the result of the latest other request instead of sending a new one. The future
+    /// is dropped when the shutdown begins.
     ///
     /// # Errors
     ///

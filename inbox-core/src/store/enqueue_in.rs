@@ -17,6 +17,9 @@ use crate::message::Key;
 ///
 /// Implement this trait for the same types as [`ClaimIn`](crate::ClaimIn). Every store can enqueue in its own
 /// [`InboxStore::Tx`] without implementing this trait.
+///
+/// Once a store has several implementations, Rust no longer dereferences an HTTP request's transaction automatically.
+/// Such a store should therefore also implement `EnqueueIn<inbox_http::Tx<Self>>`, behind a Cargo feature.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot enqueue messages on `{T}`",
     label = "not a transaction that this store supports",

@@ -17,7 +17,7 @@ use crate::{Transactions, Upkeep};
 /// A store that keeps a record of each processed message. Implement this trait to use the inbox with another database.
 ///
 /// Applications use [`Inbox`](crate::Inbox) and never call this trait directly. Read on if you are writing a store; the
-/// `inbox-conformance` crate tests every rule described here.
+/// `inbox-conformance` crate tests the numbered rules below.
 ///
 /// # Rules
 ///
@@ -41,6 +41,31 @@ use crate::{Transactions, Upkeep};
 ///    began. Never read from a lagging replica.
 /// 9. **Accurate clock.** The store's clock is in UTC, is within ten minutes of the consumers' clocks, and runs at the
 ///    same speed. A store with any optional capability must keep timestamps with millisecond precision or better.
+///
+/// # Synchronous replication
+///
+/// If commits wait for a replica, a claim must also wait for that replica before it returns [`Claim::Duplicate`]. A
+/// record can be visible before the replica has it, and a failover would then lose an acknowledged message. Wait in the
+/// claim itself, because a duplicate's transaction is never committed. [`Upkeep::find`],
+/// [`find_answer`](Self::find_answer) and [`Pending::acquire`](crate::Pending::acquire) must wait in the same way.
+///
+/// # Error kinds
+///
+/// Each method documents which [`ErrorKind`] to return. The kind alone decides how a consumer reacts:
+///
+/// | kind | the consumer |
+/// | --- | --- |
+/// | `Conflict` | retries the transaction almost immediately |
+/// | `Busy` | waits, and then retries |
+/// | `Unavailable` | treats the error as an outage, and waits for the server |
+/// | `OutcomeUnknown` | also waits for the server; the next claim reveals the outcome |
+/// | `TransactionEnded` | treats the message as failed, unless an `EarlyEnd` or possible effects say otherwise |
+/// | `InvalidInput` | splits the batch, or leaves a message at the broker if it cannot park the message |
+/// | `Schema` | stops, so never use this kind for a failure to connect |
+///
+/// `Busy` is retried indefinitely, so never return it for an error that a message causes every time. Retries after
+/// outages and conflicts are limited: five outages or two minutes of conflicts for one message count as a failed
+/// attempt. In a handler's error, `Busy` counts as a conflict.
 ///
 /// # Wrapping another store
 ///
@@ -107,6 +132,11 @@ pub trait InboxStore: Send + Sync + 'static {
     type Tx: Send + 'static;
 
     /// Claims one message in `tx`.
+    ///
+    /// `tx` must remain usable after [`Claim::InFlight`]. Some databases, such as MongoDB, abort the transaction
+    /// instead of waiting for the competing one. Return [`ErrorKind::Conflict`] in that case. If the claim is the first
+    /// statement in `tx`, the store may instead restart the transaction itself, and return [`ErrorKind::Busy`] after
+    /// [`longest_wait`](Transactions::longest_wait).
     ///
     /// # Errors
     ///

@@ -44,7 +44,8 @@ use crate::message::{ConsumerGroup, Key, Lease};
 ///    the records of pending messages. Otherwise, a redelivery would count as new, and the message would be processed
 ///    twice. The exception is [discarded](PendingState::Discarded) messages, which both methods delete together with
 ///    their records.
-/// 5. **The store's clock** decides which messages are due and which leases have expired.
+/// 5. **The store's clock** decides which messages are due and which leases have expired. A due time or expiry that
+///    equals the current time counts as passed, so a lease of zero duration expires immediately.
 /// 6. **Immediate commits.** Methods without a `tx` parameter commit their changes before they return.
 /// 7. **Nothing else changes.** A method changes only what its documentation says. In particular, a message keeps its
 ///    content, its error, its attempt count and its position among the messages with its ordering key, and a record
@@ -74,6 +75,8 @@ pub trait Pending: InboxStore {
     /// Returns `false` and stores nothing if someone holds an unexpired lease on the message. Replaces a lease that has
     /// expired or ended. If the lease ended with [`fail`](Self::fail) and its `retry_after` has not passed yet, the
     /// store may either return `false` or replace the lease.
+    ///
+    /// Also replaces an existing pending message in any other state. The message may already have a record.
     ///
     /// # Errors
     ///
@@ -138,6 +141,8 @@ pub trait Pending: InboxStore {
     ///
     /// Must not wait for other transactions, or for a connection from a pool that those transactions use. A lease stays
     /// valid while an open transaction has [settled](Self::settle) its message.
+    ///
+    /// If the database detects conflicts at commit time, this method must not write anything that `settle` reads.
     ///
     /// # Errors
     ///
@@ -249,6 +254,12 @@ pub trait Pending: InboxStore {
     ///    key counts as a key of its own. The store may skip a message that another call has locked.
     /// 4. **Interrupted messages** (running messages whose lease has expired) are returned first and alone if
     ///    [`Take::isolates_interrupted`] is set. Otherwise, a store may, and should, treat them as waiting.
+    ///
+    /// For example, a consumer dequeues three messages with the same key and crashes. Their leases expire, so all three
+    /// are interrupted. The call that returns the first one invalidates the other two leases, so that the old holder
+    /// cannot settle those messages. The two stay interrupted, and each is later returned alone. They have no holder,
+    /// so they do not keep their key busy. Treat a message that was parked as [`Running`](PendingState::Running) with
+    /// token 0 in the same way.
     ///
     /// We recommend choosing the first message of as many keys as fit, in the order in which those messages became due,
     /// then filling the rest of the batch with later messages of the chosen keys. That way, a busy key does not delay
@@ -438,6 +449,7 @@ pub trait Pending: InboxStore {
     ///
     /// Reading all pages should take time linear in the number of messages. The default implementation calls
     /// [`list_pending`](Self::list_pending), so it uses that method's order and never returns headers or payloads.
+    /// Override it and [`queues`](Self::queues) if your positions are not in `created_at` order or groups are large.
     ///
     /// # Errors
     ///

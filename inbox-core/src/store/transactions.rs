@@ -82,9 +82,14 @@ pub trait Transactions: InboxStore {
     }
 
     /// Commits the transaction. If this method returns `Ok`, the message is acknowledged, so everything must be stored.
+    /// That means stored on disk, which **the conformance suite cannot test**.
     ///
     /// If the future is dropped or the connection breaks, the transaction must either commit or roll back as a whole.
     /// Never split a large transaction into several commits. Later calls must replace a broken connection.
+    ///
+    /// Here and in [`rollback`](Self::rollback), report an [`EarlyEnd`](crate::EarlyEnd) only if you have proof,
+    /// because consumers acknowledge messages based on it. Mark any other error after which a retry could repeat an
+    /// effect with [`Error::with_possible_effects`].
     ///
     /// # Errors
     ///
@@ -138,6 +143,8 @@ pub trait Transactions: InboxStore {
     /// - [`ErrorKind::Conflict`] if the database had already rolled back because of a conflict. The handler's error is
     ///   then only a symptom of the conflict, and the caller retries the transaction.
     /// - [`ErrorKind::Unavailable`] if the connection is lost. The caller retries the transaction in this case too.
+    ///   Do not return this kind if the handler's own statement aborted the transaction, or an ordinary failure would
+    ///   count as an outage.
     /// - Other driver errors. The database then rolls back when the connection is closed.
     async fn rollback(&self, tx: Self::Tx) -> Result<()>;
 
@@ -166,7 +173,9 @@ pub trait Transactions: InboxStore {
     /// Checks that the data has the current [schema version](crate::SchemaVersion) and that the database accepts
     /// writes. A test claim that is rolled back proves neither.
     ///
-    /// [`Inbox::probe`](crate::Inbox::probe) calls this method. The default implementation returns `Ok`.
+    /// Consumers test the store with [`Inbox::probe`](crate::Inbox::probe), which rolls back a test claim, and then
+    /// calls this method and [`Pending::find_pending`]. Check whatever the other two calls miss, such as further
+    /// privileges. Otherwise, the consumer starts and fails later. The default implementation returns `Ok`.
     ///
     /// # Errors
     ///
@@ -296,6 +305,10 @@ pub trait Transactions: InboxStore {
     /// A caller may ignore an error, or drop the future, and then commit anyway. That commit should either fail or
     /// store no record without its pending message. The default implementation relies on
     /// [`unfinished_enqueues`](Self::unfinished_enqueues) for this.
+    ///
+    /// An override must write the record and the message atomically, or undo the claim on failure. It still needs
+    /// `unfinished_enqueues`, where the inbox tracks each cancelled call so that the caller's changes are not committed
+    /// without their message.
     ///
     /// # Errors
     ///

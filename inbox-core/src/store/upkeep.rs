@@ -14,12 +14,17 @@ use crate::message::{ConsumerGroup, Key, MessageId};
 /// Creates and checks the store's table, and finds and deletes records.
 ///
 /// If the table is missing, methods that read it return [`ErrorKind::Schema`] with a message that mentions `setup`.
+/// Before [`setup`](Self::setup) has run, claims and all reads must either work or return that error. If the database
+/// creates tables implicitly but without the indexes that the store needs, check for the indexes before first use.
 #[async_trait]
 pub trait Upkeep: InboxStore {
     /// Creates the store's table if it does not exist, and migrates data from an older [`SchemaVersion`].
     ///
     /// Applications call this on every start, possibly from several processes at once. An interrupted migration must
     /// resume on the next call. All stored data must be preserved.
+    ///
+    /// Migrate here whenever the data format changes, and reject other formats in [`check`](Self::check) and
+    /// [`Transactions::ready`](crate::Transactions::ready).
     ///
     /// # Errors
     ///
@@ -64,6 +69,8 @@ pub trait Upkeep: InboxStore {
     /// guarantee](crate#the-guarantee). Changes nothing.
     ///
     /// The default implementation only looks up a record. Override it if server settings can break the guarantee.
+    /// Each finding should say how to fix the problem, which no conformance test can verify. Return in well under two
+    /// seconds, the timeout of [`Inbox::check`](crate::Inbox::check).
     ///
     /// # Errors
     ///
@@ -110,7 +117,11 @@ pub trait Upkeep: InboxStore {
     ///
     /// The cost of a step should not depend on how many records it has to keep. If the caller [follows
     /// cursors](Purge::follows_cursors), a store may therefore examine a limited number of records and return a cursor
-    /// at which the next step resumes.
+    /// at which the next step resumes: examine at most [`Purge::step`] records in index order, and return the last one
+    /// with [`Purged::continued_at`]. The next step receives it as [`Purge::cursor`].
+    ///
+    /// A cursor holds an id as well as a time, because many records can share a timestamp. It cannot hold a group, so a
+    /// purge of all groups may return no cursor and work through the groups one by one.
     ///
     /// # Errors
     ///
