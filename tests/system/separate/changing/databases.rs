@@ -34,11 +34,12 @@ pub(crate) trait Database {
         inbox
     }
 
-    /// Runs the script that begins with this comment.
-    async fn run(&self, title: &str) -> Result<String, String> {
-        let start = PAGE.find(&format!("-- {title}\n")).unwrap();
-        let (script, _) = PAGE[start..].split_once("```").unwrap();
-        self.execute(script).await
+    /// Runs a script from `docs/src/changing`. The page must link to it.
+    async fn run(&self, file: &str) -> Result<String, String> {
+        assert!(PAGE.contains(&format!("](changing/{file})")), "no link to {file}");
+        let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/src/changing");
+        let script = std::fs::read_to_string(format!("{folder}/{file}")).unwrap();
+        self.execute(&script).await
     }
 
     async fn count_objects(&self) -> String {

@@ -42,7 +42,7 @@ async fn survives<S: Store>(old: &Inbox<impl Store>, change: impl AsyncFnOnce() 
 async fn rename_group(database: impl Database) {
     let old = database.open(TABLE, "billing").await;
     let change = async || {
-        database.run("Rename a group.").await.unwrap();
+        database.run("rename-group.sql").await.unwrap();
         database.open(TABLE, "invoicing").await
     };
     Box::pin(survives(&old, change)).await;
@@ -70,14 +70,14 @@ async fn merge_groups(database: impl Database) {
     set_timer(&new, "moved since", YEAR).await;
 
     let before = Contents::of(&old).await;
-    database.run("Rename a group.").await.unwrap_err();
+    database.run("rename-group.sql").await.unwrap_err();
     assert_eq!(Contents::of(&old).await, before, "a script that fails changes nothing");
 
     old.request_timer("cancelled since", TimerRequest::Cancel)
         .await
         .unwrap()
         .unwrap();
-    database.run("Merge a group into another.").await.unwrap();
+    database.run("merge-groups.sql").await.unwrap();
     let left = old.list_pending(PendingState::Waiting, None, 10).await.unwrap();
     assert_eq!(
         left.iter().map(|left| left.message.id).collect::<Vec<_>>(),
@@ -109,12 +109,12 @@ async fn group_whose_new_name_has_run_is_merged_on_postgres() {
 
 #[tokio::test]
 async fn tables_are_renamed_on_sqlite() {
-    rename_tables(Sqlite::new(), "Rename the tables of SQLite.").await;
+    rename_tables(Sqlite::new(), "rename-tables-sqlite.sql").await;
 }
 
 #[tokio::test]
 async fn tables_are_renamed_on_postgres() {
-    rename_tables(Postgres::new(), "Rename the tables of PostgreSQL.").await;
+    rename_tables(Postgres::new(), "rename-tables-postgres.sql").await;
 }
 
 #[tokio::test]
@@ -123,8 +123,8 @@ async fn service_moves_from_sqlite_to_postgres() {
     let postgres = Postgres::beside(&sqlite);
     let change = async || {
         postgres.open(TABLE, "billing").await;
-        sqlite.run("Export from SQLite.").await.unwrap();
-        postgres.run("Import into PostgreSQL.").await.unwrap();
+        sqlite.run("export-sqlite.sql").await.unwrap();
+        postgres.run("import-postgres.sql").await.unwrap();
         postgres.open(TABLE, "billing").await
     };
     Box::pin(survives(&sqlite.open(TABLE, "billing").await, change)).await;
