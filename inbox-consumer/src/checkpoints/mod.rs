@@ -5,17 +5,17 @@
 //!
 //! | module | job |
 //! | --- | --- |
-//! | [`ledger`] | Applies the checkpointer's changes to a checkpoint. Does no I/O. |
+//! | [`ledger`] | Applies each kind of change to a checkpoint in memory. Does no I/O. |
 //! | [`servers`] | Wraps the store and the broker's log with timeouts. |
 //! | [`evidence`] | Detects a replaced log, restored records and purged records. |
 //! | [`shards`] | Consults and corrects the checkpoints in the consumer's other databases. |
 //! | [`poll`] | Holds one read of the checkpoint table and of the broker's progress. |
 //! | [`scan`] | Reads a range of the log and checks which of its messages have records. |
-//! | [`gate`] | Holds back deliveries that may be replays, or that must wait for lost messages. |
+//! | [`gate`] | Holds back deliveries that may be replays, or that must wait until lost messages are rerun. |
 //! | [`checkpointer`] | Drives the other modules and writes the checkpoints, in one task per database. |
 //!
-//! Each module depends only on those above it. When the evidence is inconclusive, we neither skip nor rerun a message,
-//! and we log that.
+//! Each module depends only on those above it. If we cannot tell whether a message was processed, we log that, and
+//! neither skip its delivery nor rerun it on our own.
 
 mod checkpointer;
 mod evidence;
@@ -41,8 +41,10 @@ use crate::engine::parts::Parts;
 use crate::engine::source::gate::Gate;
 use crate::engine::source::standby::Role;
 
-/// Spawns a checkpointer task for each shard that can have one, and returns the gate that all deliveries go through.
-/// The tasks write their final checkpoints after the broker is closed.
+/// Spawns a task that maintains the checkpoints for each shard (database) that supports them. The tasks write their
+/// final checkpoints after the broker is closed.
+///
+/// Returns the gate, which sits between the broker and the workers and holds back deliveries that may be replays.
 pub(crate) fn start(parts: &Parts, role: &watch::Receiver<Result<Role>>, background: &mut Background) -> Box<dyn Gate> {
     let is_on = parts.options.checkpointing != Checkpointing::Off;
     let log = is_on.then(|| parts.broker.log()).flatten();

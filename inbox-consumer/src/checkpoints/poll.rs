@@ -20,12 +20,14 @@ pub(super) struct ShardPoll<'s> {
     /// When the checkpoint table was read, by the store's clock.
     pub(super) now: SystemTime,
     pub(super) polled_at: Instant,
-    /// The number of progress requests so far that failed, or were slow enough to hide a broker restart.
+    /// How many requests for the broker's progress have failed so far, or took so long that the broker could have
+    /// restarted unnoticed in the meantime.
     pub(super) broker_timeouts: u64,
     pub(super) timeline: String,
     pub(super) notes: GroupNotes,
     pub(super) database_name: Option<DatabaseName>,
-    /// Stands for the commits that completed before this poll.
+    /// Identifies the commits that completed before this poll. Pass it to `advance_seal` before writing a checkpoint
+    /// that relies on those commits.
     pub(super) commit_ticket: CommitTicket,
     pub(super) progress: BTreeMap<Arc<str>, LogProgress>,
     pub(super) peer_check: PeerCheck<'s>,
@@ -38,9 +40,11 @@ pub(super) struct ShardPoll<'s> {
 }
 
 impl<'s> ShardPoll<'s> {
-    /// The caller must read `table` first and `progress` second. Every commit that `progress` shows as acked is then in
-    /// the database that `table` came from, unless there was a failover in between. In that case, the next checkpoint
-    /// write fails its compare-and-swap.
+    /// Combines a read of the checkpoint table with the broker's progress.
+    ///
+    /// The caller must read `table` first and `progress` second. The commits of all messages that `progress` shows as
+    /// acked are then in the database that `table` came from. A failover between the two reads breaks this, but it also
+    /// makes the next checkpoint write fail its compare-and-swap.
     pub(super) fn new(
         shard: &'s ShardContext,
         seal: &'s Seal,
@@ -74,7 +78,8 @@ impl<'s> ShardPoll<'s> {
         })
     }
 
-    /// Returns the stored checkpoints of a partition, including those of other subscriptions and archived ones.
+    /// Returns all stored checkpoints of a partition. That includes those of other subscriptions, and the copies that
+    /// we archived when the log was replaced or the message ids changed.
     pub(super) fn stored(&self, partition: &str) -> &[Checkpoint] {
         self.stored.get(partition).map_or(&[], Vec::as_slice)
     }
@@ -90,13 +95,16 @@ impl<'s> ShardPoll<'s> {
         current.map(|progress| &progress.partition)
     }
 
-    /// Returns a time since which no record has been purged, trusting the group's notes without querying the store.
+    /// Returns a time since which no record has been purged. Unlike `kept_since`, this makes no query, so it misses a
+    /// purge that ran after the group's metadata row (`notes`) was last updated.
     pub(super) fn kept_since_from_notes(&self) -> Option<SystemTime> {
         notes::kept_since(self.shard, &self.notes, self.now)
     }
 
-    /// Returns a time since which no record has been purged, after checking which canaries (marker records that reveal
-    /// purges) still exist. Queries the store once per poll. Cancel safe, as are all other methods.
+    /// Returns a time since which no record has been purged. We insert marker records (canaries) periodically, and
+    /// purges delete the oldest records first, so the oldest surviving marker gives that time.
+    ///
+    /// Queries the store at most once per poll. Cancel safe, as are all other methods.
     pub(super) async fn kept_since(&self) -> Result<Option<SystemTime>> {
         let compute = async || {
             let notes = notes::without_deleted_canaries(self.shard, self.notes.clone(), self.now).await?;
@@ -113,16 +121,17 @@ impl<'s> ShardPoll<'s> {
         self.table.lock().await.reset_at(partition)
     }
 
-    /// Ensures that the seal (the marker record that reveals restores) was updated after the commits that
-    /// `commit_ticket` stands for, and returns the seal's timestamp.
+    /// Ensures that the seal, a marker record, was updated after the commits that `commit_ticket` identifies. Returns
+    /// the seal's timestamp for the checkpoint to store. If we later find an older seal, we know that the records were
+    /// restored from a backup that may lack those commits.
     pub(super) async fn advance_seal(&self, commit_ticket: CommitTicket) -> Result<SystemTime, Failure> {
         self.seal
             .advance(commit_ticket, self.shard, self.now, self.sealed_at)
             .await
     }
 
-    /// Writes a checkpoint by compare-and-swap. Returns `false` if someone else has changed the row since this poll, or
-    /// if the database's timeline has changed, as in a failover.
+    /// Writes a checkpoint by compare-and-swap. Returns `false` if, since this poll, someone else has changed the row
+    /// or the database may have lost commits, as in a failover.
     pub(super) async fn write(&self, checkpoint: &Checkpoint) -> Result<bool> {
         self.table.lock().await.write(checkpoint).await
     }

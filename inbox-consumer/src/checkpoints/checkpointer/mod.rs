@@ -1,5 +1,7 @@
-//! [`Checkpointer`]: the task that maintains one shard's checkpoints, and decides whether to skip the deliveries that
-//! the gate holds. It performs the I/O and passes the results to the ledger, which does none.
+//! [`Checkpointer`]: the task that maintains the checkpoints of one shard (database). When a delivery may be a replay,
+//! it waits for this task to decide whether it is skipped or processed.
+//!
+//! This module does the I/O. The rules for changing a checkpoint are in the `ledger` module.
 //!
 //! Each partition has its own [`partition_task`]. They run concurrently, so a slow partition does not delay the others.
 
@@ -34,8 +36,8 @@ use super::servers::{Failure, ShardContext};
 use super::shards::Shards;
 use crate::engine::acks::outcomes::DeliveryOutcomes;
 
-/// The minimum time between two regular polls. The interval grows with the number of partitions, up to the maximum
-/// below, because each partition may need a write after each poll.
+/// The minimum time between two periodic polls of the checkpoint table and the broker. The interval grows with the
+/// number of partitions, up to `MAX_POLL_INTERVAL`, because each poll may cause a write per partition.
 const MIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
 const POLL_INTERVAL_PER_PARTITION: Duration = Duration::from_millis(20);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -49,7 +51,8 @@ pub(super) struct Checkpointer {
     pub(super) gate: GateHandle,
     pub(super) checks: mpsc::UnboundedReceiver<ReplayCheckBatch>,
     pub(super) outcomes: Arc<DeliveryOutcomes>,
-    /// At shutdown, we abandon the remaining checkpoint writes if no partition finishes within this time.
+    /// How long shutdown waits for the next partition to finish its final checkpoint write. On a timeout, we abandon
+    /// the remaining writes.
     pub(super) close_timeout: Duration,
 }
 
@@ -64,8 +67,10 @@ struct PartitionTasks<'c, 's> {
 }
 
 impl Checkpointer {
-    /// Maintains the checkpoints until `shutdown`, and then writes them one last time. After a permanent failure, it
-    /// either stops the consumer or lets all deliveries through.
+    /// Maintains the checkpoints until `shutdown`, and then writes them one last time.
+    ///
+    /// A permanent failure stops the consumer if continuing could repeat or lose effects. After any other permanent
+    /// failure, the consumer continues without checkpoints.
     pub(super) async fn run(mut self, shutdown: CancellationToken) {
         let (shard, seal) = (&*self.shard, Seal::default());
         let poller = ShardPoller::new(shard, &self.shards, &seal, self.outcomes);
@@ -90,8 +95,8 @@ impl Checkpointer {
                 partition_tasks.disable_checkpoints(&error);
             }
         }
-        // Drop the poller, because nothing will read the acks and nacks that are buffered for it. From here on, we only
-        // release any deliveries that the gate still submits.
+        // Checkpoints are off from here on. Drop the poller, or it would keep buffering acks and nacks that nothing
+        // reads. Deliveries may still be waiting for us to say whether they are replays, so send those to the workers.
         drop(partition_tasks);
         drop(ctx);
         while let Some(Some((partition, _))) = shutdown.run_until_cancelled(self.checks.recv()).await {
@@ -104,8 +109,10 @@ impl Checkpointer {
 }
 
 impl PartitionTasks<'_, '_> {
-    /// Polls periodically and routes replay checks to the partition tasks. Returns `Ok` at shutdown, or an error if
-    /// checkpointing cannot continue.
+    /// Polls the database and the broker periodically. Also forwards each batch of possible replays from `checks` to
+    /// its partition's task, which decides whether to skip them.
+    ///
+    /// Returns `Ok` at shutdown, or an error if checkpointing cannot continue.
     async fn run(&mut self, checks: &mut mpsc::UnboundedReceiver<ReplayCheckBatch>) -> Result<(), Failure> {
         let ctx = self.ctx;
         let mut next_tick = pin!(tick(ctx, Duration::ZERO, FailureGuard::default()));
@@ -157,7 +164,8 @@ impl PartitionTasks<'_, '_> {
         }
     }
 
-    /// Continues without checkpoints: releases the held deliveries, and admits all future ones unchecked.
+    /// Turns checkpoints off until the next start. All deliveries then go to the workers without being checked for
+    /// replays, including those that are waiting for that check now.
     fn disable_checkpoints(&self, error: &Error) {
         let (ctx, shard) = (self.ctx, self.ctx.shard);
         if let Some(log) = &shard.log {
@@ -184,8 +192,8 @@ impl PartitionTasks<'_, '_> {
         }
     }
 
-    /// Closes the checkpoints of this consumer's partitions when it can no longer read the log, so that purges do not
-    /// wait for them.
+    /// Marks the checkpoints of this consumer's partitions as closed, because we can no longer read the log to advance
+    /// them. Otherwise purges of old records would keep waiting for these checkpoints to catch up.
     async fn abandon_checkpoints(&mut self) {
         let shard = self.ctx.shard;
         let (Ok(mut table), Some(log)) = (shard.table().await, &shard.log) else {

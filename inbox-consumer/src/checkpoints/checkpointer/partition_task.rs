@@ -1,5 +1,5 @@
-//! The loop for one partition. It schedules checkpoint updates, decides whether held deliveries are skipped, and runs
-//! the background survey when it is otherwise idle.
+//! The loop for one partition. It schedules checkpoint updates, and decides whether to skip deliveries that may be
+//! replays. When idle, it runs the survey, a background scan that adds older processed messages to the checkpoint.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,19 +22,22 @@ use crate::checkpoints::ledger::{Ledger, PartitionKind, ReplayStatus, is_purge_p
 use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader};
 
-/// How long a partition's background survey may run after each poll.
+/// How long a partition may spend after each poll on its survey, the background scan that adds older processed messages
+/// to the checkpoint.
 const SURVEY_TIME_SLICE: Duration = Duration::from_millis(500);
 
-/// A survey normally yields to held deliveries and gap scans, but runs anyway once it has waited this long. Purges wait
-/// for the survey only for a limited time, and would then delete records that it has not yet checked.
+/// How long more urgent work may postpone the survey, the background scan that adds older processed messages to the
+/// checkpoint. Purges wait for that scan only for a limited time, so if it starved, they would delete records that it
+/// has not checked yet.
 const MAX_SURVEY_WAIT: Duration = Duration::from_secs(5);
 
-/// The delay before retrying a failed survey. It is long because each failing request can itself take a long time.
+/// The delay before retrying a failed survey (the background scan of older messages). The delay is long because each
+/// failing request can itself take a long time.
 const SURVEY_BACKOFF: Duration = Duration::from_secs(30);
 
-/// How many times we attempt a checkpoint write that loses its compare-and-swap before waiting for the next periodic
-/// poll. We retry immediately because this may be the write that stops purges from deleting the records of new
-/// deliveries.
+/// How many times in a row we attempt a checkpoint write that loses its compare-and-swap. After that, we wait for the
+/// next periodic poll. The first retries are immediate because this may be the write that makes purges keep the records
+/// of new deliveries.
 const MAX_IMMEDIATE_ATTEMPTS: u32 = 4;
 
 /// After this many consecutive compare-and-swap failures, we report an outage. Ordinary contention with other consumers
@@ -42,11 +45,12 @@ const MAX_IMMEDIATE_ATTEMPTS: u32 = 4;
 /// primaries.
 const MAX_WRITE_CONFLICTS: u32 = 60;
 
-/// Carries replay checks and poll notifications from the checkpointer to one partition's task.
+/// Passes two things from the checkpointer to one partition's task: the deliveries to check for replays, and a
+/// notification after each periodic poll.
 #[derive(Default)]
 pub(super) struct Mailbox {
-    /// The replay checks that the gate is waiting on, and the first poll that may decide them. A poll that started
-    /// before the deliveries arrived could miss a restore or a replaced log.
+    /// The deliveries that are waiting until we know whether they are replays, and the earliest poll on which we may
+    /// base that decision. A poll that started before they arrived could miss a restore or a replaced log.
     pending: Mutex<Option<(Arc<[ReplayCheck]>, PollSeq)>>,
     checks_arrived: Notify,
     poll_finished: Notify,
@@ -68,7 +72,7 @@ impl Mailbox {
     }
 }
 
-/// When the next update begins.
+/// When a partition's next checkpoint update begins.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NextUpdate {
     Immediately,
@@ -86,11 +90,12 @@ struct PartitionTask<'c, 's> {
     min_poll_seq: PollSeq,
     /// The number of consecutive updates whose write lost the compare-and-swap.
     write_conflicts: u32,
-    /// Whether the partition has archived checkpoints, which means that its log or id source has changed and the old
-    /// one may come back.
+    /// Whether the partition has archived copies of its checkpoint. If so, its log was replaced or its message ids
+    /// changed at some point, and the old log or ids may come back.
     has_archives: bool,
     survey_due: Instant,
-    /// When the survey last ran for a full time slice, or had nothing to do. Used to detect starvation.
+    /// When the survey (the background scan of older messages) last had a full turn, or had nothing to do. Used to
+    /// detect that other work is starving it.
     surveyed_at: Instant,
     failure_guard: FailureGuard,
 }
@@ -161,8 +166,10 @@ impl<'s> PartitionTask<'_, 's> {
         }
     }
 
-    /// Runs one checkpoint update, and returns when the next should start. Also decides on the held deliveries, unless
-    /// a gap has to be checked for lost messages first.
+    /// Runs one checkpoint update, and returns when the next should start.
+    ///
+    /// Also decides whether to skip the deliveries that are waiting as possible replays. They keep waiting if we first
+    /// have to check whether the database has lost earlier, acked messages.
     async fn step(&mut self, previous: NextUpdate) -> Result<NextUpdate, Failure> {
         let (poller, mailbox) = (&self.ctx.poller, Arc::clone(&self.mailbox));
         let pending = mailbox.pending.lock().clone();
@@ -203,7 +210,7 @@ impl<'s> PartitionTask<'_, 's> {
             UpdateOutcome::Ready(checkpoint) | UpdateOutcome::WriteConflict(Some(checkpoint)) => {
                 self.release_deliveries(&poll, *checkpoint, checks).await?;
             }
-            // The partition has moved to another consumer, and the workers drop its deliveries.
+            // The partition has moved to another consumer. Pass its deliveries on to the workers, which drop them.
             UpdateOutcome::Revoked if checks.is_some() => self.send_decisions(ReplayDecisions::default()),
             UpdateOutcome::Revoked | UpdateOutcome::Yielded | UpdateOutcome::WriteConflict(None) => {}
         }
@@ -216,8 +223,11 @@ impl<'s> PartitionTask<'_, 's> {
         Ok(NextUpdate::OnNextPoll)
     }
 
-    /// Opens the partition's gate, and decides which held deliveries to skip. The deliveries stay held until a later
-    /// update if `checkpoint` would not yet protect their records from purges, or if other shards are not ready.
+    /// Decides which of the waiting deliveries (`checks`) to skip as replays, and lets later new messages go straight
+    /// to the workers.
+    ///
+    /// The deliveries wait for a later update if `checkpoint` would not yet keep purges from deleting their records, or
+    /// if other shards must update their checkpoints first.
     async fn release_deliveries(
         &mut self,
         poll: &ShardPoll<'s>,
@@ -257,8 +267,9 @@ impl<'s> PartitionTask<'_, 's> {
         let kind = poll.progress.get(&self.name).map(PartitionKind::of);
         let needs_anchor = kind.is_some_and(|kind| needs_first_anchor(kind, &checkpoint));
         let mut gates = self.ctx.gate.partitions.lock();
-        // Keep checking every delivery while the checkpoint needs its first anchor. Do the same if it has no anchor and
-        // the log was replaced before: the next delivery may be a replay from the old log, which has come back.
+        // Keep sending every delivery through this task while the checkpoint must still get its first anchor, a message
+        // by which we recognize the log. Do so too if it has no anchor and the log was replaced before. The old log may
+        // have come back, and its replayed messages would look new.
         if needs_anchor || (checkpoint.anchor.is_none() && self.has_archives) {
             gates.require_checks(&self.name);
         } else {
@@ -274,8 +285,8 @@ impl<'s> PartitionTask<'_, 's> {
     }
 
     async fn handle_failure(&mut self, failure: Failure) -> Result<NextUpdate, Failure> {
-        // The broker is unreachable and may come back with a former log, whose replayed messages would look new. Hold
-        // all deliveries until we have checked the log again.
+        // This partition's log has been replaced before, and the unreachable broker may come back with the old one.
+        // Replayed messages from that log would look new, so hold all deliveries until we have checked the log again.
         if self.has_archives && matches!(failure, Failure::Log(_)) {
             self.ctx.gate.partitions.lock().close(&self.name);
         }
@@ -291,19 +302,19 @@ impl<'s> PartitionTask<'_, 's> {
         Ok(NextUpdate::OnNextPoll)
     }
 
-    /// Returns whether the held deliveries may be processed although the log is unreachable. That is safe if every
-    /// checkpoint of the partition, including archived ones, treats their positions as new, because it then does not
-    /// matter which log they come from.
+    /// Returns whether the waiting deliveries may be processed although we cannot read the log to see if it was
+    /// replaced. That is safe if all of the partition's checkpoints, including those archived for former logs, show
+    /// their positions as new. It then does not matter which log they come from.
     ///
-    /// Before returning `true`, marks the positions as unsurveyed, since the checkpoint may be closed and purges must
-    /// keep the new records.
+    /// Before returning `true`, marks the positions in the checkpoint as still to be scanned (`unsurveyed`). That makes
+    /// purges keep the new records even if the checkpoint is marked as closed.
     async fn try_admit_without_log(&self, checks: &[ReplayCheck]) -> Result<bool> {
         let mut table = self.ctx.shard.table().await?;
         let mut stored = table.checkpoints()?;
         stored.retain(|checkpoint| checkpoint.partition == *self.name);
         let is_new = |checkpoint: &Checkpoint| {
-            // Purges do not wait for a released checkpoint, so even a message that it shows as new may have been
-            // processed and lost its record.
+            // `is_released` means that purges have stopped waiting for this checkpoint to catch up. A message that it
+            // shows as new may then have been processed already, and its record purged.
             !checkpoint.is_released
                 && checks
                     .iter()
@@ -320,9 +331,11 @@ impl<'s> PartitionTask<'_, 's> {
         table.write(ledger.row()).await
     }
 
-    /// Runs the survey if other work has starved it for `MAX_SURVEY_WAIT`. Its timeout is extended by
-    /// `update_duration`, the duration of the last update, because on a slow database the survey's requests are just as
-    /// slow.
+    /// Runs the survey, the background scan of older messages, if other work has kept it from running for
+    /// `MAX_SURVEY_WAIT`.
+    ///
+    /// The scan gets as much extra time as the last checkpoint update took (`update_duration`), because a slow database
+    /// slows down the scan's requests too.
     async fn run_survey_if_starved(&mut self, update_duration: Duration) -> Result<(), Failure> {
         let has_work = self.updater.survey().is_some_and(|survey| survey.has_work());
         if has_work && self.surveyed_at.elapsed() < MAX_SURVEY_WAIT {
@@ -337,8 +350,8 @@ impl<'s> PartitionTask<'_, 's> {
         Ok(())
     }
 
-    /// Runs the survey for one time slice. The read limiter lets only one partition's survey read at a time. Cancel
-    /// safe.
+    /// Spends one time slice on the survey, which reads older messages from the log and marks those that have a record
+    /// as finished. Only one partition's survey reads at a time. Cancel safe.
     async fn run_survey(&mut self) -> Result<(), Failure> {
         let (ctx, deadline) = (self.ctx, Instant::now() + SURVEY_TIME_SLICE);
         let poll = ctx.poller.cached(PollSeq::ANY, SealCheck::Skip).and_then(Result::ok);
@@ -373,7 +386,8 @@ impl<'s> PartitionTask<'_, 's> {
         // Require a fresh poll. Earlier ones predate the broker's final acks, and shutdown may have cancelled an update
         // in the middle of its write.
         self.min_poll_seq = self.ctx.poller.next_seq();
-        // Give the survey one last time slice, or a consumer that only runs briefly would never make progress on it.
+        // Before stopping, spend one more time slice on the survey, the background scan that adds older processed
+        // messages to the checkpoint. Otherwise a consumer that only runs briefly would never finish that scan.
         let _ = timeout(SURVEY_TIME_SLICE, self.run_survey()).await;
         while self.step(NextUpdate::Immediately).await? == NextUpdate::Immediately {
             tokio::task::yield_now().await;

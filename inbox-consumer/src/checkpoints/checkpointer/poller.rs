@@ -16,12 +16,15 @@ use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::checkpoints::shards::Shards;
 use crate::engine::acks::outcomes::{DeliveryOutcome, DeliveryOutcomes};
 
-/// The maximum number of attempts to write the group's notes or the database name when racing with other consumers. The
-/// first update of the notes needs retries, because a canary (a marker record that reveals purges) must exist before
-/// the first checkpoint.
+/// How many times we try to write the group's metadata row (its notes) or the database name when other consumers are
+/// writing them too.
+///
+/// The first write of the notes needs these retries. It adds a marker record by which we detect purges (a canary), and
+/// that marker must exist before the first checkpoint.
 const MAX_NOTES_ATTEMPTS: usize = 5;
 
-/// The delay between two updates of the group's notes is this multiple of the last update's duration, within limits.
+/// After updating the group's metadata row (its notes), we wait this many times as long as the update took, within
+/// limits. This makes the updates less frequent on a slow database.
 const NOTES_DELAY_FACTOR: u32 = 4;
 
 /// A poll's sequence number. To get a poll that starts after some event, call `next_seq` after the event and pass the
@@ -33,8 +36,10 @@ impl PollSeq {
     pub(super) const ANY: Self = Self(0);
 }
 
-/// Whether a poll also compares the seal record with the checkpoints, to detect that the records were restored without
-/// them. This is required before skipping a delivery.
+/// Whether a poll also checks that the records were not restored from a backup while newer checkpoints stayed in place.
+/// Such checkpoints would skip messages whose effects are gone, so the check is required before any skip.
+///
+/// The check compares the checkpoints with the timestamp of the seal, a marker record that a restore rolls back.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SealCheck {
     Skip,
@@ -56,11 +61,12 @@ pub(super) struct ShardPoller<'s> {
 
 struct PollerState {
     notes_due: Instant,
-    /// Since when every poll has found an assigned partition, with the group not paused. Only such time counts toward
-    /// the limit on how long purges wait for a stalled checkpoint.
+    /// Since when this process has been consuming without interruption: every poll found an assigned partition, and the
+    /// group was not paused. Purges wait only a limited time for a checkpoint that is not advancing, and only time
+    /// spent consuming counts toward that limit.
     active_since: Option<Instant>,
     broker_timeouts: u64,
-    /// The database name that we last passed to the broker with `Log::work_for`.
+    /// The database name that we last told the broker client to tag its acks with (`Log::work_for`).
     database_name: Option<DatabaseName>,
     /// The acks and nacks collected before the poll in progress started. They are kept here so that cancelling the poll
     /// does not lose them.
@@ -70,7 +76,8 @@ struct PollerState {
 #[derive(Default)]
 struct LastPoll<'s> {
     poll: Option<(PollSeq, SealCheck, PollResult<'s>)>,
-    /// The acks and nacks that each partition has yet to take. All of them happened before `poll` started.
+    /// This process's acks and nacks by partition, until the partition's task collects them. All of them happened
+    /// before `poll` started.
     outcomes: BTreeMap<Arc<str>, DeliveryOutcomes>,
 }
 
@@ -104,14 +111,14 @@ impl<'s> ShardPoller<'s> {
         PollSeq(self.polls_started.load(Ordering::SeqCst))
     }
 
-    /// Returns whether a poll has ever got past updating the group's notes, which shows that the store supports
-    /// checkpoints.
+    /// Returns whether any poll has completed its first step, the update of the group's metadata row. That shows that
+    /// the store supports checkpoints.
     pub(super) fn has_succeeded(&self) -> bool {
         self.has_succeeded.load(Ordering::Relaxed)
     }
 
-    /// Returns the last poll's result if it is at least as recent as `min_seq`, and either failed or included the
-    /// requested seal check.
+    /// Returns the last poll's result if that poll is at least as recent as `min_seq`. If `seal_check` asks for the
+    /// check for restored records, a successful poll must also have included it.
     pub(super) fn cached(&self, min_seq: PollSeq, seal_check: SealCheck) -> Option<PollResult<'s>> {
         let last = self.last.lock();
         let (seq, last_seal_check, result) = last.poll.as_ref()?;
@@ -146,8 +153,8 @@ impl<'s> ShardPoller<'s> {
         result
     }
 
-    /// Records that this process is not polling, as on a standby, so that this time does not count as time spent
-    /// consuming.
+    /// Records that this process is not consuming, as on a standby. Idle time must not count toward the limit after
+    /// which purges stop waiting for a checkpoint that is not advancing.
     pub(super) async fn mark_idle(&self) {
         self.state.lock().await.active_since = None;
     }
@@ -165,8 +172,8 @@ impl<'s> ShardPoller<'s> {
         let mut table = read().await?;
         let mut progress = Vec::new();
         if let Some(log) = &shard.log {
-            // A restore removed the canary records. Recreate them now: after another restore, we need them to tell lost
-            // records from purged ones.
+            // A restore has removed the canaries, the marker records that show how far purges have got. Recreate them
+            // now. Without them, after another restore, we could not tell lost records from purged ones.
             if table.notes()?.canaries.is_empty() {
                 self.update_notes(state).await?;
                 table = read().await?;
@@ -191,9 +198,9 @@ impl<'s> ShardPoller<'s> {
 
     async fn update_notes(&self, state: &mut PollerState) -> Result<(), Failure> {
         let (shard, started_at) = (self.shard, Instant::now());
-        // A broker outage must not count toward the time after which purges stop waiting for a stalled checkpoint. A
-        // Kafka client reports its partitions from memory, so a successful poll does not prove that the broker is up.
-        // Ask the broker directly.
+        // Purges wait only a limited time for a checkpoint that is not advancing, and a broker outage must not use up
+        // that time. A successful poll does not prove that the broker is up, because a Kafka client reports its
+        // partitions from memory. Ask the broker directly.
         if let (Some(log), Some(_)) = (&shard.log, state.active_since) {
             if !log.answers_for_all(shard.table().await?.stalled_partitions()).await {
                 state.active_since = None;
@@ -204,31 +211,35 @@ impl<'s> ShardPoller<'s> {
             let mut table = shard.table().await?;
             let is_first = !self.has_succeeded() || table.notes()?.canaries.is_empty();
             let is_written = notes::update(shard, &mut table, active_for).await?;
-            // Losing the race to another consumer is fine, except on our first update, when no canary exists, or when
-            // there is no log and recording our source is the only purpose.
+            // If another consumer wrote the group's metadata row first, our update can usually wait until next time.
+            // But retry on our first update, or if the marker records that detect purges (canaries) are missing. Also
+            // retry if the broker has no log, because recording which topics or queue we read is then this task's only
+            // job.
             if is_written || (!is_first && shard.log.is_some()) {
                 break;
             }
         }
         if shard.log.is_some() {
-            // Refresh the seal record's timestamp, so that it is not purged while the group is idle.
+            // Refresh the timestamp of the seal, the marker record by which we detect restores. Otherwise a purge would
+            // delete it as an old record while the group is idle.
             let table = shard.table().await?;
             let required = required_seal_time(&table.checkpoints()?);
             self.seal
                 .advance(self.seal.ticket(), shard, table.now(), required)
                 .await?;
         }
-        // Checkpoint updates wait while we update the notes, so back off if the database is slow. Limit the backoff,
-        // because with too few canaries we could not rule out a purge, and would have to report lost messages instead
-        // of rerunning them.
+        // This function blocks checkpoint updates, so run it less often if the database is slow. Limit the backoff,
+        // because it also adds the marker records that show how far purges have got. With too few markers, we could not
+        // tell lost records from purged ones, and could only report lost messages instead of rerunning them.
         let interval = notes::update_interval(shard.retention);
         let delay = (NOTES_DELAY_FACTOR * started_at.elapsed()).clamp(interval, 2 * interval);
         state.notes_due = Instant::now() + delay.min(GroupNotes::INTERVAL);
         Ok(())
     }
 
-    /// Stores the database's name if it has none, and then passes the name to the broker client, which tags its acks
-    /// with it. If a failover has lost the stored name, we write back the one that we know.
+    /// Gives the broker client this database's name to tag its acks with, so that we can tell them from acks by another
+    /// database's consumers. Stores a name first if the database has none. If a failover has lost the stored name, we
+    /// write back the one that we know.
     async fn sync_database_name(&self, log: &LogReader, state: &mut PollerState) -> Result<(), Failure> {
         for _ in 0..MAX_NOTES_ATTEMPTS {
             let table = self.shard.table().await?;

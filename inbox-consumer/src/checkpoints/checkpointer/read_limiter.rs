@@ -1,20 +1,21 @@
-//! [`ReadLimiter`]: a weighted semaphore for background reads of the log, so that reads that a held delivery depends on
-//! do not queue behind them.
+//! [`ReadLimiter`]: a weighted semaphore that limits background reads of the broker's log. Reads that a delivery is
+//! waiting for bypass it, and the limit keeps them from queuing behind background work.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// How many partitions may verify their anchors against the log concurrently. Verifying hundreds of partitions one at a
-/// time would take minutes.
+/// How many partitions may concurrently check that their log has not been replaced or truncated. Each check takes one
+/// permit. Checking hundreds of partitions one at a time would take minutes.
 const MAX_PERMITS: u32 = 64;
 
 /// The size of a planned log read, which determines how many permits it takes.
 #[derive(Clone, Copy)]
 pub(super) enum ReadKind {
-    /// A few single messages.
+    /// Rereads a few single messages, to check that the log is still the one that the checkpoint describes.
     Anchors,
-    /// Usually about one second's worth of messages, and at most one full batch.
+    /// Reads acked messages to check that the database has not lost their records. That is usually about one second's
+    /// worth of messages, and at most one full batch.
     Gap,
-    /// Full batches of messages.
+    /// Reads full batches of older messages, to add the processed ones to the checkpoint.
     Survey,
 }
 

@@ -1,5 +1,5 @@
-//! Chooses the checkpoint to use when we start observing a partition: a new one, the stored one, or an archived one
-//! whose log has come back.
+//! Chooses the checkpoint to use when we start reading a partition: a new one, the stored one, or an archived copy. A
+//! copy is archived when the broker's log is replaced, and is used again if that log comes back.
 
 use inbox_core::Checkpoint;
 use inbox_core::for_consumers::{Canary, GroupNotes};
@@ -32,8 +32,8 @@ pub(super) async fn first_checkpoint(
     ) {
         (Some(_), _) if has_had_checkpoint => AbsenceReason::ResetWhileRunning,
         (Some(position), _) => AbsenceReason::Reset(position),
-        // The broker has acks tagged with this database's name. We process no delivery before its partition has a
-        // checkpoint, so one existed and a restore has lost it.
+        // The broker says that consumers of this database have acked messages. We never process a delivery before its
+        // partition has a checkpoint, so a checkpoint must have existed, and a restore has lost it.
         (None, Some((position, name))) if shards.has_never_been_sharded(sharding) => {
             let first = log
                 .read(partition, position..progress.floor)
@@ -55,8 +55,9 @@ pub(super) async fn first_checkpoint(
     let others = poll.stored(partition);
     let mut ledger = Ledger::initial(&log.subscription, observation, sharding, absence, others);
     if others.is_empty() && has_old_records(shard, poll) {
-        // A group with old records may be switching to a mirror of a log that it has already consumed. If we cannot get
-        // the log's end, treat all positions as possibly mirrored rather than block deliveries.
+        // This partition is new to us, but the group has old records. The log may be a mirror of one that the group has
+        // already consumed, so its existing messages may have been processed and their records purged. If we cannot get
+        // the log's end, assume that for all positions rather than block deliveries.
         let end = match log.end(partition).await {
             Err(Failure::Log(_)) => u64::MAX,
             end => end?,
@@ -73,12 +74,13 @@ fn has_old_records(shard: &ShardContext, poll: &ShardPoll<'_>) -> bool {
     poll.notes.canary_died_at.is_some() || poll.notes.canaries.iter().any(is_old)
 }
 
-/// A subscription's archived checkpoints for one partition. Each was saved when the log was replaced or the id source
-/// changed, in case the old one comes back.
+/// The archived copies of a subscription's checkpoint for one partition. We save a copy when the broker's log is
+/// replaced, or when the consumer starts deriving message ids differently. If the old log or the old ids come back, we
+/// resume from the copy.
 pub(super) struct ArchivedCheckpoints<'f> {
     all: Vec<&'f Checkpoint>,
-    /// The archive that we resumed from, unless the log has diverged from it. The subscription's own row now replaces
-    /// it, so `clean_up` deletes it.
+    /// The archived checkpoint that we resumed from, which `clean_up` deletes because the current checkpoint now
+    /// replaces it. Left unset if the log contradicts part of that archive, so that the archive is kept.
     returned: Option<&'f Checkpoint>,
 }
 
@@ -94,10 +96,11 @@ impl<'f> ArchivedCheckpoints<'f> {
         self.all.is_empty()
     }
 
-    /// Updates the ledger to describe the current log, continuing from whichever checkpoint the log confirms furthest:
-    /// the ledger's own or an archived one. `own` is the result of verifying the ledger's anchors.
+    /// Adapts the checkpoint in `ledger` to the log that the broker has now. If an archived checkpoint matches the log
+    /// up to a higher position, we continue from that one instead. `own` is the result of comparing the current
+    /// checkpoint with the log.
     ///
-    /// If the ledger's checkpoint may be needed again, it is archived first. Returns `false` if that write loses its
+    /// The current checkpoint is archived first if it may be needed again. Returns `false` if that write loses its
     /// compare-and-swap.
     pub(super) async fn follow_log(
         &mut self,
@@ -154,8 +157,10 @@ impl<'f> ArchivedCheckpoints<'f> {
         Ok(true)
     }
 
-    /// Stores a copy of the ledger's checkpoint in case its log comes back, unless it has no anchor by which to
-    /// identify that log. Returns `false` if the write loses its compare-and-swap.
+    /// Saves a copy of the checkpoint, so that we can resume from it if its log comes back. Returns `false` if the
+    /// write loses its compare-and-swap.
+    ///
+    /// Does nothing if the checkpoint has no anchor, a past message by which we could recognize that log.
     pub(super) async fn archive(
         &self,
         poll: &ShardPoll<'_>,
@@ -170,8 +175,8 @@ impl<'f> ArchivedCheckpoints<'f> {
                 .await?)
     }
 
-    /// Deletes the archive that we resumed from, if any. Call this only after the ledger is written, or a crash would
-    /// lose that archive's coverage.
+    /// Deletes the archived checkpoint that we resumed from, if any. Call this only after writing the current
+    /// checkpoint. Otherwise a crash in between would lose the archive's list of finished positions.
     pub(super) async fn clean_up(&self, poll: &ShardPoll<'_>) -> Result<(), Failure> {
         if let Some(returned) = self.returned {
             poll.remove(returned).await?;
@@ -180,8 +185,11 @@ impl<'f> ArchivedCheckpoints<'f> {
     }
 }
 
-/// Returns whether a checkpoint must be archived before we adapt it to a changed log. The archive is needed if the old
-/// log may come back, or if a truncation during a replay removed messages that processes still hold and must skip.
+/// Returns whether to save a copy of a checkpoint before adapting it to a changed log. We need the copy in two cases:
+///
+/// - The old log may come back.
+/// - The log was truncated during a replay. Processes may already have received some of the removed messages, and need
+///   the old checkpoint to know that those are finished.
 pub(super) async fn needs_archive(
     log: &LogReader,
     observation: &PartitionObservation<'_>,
@@ -190,8 +198,9 @@ pub(super) async fn needs_archive(
 ) -> Result<bool, Failure> {
     match log_match {
         LogMatch::Diverged { .. } | LogMatch::Empty => Ok(true),
-        // After a truncation, a shared subscription keeps its position beyond the log's new end, so the truncation
-        // looks like an ordinary deletion. Check the log's end to tell the two apart.
+        // The newest messages that the checkpoint remembers are gone, either by an ordinary deletion or by a
+        // truncation. The subscription's position does not tell us which: when processes share a partition (JetStream),
+        // it stays beyond the end of a truncated log. Ask the broker where the log ends.
         LogMatch::AnchorsDeleted {
             has_older_messages: true,
             ..
@@ -204,20 +213,22 @@ pub(super) async fn needs_archive(
     }
 }
 
-/// Returns whether deliveries must wait until the checkpoint has an anchor. The anchor contains a message id, from
-/// which a process with a different id source learns that it cannot find our records, and must not rerun our messages.
+/// Returns whether deliveries must wait until the checkpoint has an anchor, the position and id of one message. A
+/// process that derives ids differently would not find our records, and would rerun our messages as lost. Comparing the
+/// anchor's id with its own lets it notice the difference.
 ///
-/// A shared subscription waits only for its very first anchor, because a work queue deletes every anchor's message on
-/// ack.
+/// When processes share a partition (JetStream), we wait only for the very first anchor. A work queue deletes each
+/// message on ack, so its checkpoint keeps losing its anchors.
 pub(super) fn needs_first_anchor(kind: PartitionKind, row: &Checkpoint) -> bool {
     row.anchor.is_none() && (kind == PartitionKind::Owned || row.evidence.unrecognized_until == 0)
 }
 
-/// Reads the message at `next`, to serve as the anchor of a checkpoint that has none. Without an anchor, a backup taken
-/// before the first ack could not show which log its checkpoint belongs to.
+/// Reads the first message that the checkpoint has not passed yet, to serve as its first anchor (a message by which we
+/// recognize the log later). Otherwise, after restoring a backup from before the first ack, we could not tell which log
+/// the checkpoint belongs to.
 pub(super) async fn first_anchor(log: &LogReader, checkpoint: &Checkpoint) -> Result<Option<Anchor>, Failure> {
     match log.anchor_at(&checkpoint.partition, checkpoint.next).await {
-        // A failed read is not fatal, because the first ack also provides an anchor.
+        // Ignore a temporary broker failure. The first acked message can identify the log just as well.
         Err(Failure::Log(_)) => Ok(None),
         anchor => anchor,
     }

@@ -18,7 +18,7 @@ use crate::checkpoints::shards::Shards;
 use crate::engine::outage::{Outage, is_fatal};
 use crate::engine::source::standby::Role;
 
-/// The checkpointer's connection to the replay gate and the consumer loop.
+/// The checkpointer's connection to the consumer loop and to the gate, which holds back deliveries that may be replays.
 pub(crate) struct GateHandle {
     pub(crate) partitions: Arc<Mutex<PartitionGates>>,
     pub(crate) events: mpsc::UnboundedSender<(usize, CheckpointerEvent)>,
@@ -30,13 +30,14 @@ pub(super) struct TaskContext<'s> {
     pub(super) shards: &'s Shards,
     pub(super) seal: &'s Seal,
     pub(super) gate: &'s GateHandle,
-    /// A random id that distinguishes this process from others that share a partition.
+    /// A random id for this process. When several processes read the same partition (JetStream), the checkpoint lists
+    /// them by this id.
     pub(super) process_id: u64,
     pub(super) poller: ShardPoller<'s>,
     pub(super) read_limiter: ReadLimiter,
     pub(super) has_warned_of_skips: AtomicBool,
-    /// Whether this process derives different message ids than the stored checkpoints have. The first anchor whose
-    /// message we find in the log decides this for all partitions.
+    /// Whether this process derives message ids differently from the process that wrote the checkpoints. We find out by
+    /// rereading a message whose id a checkpoint stores. The first such comparison decides for all partitions.
     pub(super) has_other_ids: OnceCell<bool>,
     is_ready: AtomicBool,
     warning: SharedGuard<()>,
@@ -55,8 +56,8 @@ impl<T> SharedGuard<T> {
     }
 }
 
-/// Represents an ongoing failure, and is held until the failing operation succeeds again. While any partition holds
-/// one, further failures log no new warning, and a reported outage stays open.
+/// Marks a failure as ongoing. A task keeps its guard until the failing operation succeeds again. While any task has
+/// one, further failures log no new warning, and a reported outage does not end.
 #[derive(Default)]
 pub(super) struct FailureGuard {
     warning: Option<Arc<()>>,
@@ -102,8 +103,10 @@ impl<'s> TaskContext<'s> {
         matches!(*self.gate.role.borrow(), Ok(Role::Active))
     }
 
-    /// Logs a temporary failure, and also reports it as an outage if deliveries are being held. Returns the failure as
-    /// an error if it is permanent and the checkpointer must stop.
+    /// Logs a temporary failure. If deliveries are blocked until we decide whether they are replays
+    /// (`has_pending_checks`), also reports it as an outage.
+    ///
+    /// Returns the failure as an error if it is permanent and the checkpointer must stop.
     pub(super) fn report_failure(
         &self,
         failure: Failure,

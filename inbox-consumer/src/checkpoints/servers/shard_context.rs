@@ -19,9 +19,9 @@ use crate::engine::outage::StoreHealth;
 use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::parts::{Parts, Pause};
 
-/// Advice for the log messages in this file that suggest a rewind. The checkpoint in an older backup is already past
-/// the messages that the rewind processes, so restoring that backup would lose their effects without leaving a gap to
-/// detect.
+/// Advice that we append to log messages that suggest rewinding the subscription. A backup from before the rewind lacks
+/// the effects that the rewind produces, yet its checkpoint is already past those messages. Restoring it would lose
+/// those effects again, and we might not notice.
 const AFTER_A_REWIND: &str = "After a rewind, take a new backup: if you restore an earlier one, you must rewind again, and \
                               may get no further report";
 
@@ -29,8 +29,8 @@ pub(crate) struct ShardContext {
     pub(crate) store: RecordStore,
     /// This shard's index in the consumer's list of shards.
     pub(crate) index: usize,
-    /// `None` if the broker has no log. The checkpointer then only records `source` (the topics or queue that this
-    /// consumer reads) in the group's notes.
+    /// `None` if the broker has no log that we can read by position. There are no checkpoints then, and the
+    /// checkpointer only records `source` (the topics or queue that this consumer reads) in the group's metadata row.
     pub(crate) log: Option<LogReader>,
     pub(crate) source: Option<String>,
     pub(crate) mode: Checkpointing,
@@ -42,11 +42,11 @@ pub(crate) struct ShardContext {
     pub(crate) counts: LiveCounts,
     reused_ids: Arc<ReusedIds>,
     has_checkpointer: AtomicBool,
-    /// Limits the warning about a changed id source to one per shard. During a rolling deployment, the old and new
-    /// versions would otherwise report each other's ids on every poll.
+    /// Whether we have warned that the way message ids are derived has changed. We warn once per shard, because during
+    /// a rolling deployment, the old and new versions would report each other's ids on every poll.
     has_warned_of_ids: AtomicBool,
-    /// Serializes the record lookups of scans. A lookup is a claim that we roll back, so concurrent lookups of the same
-    /// messages would conflict.
+    /// Lets only one `find_recorded` call look up records at a time. A lookup claims the message ids in a transaction
+    /// and rolls it back, so concurrent lookups of the same messages would conflict.
     scan_lock: Mutex<()>,
 }
 
@@ -86,8 +86,8 @@ impl ShardContext {
         self.has_checkpointer.store(false, Ordering::Relaxed);
     }
 
-    /// Returns what a record must match to prove that `message` is finished: its id, and also its payload if the
-    /// consumer dead-letters messages that reuse an id.
+    /// Returns what a record must match to prove that `message` was processed. That is normally just the id. If the
+    /// consumer dead-letters messages that reuse another message's id, the payload must match too.
     pub(crate) fn delivery(&self, message: &Message) -> Delivery {
         match self.reused_ids.comparison(message) {
             Comparison::Off | Comparison::Warn => Delivery::new(message.id),
@@ -95,8 +95,8 @@ impl ShardContext {
         }
     }
 
-    /// Returns the deliveries that have a record. The lookup claims them and rolls back, so pass only messages that no
-    /// worker is processing.
+    /// Returns the deliveries that have a record. Pass only messages that no worker is processing: the lookup claims
+    /// their ids in a transaction and rolls it back, so it would conflict with a worker's claim.
     pub(crate) async fn find_recorded(&self, mut deliveries: Vec<Delivery>) -> Result<HashSet<Delivery>> {
         let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
         let possible = self.store.may_have_records(self.store.group(), &ids).await?;

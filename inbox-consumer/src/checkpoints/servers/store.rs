@@ -18,7 +18,7 @@ use crate::engine::store::{AnyInbox, AnyTx, begin_own, may_have_records, with_st
 /// How many records are looked up at a time.
 const LOOKUP_BATCH_SIZE: usize = 500;
 
-/// The records and checkpoints of one group in one shard.
+/// Access to one consumer group's deduplication records and checkpoints in one database.
 pub(crate) struct RecordStore {
     inbox: AnyInbox,
     /// Used to query the age of the oldest record. `None` unless the consumer has a retention.
@@ -46,8 +46,10 @@ impl RecordStore {
         Ok(table)
     }
 
-    /// Returns the deliveries that have no committed record, or only one marked as unfinished. If a delivery has a
-    /// payload fingerprint, a record with a different fingerprint belongs to another message and does not count.
+    /// Returns the deliveries that have no committed record. Two kinds of record do not count:
+    ///
+    /// - A record marked as unfinished, whose handler's effects may be incomplete.
+    /// - A record whose payload fingerprint differs from the delivery's, since it belongs to another message.
     pub(crate) async fn find_missing(&self, deliveries: &[Delivery]) -> Result<HashSet<Delivery>> {
         let claims = self.look_up(deliveries.iter().map(Delivery::id).collect()).await?;
         let (mut missing, mut reused) = (HashSet::new(), Vec::new());
@@ -72,7 +74,7 @@ impl RecordStore {
         Ok(missing)
     }
 
-    /// Returns the result that claiming `id` would have, without leaving a record.
+    /// Looks up the record for `id` by claiming the id and rolling back, so that no new record is left behind.
     pub(crate) async fn peek(&self, id: MessageId) -> Result<Claim> {
         Ok(self.look_up([id].into()).await?.remove(&id).unwrap_or(Claim::New))
     }
@@ -86,7 +88,8 @@ impl RecordStore {
         }
     }
 
-    /// Commits a record that belongs to no message, such as the seal or a canary. Does nothing if the record exists.
+    /// Commits a marker, a record that belongs to no message. We use markers to detect restores and purges later. Does
+    /// nothing if the record exists.
     pub(crate) async fn insert_marker(&self, id: MessageId) -> Result<()> {
         let (tx, _) = self.claim(&[id.into()]).await?;
         with_store_timeout(&self.inbox, self.inbox.store().commit(tx)).await
@@ -97,8 +100,8 @@ impl RecordStore {
         self.inbox.store().checkpoints().ok_or_else(unsupported)
     }
 
-    /// Looks up records by claiming their ids and rolling back, which is the only batch lookup that every store
-    /// supports.
+    /// Looks up records by claiming their ids, as a worker would, and rolling the transaction back. That is the only
+    /// batch lookup that every store supports.
     async fn look_up(&self, ids: BTreeSet<MessageId>) -> Result<BTreeMap<MessageId, Claim>> {
         let sorted: Vec<Delivery> = ids.into_iter().map(Delivery::new).collect();
         let mut claims = BTreeMap::new();
@@ -110,7 +113,8 @@ impl RecordStore {
         Ok(claims)
     }
 
-    /// Claims directly on the store. Going through `Inbox` would count these claims as messages in the metrics.
+    /// Claims the ids in a new transaction, calling the store directly. Going through `Inbox` would count these claims
+    /// as messages in the metrics.
     async fn claim(&self, deliveries: &[Delivery]) -> Result<(AnyTx, Vec<Claim>)> {
         let inbox = &self.inbox;
         let mut tx = begin_own(inbox).await?;
@@ -140,8 +144,9 @@ impl Checkpoints for RecordStore {
     }
 }
 
-/// Returns the record that a claim found, unless it is marked as unfinished. An unfinished record does not prove that
-/// the message is safe, because a restore may have lost its dead letter.
+/// Returns the existing record that a claim found, unless it is marked as unfinished. That mark means that a handler
+/// committed the record itself and its effects may be incomplete. A restore may have lost the message's dead letter, so
+/// such a record does not prove that the message was dealt with.
 fn finished_record(claim: &Claim) -> Option<&Processed> {
     match claim {
         Claim::Duplicate(record) if !record.is_unfinished => Some(record),

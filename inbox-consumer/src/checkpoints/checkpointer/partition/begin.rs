@@ -16,13 +16,16 @@ use crate::checkpoints::ledger::{Ledger, LogMatch, ObservationWindow, PartitionK
 use crate::checkpoints::scan::GapScanState;
 use crate::checkpoints::servers::Failure;
 
-/// How long a partition's first deliveries may wait while we check whether the id source has changed since the
-/// checkpoint was written.
+/// How long a partition's first deliveries may wait while we check that this process derives message ids in the same
+/// way as the process that wrote the checkpoint.
 const ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<'s> PartitionUpdater<'_, 's> {
-    /// Starts a new observation window, and stores the checkpoint as open so that purges keep the records of the
-    /// messages that it does not cover yet.
+    /// Starts a new observation window, a period in which we watch the partition with no rebalance, failover or other
+    /// interruption.
+    ///
+    /// Also stores the checkpoint as open, which makes purges keep the records of messages that it does not list as
+    /// finished yet.
     pub(super) async fn start_window(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -41,8 +44,9 @@ impl<'s> PartitionUpdater<'_, 's> {
             Some(stored) => Ledger::new(stored.clone()),
             None => first_checkpoint(log, self.ctx, poll, observation, sharding, self.has_had_checkpoint).await?,
         };
-        // Fast path: if the held deliveries are all new and there is nothing to check, admit them before verifying the
-        // anchors. Verification reads the log, which takes long after a rebalance of hundreds of partitions.
+        // Fast path: if the waiting deliveries are all new and no acked messages need checking, let them through now,
+        // and check later that the log has not been replaced. That check reads from the broker, which takes a long time
+        // after a rebalance of hundreds of partitions.
         if update.can_use_fast_path(log) && !self.has_other_ids(ledger.row()).await {
             let start = self.window_start(update, ledger.row()).await?;
             let mut fast_path = ledger.clone();
@@ -59,12 +63,12 @@ impl<'s> PartitionUpdater<'_, 's> {
         self.start_verified_window(update, ledger, log_match).await
     }
 
-    /// Returns whether this process derives different message ids than the checkpoint's anchor has. If so, the
-    /// checkpoint must record the change before we process anything, or the partition's next owner would miss our
-    /// records and rerun the messages.
+    /// Returns whether this process derives message ids differently from the process that wrote the checkpoint. If so,
+    /// the checkpoint must record the change before we process anything. Otherwise the partition's next owner could
+    /// look for our records under the wrong ids, and rerun the messages as lost.
     ///
-    /// The first anchor whose message is found decides this for all partitions. Returns `false` if the check fails or
-    /// times out.
+    /// We reread the anchor, a message whose id the checkpoint stores, and compare the ids. The first comparison
+    /// decides for all partitions. Returns `false` if the check fails or times out.
     async fn has_other_ids(&self, row: &Checkpoint) -> bool {
         let Some(anchor) = row.anchor else { return false };
         let probe = || async { has_other_id(self.log, &self.name, anchor).await.ok_or(()) };
@@ -73,8 +77,8 @@ impl<'s> PartitionUpdater<'_, 's> {
         matches!(result, Ok(Ok(true)))
     }
 
-    /// Starts a new observation window, given `log_match`, the result of comparing the checkpoint's anchors with the
-    /// log.
+    /// Starts watching the partition afresh, once we know whether the broker's log is still the one that the checkpoint
+    /// describes. `log_match` is the result of that comparison.
     pub(super) async fn start_verified_window(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -97,9 +101,9 @@ impl<'s> PartitionUpdater<'_, 's> {
         let window = ledger.start_window(observation, start);
         if ledger.row().anchor.is_none() && observation.progress.floor <= ledger.row().next {
             ledger.on_anchors_seen(first_anchor(log, ledger.row()).await?.as_slice());
-            // Use a held delivery as the anchor only if the log is unchanged. If we have just found it replaced, the
-            // delivery may come from the old log, and this poll does not yet include the archive that would reveal
-            // that.
+            // A waiting delivery can serve as the anchor (the message by which we recognize the log later), but only if
+            // the log is unchanged. If we have just found it replaced, the delivery may come from the old log.
+            // `anchor_first_delivery` cannot tell, because its poll predates our archiving the old checkpoint.
             if is_same_log {
                 update.anchor_first_delivery(log, &mut ledger).await;
             }
@@ -129,8 +133,9 @@ impl<'s> PartitionUpdater<'_, 's> {
         anchors_verified_at: Option<Instant>,
     ) -> Result<UpdateOutcome, Failure> {
         let before = ledger.row().clone();
-        // Other shards may have started earlier and already acked messages. This checkpoint covers their positions too,
-        // so include those acks, or it would have no anchor for them.
+        // Include the acks that this process has already sent, because other shards may have started before this one.
+        // This checkpoint lists their positions as finished too, and needs one of those messages as an anchor, by which
+        // it can later recognize the log.
         window.observe(&update.observation, &before, mem::take(&mut self.outcomes));
         ledger.follow_acks(&update.observation, &mut window, update.poll.kept_since().await?);
         let is_written = self

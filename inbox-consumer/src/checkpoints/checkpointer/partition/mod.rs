@@ -1,5 +1,5 @@
-//! [`PartitionUpdater`]: gathers evidence about one partition from the broker and the store, applies it to the
-//! checkpoint, and writes the result.
+//! [`PartitionUpdater`]: compares one partition's checkpoint with the broker and the records, updates it, and writes
+//! the result.
 
 mod begin;
 mod reread;
@@ -32,28 +32,29 @@ use crate::checkpoints::servers::{Failure, LogReader};
 use crate::engine::acks::outcomes::DeliveryOutcome;
 use crate::engine::outage::LogThrottle;
 
-/// Rate-limits the warning about acked messages without a record, which a long survey can trigger on every poll. The
-/// first warning is the most useful, because it has the lowest position.
+/// The minimum time between two warnings about acked messages that have no record. A long background scan of older
+/// messages can find some on every poll. The first warning is the most useful, because it has the lowest position.
 const UNPROCESSED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// We assume that a client that was expelled from its consumer group finds out within this time.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A consumer that is repairing a gap writes its checkpoint at least this often. After a longer silence, we stop
-/// waiting for it.
+/// A consumer that is rerunning messages that the database has lost writes its checkpoint at least this often. After a
+/// longer silence, other group members stop waiting for it to finish.
 const REPAIR_WRITE_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) enum UpdateOutcome {
-    /// The checkpoint is stored. Deliveries may go to the workers if it does not cover them and protects their records
-    /// from purges.
+    /// The checkpoint is stored. A delivery may go to the workers if this checkpoint does not show it as finished, and
+    /// would keep purges from deleting its record.
     Ready(Box<Checkpoint>),
-    /// The write lost its compare-and-swap. Holds the checkpoint as we read it if deliveries can still be judged by it,
-    /// as with `Ready`. That requires an ongoing observation window and no gap.
+    /// The write lost its compare-and-swap. Contains the checkpoint as we read it, if that is still good enough to
+    /// decide which deliveries to skip. For that, we must have been watching the partition without interruption, and no
+    /// acked messages may be left to check for lost records.
     WriteConflict(Option<Box<Checkpoint>>),
     /// The update is incomplete, and the next one should start immediately.
     MoreWork,
-    /// Another group member has taken over the checkpoint and is repairing its gap. Held deliveries wait until it is
-    /// done.
+    /// Another group member has taken over the checkpoint, and is checking for and rerunning messages that the database
+    /// has lost. Our deliveries wait until it is done.
     Yielded,
     /// This consumer no longer maintains the checkpoint: the partition is not assigned to it, another owner has taken
     /// the checkpoint over, or the consumer is shutting down.
@@ -62,9 +63,9 @@ pub(super) enum UpdateOutcome {
 
 #[derive(Clone, Copy)]
 pub(super) enum Urgency<'u> {
-    /// The gate is holding these deliveries until the update completes.
+    /// These deliveries may be replays, and cannot go to the workers until the checkpoint update completes.
     DeliveriesWaiting(&'u [ReplayCheck]),
-    /// No delivery is waiting for the update. The `Notify` fires when one arrives.
+    /// No delivery is waiting for the checkpoint update. The `Notify` fires when one starts to wait.
     IdleUntil(&'u Notify),
 }
 
@@ -76,31 +77,34 @@ pub(super) struct PartitionUpdater<'c, 's> {
     window_state: Option<WindowState>,
     /// This process's acks and nacks from before the current poll.
     outcomes: Vec<DeliveryOutcome>,
-    /// The broker's progress and the time when we saw that another owner of the partition had taken over the
-    /// checkpoint.
+    /// Set when another consumer has taken over the checkpoint although the broker client still reports the partition
+    /// as ours. Contains the broker's progress at the moment when we noticed, and that moment.
     taken_over: Option<(LogProgress, Instant)>,
-    /// The end of the gap that another owner took over from us, and when that happened.
+    /// Set when another consumer took over the checkpoint while we still had acked messages to check for lost records.
+    /// Contains the end of that range of positions, and the time of the takeover.
     yielded_gap: Option<(u64, Instant)>,
     has_had_checkpoint: bool,
-    /// The previous observation window, if a database failover ended it and no new one has started yet.
+    /// What we had observed of the partition before a database failover, kept until we start watching it again. It
+    /// tells us whether we may have made commits that the new primary's checkpoint does not account for.
     failed_over_window: Option<ObservationWindow>,
-    /// The `written_at` of a checkpoint that the previous owner left open, until we have taken it over. If the stored
-    /// value still matches at shutdown, no later owner has written the checkpoint, and we may close it.
+    /// The `written_at` of a checkpoint that the partition's previous owner did not close, as after a crash. Cleared
+    /// once we have written the checkpoint ourselves. If the stored value still matches at shutdown, no later owner has
+    /// taken over, so we may close the checkpoint.
     found_open_written_at: Option<SystemTime>,
-    /// The possible losses logged since the last successful write. A retry after a failed write finds them again, and
-    /// must not log them twice.
+    /// The reports of possibly lost messages that we have logged since the last successful checkpoint write. A retry
+    /// after a failed write produces the same reports, and must not log them twice.
     reported: Vec<Report>,
     unprocessed_warnings: LogThrottle,
 }
 
-/// When to continue checking the rest of a gap.
+/// When to continue checking a gap, a range of acked messages whose records a restore or failover may have lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GapResume {
     Immediately,
     OnNextPoll,
 }
 
-/// Whether an update may read the log.
+/// Whether a checkpoint update may read from the broker's log now, given the limit on concurrent background reads.
 enum ReadPermit<'c> {
     Acquired {
         _permit: SemaphorePermit<'c>,
@@ -127,9 +131,9 @@ impl UpdateContext<'_, '_> {
         }
     }
 
-    /// Returns whether we may try to admit deliveries before verifying the checkpoint against the log. That requires
-    /// held deliveries, a partition that only this process reads, and no archived checkpoint whose log could have come
-    /// back.
+    /// Returns whether we may try to let deliveries through before checking that the log is still the one that the
+    /// checkpoint describes. Deliveries must be waiting, and only this process may be reading the partition. There must
+    /// also be no archived checkpoint, because that would mean that a former log could have come back.
     fn can_use_fast_path(&self, log: &LogReader) -> bool {
         let archives = ArchivedCheckpoints::of(
             &log.subscription,
@@ -138,16 +142,17 @@ impl UpdateContext<'_, '_> {
         !self.checks().is_empty() && self.observation.kind == PartitionKind::Owned && archives.is_empty()
     }
 
-    /// Uses the first held delivery as the checkpoint's [first anchor](needs_first_anchor), if the checkpoint needs one
-    /// and has caught up with the ack floor.
+    /// Stores the first waiting delivery as the checkpoint's anchor, the message by which we later recognize the log
+    /// and the way its ids were derived. Does nothing unless the checkpoint [needs one](needs_first_anchor) and has
+    /// caught up with the broker's committed offset.
     async fn anchor_first_delivery(&self, log: &LogReader, ledger: &mut Ledger) {
         let row = ledger.row();
         let is_needed = needs_first_anchor(self.observation.kind, row) && self.observation.progress.floor <= row.next;
         let Some(first) = self.checks().first().filter(|_| is_needed) else {
             return;
         };
-        // If the log has been replaced before, the delivery may come from the old log, so read the anchor from the
-        // current one instead.
+        // An archived checkpoint means that the log may have been replaced before, so the delivery could come from the
+        // old log. In that case, use the message that the current log has at the same position.
         let anchor = if ArchivedCheckpoints::of(&log.subscription, self.poll.stored(&row.partition)).is_empty() {
             Some(first.anchor)
         } else {
@@ -165,8 +170,9 @@ impl UpdateContext<'_, '_> {
 }
 
 impl<'c> ReadPermit<'c> {
-    /// Waits for a permit, unless deliveries are already held. Returns `NotAcquired` if deliveries arrive during the
-    /// wait, so that the caller can restart the update without the limiter.
+    /// Waits for a permit to read the log, unless deliveries are already waiting for this checkpoint update. Returns
+    /// `NotAcquired` if some start to wait in the meantime, so that the caller can restart the update and bypass the
+    /// limiter.
     async fn acquire(ctx: &'c TaskContext<'_>, urgency: Urgency<'_>, kind: ReadKind) -> Self {
         let Urgency::IdleUntil(checks_arrived) = urgency else {
             return Self::NotNeeded;
@@ -204,8 +210,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         }
     }
 
-    /// Ends the observation window, because we can no longer be sure that the subscription, the log and the database
-    /// are unchanged. Closes the partition's gate until a new window starts.
+    /// Discards what we have observed of the partition, because we can no longer be sure that the subscription, the log
+    /// and the database are unchanged. New deliveries are held back until we have checked the checkpoint again.
     pub(super) fn end_window(&mut self) {
         self.window_state = None;
         self.ctx.gate.partitions.lock().close(&self.name);
@@ -215,8 +221,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         self.window_state.as_mut()?.survey.as_mut()
     }
 
-    /// Returns whether the `stored` checkpoints are enough to judge a delivery, because no other shard can have got
-    /// further in this partition than they show.
+    /// Returns whether this shard's `stored` checkpoints are enough to tell if a delivery is new. They are not while
+    /// another shard may have processed messages of this partition that they do not show.
     pub(super) fn has_checked_other_shards(&self, stored: &[Checkpoint]) -> bool {
         let TaskContext { shard, shards, .. } = self.ctx;
         shards
@@ -266,8 +272,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
 
         let sharding = ctx.shards.ready_sharding(ctx.shard, all, &self.name, self.sharding);
         self.sharding = sharding.or(self.sharding);
-        // Once we have lost the partition, continue the checkpoint only if it still has our tenure (assignment epoch).
-        // The next owner may already have opened it, and we must not close it under that owner.
+        // After losing the partition, keep updating the checkpoint only if it still has our `tenure`, the broker's
+        // epoch for our assignment. Otherwise the next owner may already be using it. Our final write would close the
+        // checkpoint, and purges would stop protecting that owner's records.
         let is_own = |row: &&Checkpoint| sharding.is_some() && (!progress.is_over || row.tenure == progress.tenure);
         match (stored.filter(is_own), &mut self.window_state) {
             (Some(row), Some(state)) if state.window.is_taken_over(&update.observation, row) => {
@@ -292,8 +299,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             return Ok(UpdateOutcome::Yielded);
         }
         self.yielded_gap = None;
-        // After another owner takes over the checkpoint, leave it alone while our progress is unchanged and we have no
-        // work. We may have been expelled from the group without knowing it yet, and must not disturb the real owner.
+        // If another consumer has taken over the checkpoint, we may have been expelled from the group without knowing
+        // it yet. To avoid disturbing the real owner, leave the checkpoint alone while we have no work and the broker
+        // reports no change, for up to `TAKEOVER_TIMEOUT`.
         let is_unchanged =
             |(last, since): &(LogProgress, Instant)| last == progress && since.elapsed() < TAKEOVER_TIMEOUT;
         let has_work = !update.checks().is_empty() || stored.is_some_and(|row| row.next < progress.floor);
@@ -302,19 +310,22 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             .take()
             .filter(|takeover| is_unchanged(takeover) && !has_work);
         let is_unprotected = self.has_unprotected_commits(stored, &update.observation);
-        // If a crashed owner left the checkpoint open and we stop before taking it over, we must still close it, or
-        // purges would keep waiting. That does not apply if the next owner has written it since.
+        // If the previous owner crashed and left the checkpoint open, we must close it even if we are stopping before
+        // we ever wrote it. Otherwise purges would keep waiting for it. A changed `written_at` means that a later owner
+        // has taken over that duty.
         let is_orphaned = stored.is_some_and(|row| self.found_open_written_at == Some(row.written_at));
-        // After an id change, the other processes forbid reruns until we have written the checkpoint and so shown which
-        // ids we use.
+        // After a change in how message ids are derived, the other processes wait for our next checkpoint write, which
+        // shows which ids we use. Until then, they rerun no lost messages, since we may have recorded those under the
+        // old ids.
         let is_awaited =
             (update.id_change.zip(stored)).is_some_and(|(change, row)| change.is_waiting_for(row, ctx.process_id));
         match sharding {
             Some(sharding) if is_unprotected || is_orphaned || is_awaited => self.start_window(&update, sharding).await,
             _ if progress.is_over => Ok(UpdateOutcome::Revoked),
             _ if self.taken_over.is_some() => {
-                // We may still be the real owner. Do not leave the gate closed, or a replay in another partition could
-                // use up the prefetch and starve this one.
+                // Another consumer wrote the checkpoint, but we may still be the partition's real owner. Mark the
+                // partition as able to make progress. Otherwise deliveries waiting in another partition's replay could
+                // use up the prefetch, and we would fetch nothing for this one.
                 ctx.gate.partitions.lock().require_checks(&self.name);
                 Ok(UpdateOutcome::Revoked)
             }
@@ -329,9 +340,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         }
     }
 
-    /// Returns whether the checkpoint needs an update after a database failover, even if this process is giving up the
-    /// partition. Our last commits may be on the new primary, whose older checkpoint may neither protect their records
-    /// from purges nor show which id source they used.
+    /// Returns whether we must update the checkpoint after a database failover, even if this process is giving up the
+    /// partition. Our last commits may have gone to the new primary, whose copy of the checkpoint can be out of date.
+    /// That copy may let purges delete their records too early, and may not show how we derived their message ids.
     fn has_unprotected_commits(&self, stored: Option<&Checkpoint>, observation: &PartitionObservation<'_>) -> bool {
         let Some(window) = &self.failed_over_window else {
             return false;
@@ -341,17 +352,21 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         })
     }
 
-    /// Returns whether to let another group member finish repairing a gap that it took over from us. Neither member
-    /// fetches during a repair, so neither learns who owns the partition now. Without yielding, they would keep
-    /// interrupting each other.
+    /// Returns whether to wait for another group member that took over the checkpoint while we were recovering lost
+    /// messages. Neither member fetches during that recovery, so neither learns who owns the partition now. Unless one
+    /// waits, they would keep interrupting each other.
     fn yields_to(&self, row: &Checkpoint, observation: &PartitionObservation<'_>) -> bool {
         let is_other_active = row.is_open && observation.now < row.written_at + REPAIR_WRITE_INTERVAL;
         let remains = |(end, since): (u64, Instant)| row.next < end && since.elapsed() < TAKEOVER_TIMEOUT;
         is_other_active && !observation.progress.is_over && self.yielded_gap.is_some_and(remains)
     }
 
-    /// Updates the checkpoint within an ongoing observation window: verifies the log if needed, merges survey findings
-    /// and new acks, checks the next part of any gap, and writes the result.
+    /// Performs the regular checkpoint update, when we have watched the partition without interruption:
+    ///
+    /// 1. Checks, if needed, that the log has not been replaced or truncated.
+    /// 2. Adds the new acks, and the older processed messages that the background scan has found.
+    /// 3. Checks the next batch of acked messages whose records the database may have lost, if there are any.
+    /// 4. Writes the result.
     async fn continue_window(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -363,8 +378,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             return Ok(UpdateOutcome::MoreWork);
         };
         let has_gap = ledger.gap(observation, &state.window).is_some();
-        // Verify the anchors before every gap scan. A partition's owner learns only late that its log was replaced, and
-        // scanning the new log would mix anchors from both logs in one checkpoint.
+        // Check that the log is unchanged before every scan of a gap (acked messages whose records may be lost). A
+        // partition's owner learns only late that its log was replaced. Scanning the new log would leave the checkpoint
+        // remembering messages from two different logs.
         let needs_verification =
             has_gap || update.has_replays(self.log, stored) || state.needs_verification(observation, stored);
         let permit = if needs_verification {
@@ -399,8 +415,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         let mut watched_from = state.window.watched_from();
         if let Some(change) = update.id_change {
             ledger.on_ids_confirmed(observation, change);
-            // After an id change, messages below `reread_from` may have records under the old ids, so a missing record
-            // there does not point to another database.
+            // From `watched_from` on, an acked message without a record is blamed on a consumer of another database.
+            // But the way ids are derived has changed, so below `reread_from`, the record may exist under the old id.
+            // Exclude those positions.
             watched_from = watched_from.max(ledger.row().reread_from);
         }
         let verified = ledger.row().clone();
@@ -441,8 +458,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
 
         let is_written = self.write(update, &mut ledger, &verified, commit_ticket).await?;
         if !is_written {
-            // Plan the survey even though the write lost. On a slow database, most writes lose to other processes, and
-            // if the occasional winner carried no findings, purges could give up waiting for the survey.
+            // Plan the survey (the background scan of older messages) even though the write lost. On a slow database,
+            // most writes lose to other processes, so the rare successful one must have scan results to store.
+            // Otherwise purges could give up waiting for the scan.
             self.plan_survey(observation, &verified);
             let may_admit = !has_gap && !needs_first_anchor(observation.kind, &verified);
             return Ok(UpdateOutcome::WriteConflict(may_admit.then(|| Box::new(verified))));
@@ -453,9 +471,11 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         Ok(self.finish_update(update, ledger, resume))
     }
 
-    /// Writes the checkpoint if it has changed, and logs its reports. If it relies on more commits than `before`, first
-    /// advances the seal past the commits that `commit_ticket` stands for. Returns `false` if the write loses its
-    /// compare-and-swap.
+    /// Writes the checkpoint if it has changed, and logs the warnings and errors that the update produced. Returns
+    /// `false` if the write loses its compare-and-swap.
+    ///
+    /// If the checkpoint relies on more commits than `before` did, first updates the seal, a marker record whose
+    /// timestamp reveals a later restore that loses those commits. `commit_ticket` identifies them.
     async fn write(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -483,8 +503,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             ledger.set_sealed_at(update.poll.advance_seal(commit_ticket).await?);
         }
         let heartbeat = heartbeat(update.poll.partitions().count());
-        // Always write at the start of an observation window. A successful compare-and-swap also proves that the
-        // database has not failed over since we read it.
+        // When we start watching a partition (no `window_state` yet), write even an unchanged checkpoint. A successful
+        // compare-and-swap proves that the database has not failed over since we read it.
         if self.window_state.is_none()
             || update
                 .stored
@@ -520,7 +540,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         }
     }
 
-    /// Plans the survey and determines the update's outcome, after the checkpoint was written.
+    /// Completes an update after the checkpoint was written: plans the background scan of older messages, and returns
+    /// the update's outcome.
     fn finish_update(
         &mut self,
         UpdateContext { observation, .. }: &UpdateContext<'_, 's>,
@@ -543,8 +564,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
     }
 }
 
-/// Returns whether `new` differs enough from `stored` to be written. If only `complete_at` has advanced, we write once
-/// per `heartbeat`, so that an idle partition does not hold back purges.
+/// Returns whether `new` differs enough from `stored` to be written. If only the `complete_at` timestamp has advanced,
+/// we write once per `heartbeat`. Purges measure the retention back from that timestamp, so it must keep advancing even
+/// on an idle partition.
 fn is_worth_writing(stored: &Checkpoint, new: &Checkpoint, heartbeat: Duration) -> bool {
     let mut same_but_later = stored.clone();
     same_but_later.complete_at = new.complete_at;

@@ -1,4 +1,5 @@
-//! Checks the next part of a gap for messages that a restore or failover has lost, and hands those to the workers.
+//! Finds acked messages whose records a restore or failover has lost, and hands them to the workers again. Each call
+//! checks the next part of the gap, the acked positions whose commits no running consumer has watched.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -37,8 +38,11 @@ impl<'s> PartitionUpdater<'_, 's> {
         scan.check_next(positions).await
     }
 
-    /// Hands lost messages to the workers and waits for their acks. `end` is the end of the whole gap. Returns when to
-    /// check the rest of the gap, or `None` if the checkpoint write lost its compare-and-swap and nothing was run.
+    /// Hands messages whose commits the database has lost to the workers, and waits for their acks. `lost` is one batch
+    /// from a range of acked positions that ends at `end`.
+    ///
+    /// Returns when to check the rest of that range, or `None` if the checkpoint write lost its compare-and-swap and
+    /// nothing was run.
     pub(super) async fn reprocess(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -59,9 +63,9 @@ impl<'s> PartitionUpdater<'_, 's> {
             );
             return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
         }
-        // Give the checkpoint an anchor, whose message id shows which id source we use. The gap is about to get records
-        // under our ids, or already has some after a failover. Without an anchor, a process with a different id source
-        // would treat those messages as lost.
+        // Make sure that the checkpoint stores the id of one message (an anchor), which shows how we derive ids. These
+        // messages are about to get records under our ids, and after a failover some may already have them. Without an
+        // anchor, a process that derives ids differently would miss those records and rerun the messages.
         if ledger.row().anchor.is_none() {
             ledger.on_anchors_seen(lost.seen.first().copied().as_slice());
         }
@@ -70,8 +74,8 @@ impl<'s> PartitionUpdater<'_, 's> {
             return Ok(Some(GapResume::OnNextPoll));
         }
         let is_suspect = ledger.on_reread_started();
-        // Write before running anything. If an operator has reset the checkpoints to leave these messages out, the
-        // compare-and-swap fails and stops the repair.
+        // Write the checkpoint before rerunning anything. An operator may have just reset the checkpoints so that these
+        // messages do not run again. The compare-and-swap then fails, and we run nothing.
         let is_written = self.write(update, ledger, before, ctx.seal.ticket()).await?;
         if !is_written {
             return Ok(None);
