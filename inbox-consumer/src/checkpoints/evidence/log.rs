@@ -12,12 +12,12 @@ use inbox_core::operators::Anchor;
 use crate::checkpoints::ledger::{LogMatch, anchors_of, end_of};
 use crate::checkpoints::servers::{Failure, LogReader};
 
-/// What the log has at the position of an anchor.
+/// The result of looking up an anchor, a past message that the checkpoint remembers, at its position in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProbeResult {
     Same,
-    /// The message has the anchor's publish time but a different id. It is probably the same message, and the
-    /// consumer's id source has changed. Holds the anchor with the id that this process derives.
+    /// The message has the expected publish time but a different id. It is probably the same message, and the consumer
+    /// now derives ids differently. Holds the message's position and publish time with the new id.
     OtherId(Anchor),
     OtherMessage,
     Missing,
@@ -53,8 +53,10 @@ impl ProbeResult {
     }
 }
 
-/// Returns whether this process derives a different id for the anchor's message than the anchor stores, which means
-/// that the id source has changed. Returns `None` if the read fails or the log no longer has that message. Cancel safe.
+/// Returns whether this process derives message ids differently from the one that wrote the checkpoint. Rereads
+/// `anchor`, a past message that the checkpoint remembers, and compares the ids.
+///
+/// Returns `None` if the read fails or the log no longer has that message. Cancel safe.
 pub(crate) async fn has_other_id(log: &LogReader, partition: &str, anchor: Anchor) -> Option<bool> {
     match ProbeResult::read(log, partition, anchor).await.ok()? {
         ProbeResult::Same => Some(false),
@@ -63,11 +65,11 @@ pub(crate) async fn has_other_id(log: &LogReader, partition: &str, anchor: Ancho
     }
 }
 
-/// Compares a checkpoint's anchors with the log, to find out how much of the log is still the one that the checkpoint
-/// describes. Cancel safe.
+/// Finds out how much of the broker's log is still the one that the checkpoint describes, by looking up its anchors
+/// (past messages whose positions and ids it stores). Cancel safe.
 ///
 /// `seen` lists further messages that this process has received or read, which are checked too. `unacked` starts at the
-/// broker's ack floor and ends after the last position that another client may have received.
+/// broker's committed offset and ends after the last position that another client may have received.
 pub(crate) async fn verify_anchors(
     log: &LogReader,
     checkpoint: &Checkpoint,
@@ -80,15 +82,15 @@ pub(crate) async fn verify_anchors(
         results: BTreeMap::new(),
     };
     let mut mismatches = Vec::new();
-    // The newest anchor and any seen message that is not yet covered must still be in the log. A seen message that is
-    // already covered may be missing, because the newest anchor confirms its position, and the broker may delete old
-    // messages while we replay them.
+    // The checkpoint's newest sample message (`anchor`) must still be in the log, and so must the `seen` messages that
+    // are new to the checkpoint. A `seen` message that is already finished may be missing, because the broker may
+    // delete old messages while we replay them. The anchor vouches for those positions.
     let (covered, new): (Vec<_>, Vec<_>) = seen.iter().partition(|anchor| checkpoint.covers(anchor.position));
     for anchor in checkpoint.anchor.iter().chain(new) {
         mismatches.extend((probes.probe(*anchor).await? != ProbeResult::Same).then_some(anchor.position));
     }
-    // Also compare the anchor from the last verification. If the log was silently replaced since then, the newest
-    // anchor may already come from the new log, and would match.
+    // Also look up the message that identified the log at the last verification. If the log was silently replaced since
+    // then, the newest sample message may already come from the new log, and would match.
     for anchor in checkpoint.checked_anchor.iter().chain(covered) {
         mismatches.extend(probes.probe(*anchor).await?.contradicts().then_some(anchor.position));
     }
@@ -97,8 +99,9 @@ pub(crate) async fn verify_anchors(
     };
 
     let mut confirmed = None;
-    // Find the newest matching anchor, but trust none above an anchor that the log contradicts. A partition owner that
-    // had not yet noticed a log change may have mixed anchors from both logs, so a single match proves too little.
+    // Find the newest sample message (anchor) that still matches, but stop at the first one that a different message
+    // has replaced. A later match proves nothing: a consumer that had not yet noticed a log change may have stored
+    // anchors from both logs.
     for anchor in anchors_of(checkpoint).filter(|anchor| anchor.position < first_mismatch) {
         match probes.probe(anchor).await? {
             ProbeResult::Same => confirmed = Some(anchor),
@@ -131,8 +134,8 @@ pub(crate) async fn verify_anchors(
     let mut has_older_messages = confirmed.is_some();
     if !has_older_messages && !older.is_empty() {
         has_older_messages = match log.read(&checkpoint.partition, older.clone()).await {
-            // Assume that older messages exist if the read fails, so that one corrupt message cannot block the
-            // checkpoint.
+            // Assume that older messages exist if the read fails. Otherwise one corrupt message could keep the
+            // checkpoint from ever being updated.
             Err(Failure::Log(_)) => true,
             excerpt => excerpt.map(|excerpt| !excerpt.messages.is_empty() || excerpt.end < older.end)?,
         };
@@ -155,7 +158,8 @@ async fn subscription_has_passed(log: &LogReader, checkpoint: &Checkpoint, posit
         .any(|progress| *progress.partition == checkpoint.partition && position < progress.shared_until))
 }
 
-/// Caches anchor comparisons, so that one verification does not read the same message from the broker twice.
+/// Caches the lookups of a checkpoint's sample messages, so that one verification of the log does not read the same
+/// message from the broker twice.
 struct ProbeCache<'p> {
     log: &'p LogReader,
     partition: &'p str,

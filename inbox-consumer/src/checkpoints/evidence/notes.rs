@@ -1,8 +1,11 @@
-//! Maintains the group's *notes*, a shared row that lists its canaries and the sources that its consumers read. Also
-//! clears the marks of forgotten messages once they have been reprocessed.
+//! Maintains the group's *notes*, a database row that its consumers share. The row lists the topics or queues that they
+//! read, and the group's canaries.
 //!
 //! A *canary* is a record without a message. Purges delete the oldest records first, so while a canary exists, no newer
 //! record has been purged. That lets us tell a record lost in a restore from a purged one.
+//!
+//! This module also removes the "do not skip" marks that `Inbox::forget` leaves, once those messages have been
+//! reprocessed.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::{Duration, SystemTime};
@@ -12,20 +15,23 @@ use inbox_core::{Delivery, MessageId, Result};
 
 use crate::checkpoints::servers::ShardContext;
 
-/// This limit and the next two keep the row that stores the group's notes small.
+/// This limit and the next two bound the size of `GroupNotes`, which all consumers of a group share in a single
+/// database row.
 const MAX_SOURCE_CHARS: usize = 300;
 const MAX_SOURCES: usize = 10;
 const MAX_DENSE_CANARIES: usize = 100;
 
-/// Returns how often to update the group's notes. The interval shrinks with the retention, because each update adds at
-/// most one canary (a marker record that reveals purges), and a retention period must contain several.
+/// Returns how often to update the group's shared bookkeeping row. Each update adds at most one canary, a marker record
+/// whose deletion reveals a purge. We need several canaries per retention period, so a short retention shortens the
+/// interval.
 pub(crate) fn update_interval(retention: Option<Duration>) -> Duration {
     let quarter = retention.map_or(Duration::MAX, |retention| retention / 4);
     quarter.clamp(Duration::from_secs(1), GroupNotes::INTERVAL)
 }
 
-/// Refreshes this consumer's source in the group's notes, maintains the canaries, and tracks stalled checkpoints.
-/// Returns `false` if another consumer wrote the notes first.
+/// Updates the bookkeeping row that the group's consumers share. Registers the topics or queue that this consumer
+/// reads, maintains the canaries (marker records whose deletion reveals a purge), and tracks checkpoints that have
+/// stopped advancing. Returns `false` if another consumer wrote the row first.
 ///
 /// `active_for` is how long this consumer has continuously had partitions without being paused.
 pub(crate) async fn update(
@@ -44,9 +50,9 @@ pub(crate) async fn update(
     if shard.log.is_some() {
         prune_deleted_canaries(shard, &mut notes, now).await?;
         let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
-        // Until there are `MAX_DENSE_CANARIES`, space the canaries at most a quarter of the retention apart. After a
-        // purge, we may need a surviving canary that is half a retention older than the lost messages in order to
-        // reprocess them, so sparse canaries would prevent repairs.
+        // Space the canaries (marker records that show how far purges have got) at most a quarter of the retention
+        // apart, until there are `MAX_DENSE_CANARIES`. To reprocess lost messages after a purge, we may need a
+        // surviving canary that is half a retention older than they are. Sparse canaries would prevent that repair.
         let is_dense = notes.canaries.len() < MAX_DENSE_CANARIES;
         let max_spacing = shard
             .retention
@@ -55,8 +61,8 @@ pub(crate) async fn update(
         let spacing = (notes.canaries.first().map_or(Duration::ZERO, age) / 4).min(max_spacing);
         let spacing = spacing.max(update_interval(shard.retention));
         if notes.canaries.last().is_none_or(|newest| age(newest) >= spacing) {
-            // Write the notes before inserting the canary record. If we lack permission to write them, every start
-            // would otherwise leave an untracked record behind.
+            // Check that we can write the row that lists the marker records before inserting another one. If we lack
+            // that permission, every start would otherwise leave an untracked record behind.
             if !table.write_notes(&notes).await? {
                 return Ok(false);
             }
@@ -65,8 +71,9 @@ pub(crate) async fn update(
             notes.canaries.push(canary);
         }
         unmark_reprocessed(shard, table).await?;
-        // Only an active consumer counts how long checkpoints have been stalled. Counting resets a shared timestamp, so
-        // a process without partitions would discard time that the active ones should add.
+        // Purges stop waiting for a checkpoint that has been stalled too long, and only time with an active consumer
+        // counts. An inactive process must not count at all. It would reset the shared timestamp, and so discard time
+        // that the active ones should add.
         if !active_for.is_zero() {
             table.count_stalls(&mut notes, active_for);
         }
@@ -74,8 +81,8 @@ pub(crate) async fn update(
     table.write_notes(&notes).await
 }
 
-/// Removes this consumer's source (its topics or queue) from the group's notes at shutdown. Running consumers with the
-/// same source add it back on their next update.
+/// At shutdown, removes this consumer's topics or queue from the shared list of what the group reads. Running consumers
+/// that read the same source add it back on their next update.
 pub(crate) async fn unregister_source(shard: &ShardContext, table: &mut CheckpointTable<'_>) -> Result<()> {
     let mut notes = table.notes()?;
     if let Some(source) = truncated_source(shard) {
@@ -89,7 +96,8 @@ fn truncated_source(shard: &ShardContext) -> Option<String> {
     Some(shard.source.as_ref()?.chars().take(MAX_SOURCE_CHARS).collect())
 }
 
-/// Clears the mark that `forget` put on a message once the message has a record again, so that later replays skip it.
+/// Lets replays skip a forgotten message again once it has been reprocessed. `Inbox::forget` leaves a mark that keeps
+/// checkpoints from skipping the message, and we remove that mark when the message has a record again.
 async fn unmark_reprocessed(shard: &ShardContext, table: &CheckpointTable<'_>) -> Result<()> {
     let forgotten: BTreeSet<MessageId> = table.forgotten().await?.into_iter().collect();
     let missing = find_missing(shard, forgotten.iter().copied()).await?;
@@ -107,8 +115,8 @@ async fn find_missing(shard: &ShardContext, ids: impl Iterator<Item = MessageId>
     shard.store.find_missing(&deliveries).await
 }
 
-/// Finds the newest canary whose record has been deleted, and drops it and all older canaries from `notes`. A canary
-/// older than a deleted one no longer proves that newer records are intact.
+/// Drops the canaries that no longer prove anything from `notes`. A canary is a marker record whose survival shows that
+/// no newer record was purged. Once one is deleted, that no longer holds for any older canary, so we drop those too.
 async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
     let missing = find_missing(shard, notes.canaries.iter().map(Canary::id)).await?;
     let is_deleted = |canary: &Canary| missing.contains(&Delivery::new(canary.id()));
@@ -121,10 +129,11 @@ async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, no
 
 /// Returns whether a message that was delivered after `since` and has no record was certainly lost rather than purged.
 ///
-/// That requires a surviving canary (a marker record that reveals purges) from before `since`. The message may also
-/// have been a duplicate of an earlier one, whose record is older. If a purge has run after `since`, the remaining
-/// records must therefore reach back further: by half the retention, or by the time elapsed since `since` if that is
-/// shorter.
+/// The proof is a canary, a marker record that purges delete like any other, that predates `since` and still exists.
+///
+/// The message may also have been acked as a duplicate of an earlier one, whose record is older. If a purge has run
+/// after `since`, the canary must therefore predate `since` by a margin: half the retention, or the time elapsed since
+/// `since` if that is shorter.
 pub(crate) async fn rules_out_purge(
     shard: &ShardContext,
     notes: GroupNotes,
@@ -140,7 +149,8 @@ pub(crate) async fn rules_out_purge(
     Ok(notes.canary_died_at.is_none_or(|died| died <= since) || margin >= needed)
 }
 
-/// Checks which canary records still exist, and returns the notes without the deleted canaries and any older ones.
+/// Checks which canaries (marker records whose deletion reveals a purge) still exist in the store. Returns `notes`
+/// without the deleted canaries and any older ones.
 pub(crate) async fn without_deleted_canaries(
     shard: &ShardContext,
     mut notes: GroupNotes,
@@ -150,12 +160,12 @@ pub(crate) async fn without_deleted_canaries(
     Ok(notes)
 }
 
-/// Returns a time since which no record has been purged or has expired, based on the oldest canary in `notes`. Returns
-/// `None` if there is no canary.
+/// Returns a time since which no record has been purged or has expired. The proof is the oldest canary in `notes`, a
+/// marker record that ages like any other and still exists. Returns `None` if there is no canary.
 pub(crate) fn kept_since(shard: &ShardContext, notes: &GroupNotes, now: SystemTime) -> Option<SystemTime> {
     let oldest = notes.canaries.first()?.at;
-    // If the store's time to live was shortened, an old canary outlives newer records, so also apply the current
-    // expiry.
+    // Do not rely on the oldest marker record alone. If the store's time to live was shortened, that record outlives
+    // newer ones, so also apply the current expiry.
     let expired_until = shard.expiry.and_then(|expiry| now.checked_sub(expiry));
     Some(expired_until.map_or(oldest, |expired| oldest.max(expired)))
 }

@@ -1,9 +1,9 @@
 //! [`Seal`]: detects that the records were restored from a backup while newer checkpoints stayed in place. Those
 //! checkpoints would skip messages whose effects are gone.
 //!
-//! The *seal* is a record without a message. Before a checkpoint covers more commits, we advance the seal's timestamp
-//! and store that timestamp in the checkpoint. Any backup of the records therefore either contains all those commits,
-//! or has a seal older than the checkpoint requires.
+//! The *seal* is a record without a message. Before a checkpoint marks more messages as finished, we advance the seal's
+//! timestamp and store that timestamp in the checkpoint. Any backup of the records therefore either contains the
+//! commits of all those messages, or has a seal older than the checkpoint requires.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -17,7 +17,7 @@ use crate::checkpoints::ledger::Ledger;
 use crate::checkpoints::servers::{Failure, ShardContext};
 use crate::engine::options::Checkpointing;
 
-/// The precision of the seal record's timestamp.
+/// The precision of the timestamp on the seal, the marker record by which we detect restores.
 const PRECISION: Duration = Duration::from_millis(1);
 
 /// A purge deletes roughly oldest first, but may delete records in any order if their ages differ by less than this.
@@ -29,11 +29,14 @@ const AGE_PRECISION: Duration = Duration::from_secs(1);
 /// How long to wait for a purge that may be running to finish, before checking the oldest record again.
 const PURGE_WAIT: Duration = Duration::from_secs(1);
 
-/// The maximum number of attempts to read or update the seal record while other consumers are updating it too.
+/// How many times we try to read or update the seal, the marker record by which we detect restores, while other
+/// consumers are updating it too.
 const MAX_ATTEMPTS: usize = 20;
 
-/// A checkpointer's handle to the seal, the marker record whose timestamp reveals restores. Caches the last known
-/// timestamp, so that one update of the record serves all partitions.
+/// Reads and updates the seal, a marker record whose timestamp we advance before a checkpoint marks more messages as
+/// finished. A seal that is older than a checkpoint expects reveals that the records were restored from a backup.
+///
+/// Caches the last known timestamp, so that one update of the record serves all partitions.
 #[derive(Default)]
 pub(crate) struct Seal {
     state: Mutex<SealState>,
@@ -44,14 +47,17 @@ pub(crate) struct Seal {
 enum SealState {
     #[default]
     Unknown,
-    /// The seal record had this timestamp when we last read it.
+    /// The marker record had this timestamp when we last read it.
     Seen(SystemTime),
-    /// We set the seal record to this timestamp, after all commits that the ticket stands for.
+    /// We set the marker record to this timestamp. The write came after every commit that we knew of when the ticket
+    /// was taken.
     Written(SystemTime, CommitTicket),
 }
 
-/// Stands for all commits that the checkpointer knew of when it took the ticket. Any update of the seal record that
-/// starts later also comes after those commits, so callers with an old enough ticket can share that update.
+/// Lets several checkpoint writes share one update of the seal, the marker record that reveals restores.
+///
+/// The seal must be updated after the commits that a checkpoint relies on, so a caller takes a ticket once it knows of
+/// those commits. Any update that starts after the ticket was taken is late enough for that caller.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CommitTicket(u64);
 
@@ -60,7 +66,8 @@ impl Seal {
         CommitTicket(self.updates_started.load(Ordering::SeqCst))
     }
 
-    /// Ensures that the seal record was updated after the commits that `commit_ticket` stands for, and returns its
+    /// Ensures that the seal, the marker record that reveals restores, was updated after `commit_ticket` was taken. A
+    /// backup that contains this update then also contains all commits from before the ticket. Returns the seal's
     /// timestamp. Cancel safe.
     ///
     /// A new timestamp is at least `now` (to the millisecond), and later than `required`, the newest seal time in the
@@ -77,9 +84,9 @@ impl Seal {
             match *state {
                 SealState::Written(time, ticket) if commit_ticket <= ticket => return Ok(time),
                 SealState::Written(seen, _) | SealState::Seen(seen) => {
-                    // Expect at least the time that the checkpoints require. If a restore has made the seal older than
-                    // that, the compare-and-swap fails and we handle the restore below, instead of overwriting the only
-                    // evidence of it.
+                    // Do not overwrite the only evidence of a restore, which is a marker record older than the
+                    // checkpoints require. By expecting at least the required time, we make the compare-and-swap fail
+                    // in that case, and handle the restore below.
                     let expected = required.map_or(seen, |required| required.max(seen));
                     let new =
                         from_ticks(to_ticks(now.max(expected + PRECISION), PRECISION), PRECISION).unwrap_or(expected);
@@ -99,9 +106,9 @@ impl Seal {
         Err(contention_error().into())
     }
 
-    /// Reads the checkpoint table, after discarding the coverage of any checkpoint that is newer than the seal record.
-    /// Such a checkpoint has survived a restore of the records, and would skip messages whose effects are lost. Cancel
-    /// safe.
+    /// Reads the checkpoint table, after emptying any checkpoint that has survived a restore of the records. Such a
+    /// checkpoint would skip messages whose effects are lost. We recognize it by the seal, a marker record whose
+    /// timestamp is then older than the checkpoint expects. Cancel safe.
     pub(crate) async fn verified_table<'s>(&self, shard: &'s ShardContext) -> Result<CheckpointTable<'s>, Failure> {
         self.state.lock().await.verified_table(shard).await
     }
@@ -111,9 +118,9 @@ impl SealState {
     async fn verified_table<'s>(&mut self, shard: &'s ShardContext) -> Result<CheckpointTable<'s>, Failure> {
         let mut has_reported = false;
         for _ in 0..MAX_ATTEMPTS {
-            // Read the seal before the checkpoints. A consumer that detects a restore empties the checkpoints and then
-            // advances the seal, so in the opposite order we could pair the invalid checkpoints with the new seal and
-            // trust them.
+            // Read the seal (the marker record that reveals restores) before the checkpoints. A consumer that detects a
+            // restore empties the checkpoints and then advances the seal. In the opposite order, we could see the
+            // invalid checkpoints together with the new seal, and trust them.
             let time = read_seal_time(shard).await?;
             let mut table = shard.table().await?;
             let mut newer = table.checkpoints()?;
@@ -123,8 +130,8 @@ impl SealState {
                 return Ok(table);
             };
             let is_restored = time.is_some() || has_older_record(shard, newest).await?;
-            // Another consumer may have written both the seal and a checkpoint between our two reads, which only looks
-            // like a restore.
+            // A checkpoint that is newer than the marker record suggests a restore. But another consumer may just have
+            // written both between our two reads, so start over if the marker has changed.
             if read_seal_time(shard).await? != time {
                 continue;
             }
@@ -148,8 +155,8 @@ fn seal_key(shard: &ShardContext) -> Key {
     Key::new(shard.store.group().clone(), CheckpointTable::seal_id())
 }
 
-/// Returns the minimum timestamp that the seal record must have for this checkpoint to be valid. Returns `None` if the
-/// checkpoint relies on no commits, because a restore cannot invalidate it then.
+/// Returns the minimum timestamp that the seal, the marker record that reveals restores, must have for this checkpoint
+/// to be valid. Returns `None` if the checkpoint relies on no commits, because a restore cannot invalidate it then.
 fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
     let evidence = &checkpoint.evidence;
     let covers_nothing = checkpoint.finished.is_empty()
@@ -159,13 +166,15 @@ fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
     checkpoint.sealed_at.filter(|_| !covers_nothing)
 }
 
-/// Returns the minimum timestamp that the seal record must have for all of `checkpoints` to be valid. An older seal
-/// means that the records were restored without the checkpoints.
+/// Returns the minimum timestamp that the seal must have for all of `checkpoints` to be valid. The seal is a marker
+/// record stored with the message records, so an older one means that the records were restored without the
+/// checkpoints.
 pub(crate) fn required_seal_time(checkpoints: &[Checkpoint]) -> Option<SystemTime> {
     checkpoints.iter().filter_map(sealed_at).max()
 }
 
-/// Returns the time of the seal, or `None` if there is no seal.
+/// Reads the timestamp of the seal, the marker record by which we detect restores. Returns `None` if the record does
+/// not exist.
 async fn read_seal_time(shard: &ShardContext) -> Result<Option<SystemTime>> {
     for _ in 0..MAX_ATTEMPTS {
         match shard.store.peek(CheckpointTable::seal_id()).await {
@@ -176,20 +185,20 @@ async fn read_seal_time(shard: &ShardContext) -> Result<Option<SystemTime>> {
                 return Err(Error::new(ErrorKind::Unsupported, text));
             }
             Err(error) if error.kind() != ErrorKind::Conflict => return Err(error),
-            // Another consumer is writing the seal record right now.
+            // Another consumer is writing this record right now, so retry shortly.
             Ok(_) | Err(_) => sleep(10 * PRECISION).await,
         }
     }
     Err(contention_error())
 }
 
-/// Decides why the seal record is missing. Returns `true` if a record older than `sealed_at` still exists. A purge
-/// would have deleted that record before the seal, so the records must come from a backup that predates the first
-/// checkpoint.
+/// Returns whether a restore, rather than a purge, removed the seal (the marker record that we last updated at
+/// `sealed_at`). A purge deletes older records first. If one still exists, the records must come from a backup that
+/// predates the first checkpoint.
 async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result<bool> {
     let age = shard.table().await?.now().duration_since(sealed_at).unwrap_or_default();
-    // The seal may simply have expired. Older records prove nothing then, because they may have been written with a
-    // longer time to live.
+    // The missing marker record may simply have expired. Surviving older records prove no restore then, because they
+    // may have been written with a longer time to live.
     if shard.expiry.is_some_and(|expiry| age >= expiry) {
         return Ok(false);
     }
@@ -203,8 +212,8 @@ async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result
     if !older_record_exists().await? {
         return Ok(false);
     }
-    // If the seal was old enough to be purged, a running purge may not have reached the older records yet. Wait and
-    // check again.
+    // If the missing marker record was old enough to be purged, a running purge may have deleted it just before the
+    // older records. Wait and check again before we conclude that there was a restore.
     if !is_within_retention {
         sleep(PURGE_WAIT).await;
         return older_record_exists().await;
@@ -212,8 +221,8 @@ async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result
     Ok(true)
 }
 
-/// Warns and recreates the seal record when it is gone and no older record proves a restore. A purge or an expiry can
-/// explain that, so we keep the checkpoints.
+/// Warns and recreates the seal, the marker record by which we detect restores, when it is gone and nothing proves a
+/// restore. A purge or an expiry may have deleted it, so we keep the checkpoints.
 async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
     let key = seal_key(shard);
     tracing::warn!(
@@ -223,8 +232,8 @@ async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
          reset` for this group, and rewind it to the oldest message that was unprocessed at the time of the backup"
     );
     shard.store.insert_marker(key.id()).await?;
-    // If the store's clock has gone back, the new seal is older than the checkpoints. Move it forward, or it would look
-    // like a restore.
+    // If the store's clock has gone back, the recreated marker record is older than the checkpoints expect. Move its
+    // timestamp forward, or we would mistake that for a restore.
     if let Some(time) = read_seal_time(shard).await?.filter(|time| *time < newest) {
         shard.store.redate_record(&key, time, newest).await?;
     }

@@ -1,9 +1,8 @@
-//! Updates a checkpoint after comparing its anchors with the log, which may have been truncated, compacted or
-//! recreated.
+//! Updates a checkpoint after checking whether the broker's log has been truncated, compacted or recreated.
 //!
-//! An *anchor* is the position, id and publish time of one message. A checkpoint keeps several, at exponentially
-//! growing distances from the newest. If the log still has an anchor's message, we take the earlier positions to be
-//! unchanged too.
+//! We recognize a log by its *anchors*, a few past messages whose position, id and publish time the checkpoint stores.
+//! They lie at exponentially growing distances from the newest. If the log still has an anchor's message, we assume
+//! that the earlier positions are unchanged too.
 
 use std::mem;
 
@@ -15,44 +14,49 @@ use super::replay_status::end_of;
 use super::report::{Report, Warning};
 use super::row::Ledger;
 
-/// How many of the newest anchors are always kept, however close together they are. If compaction deletes the last few
-/// messages, one of these anchors may survive and preserve most of the checkpoint.
+/// How many of the newest anchors (sample messages by which we recognize the log) we always keep, however close
+/// together they are. If compaction deletes the last few messages, one of these may survive, so that we can still trust
+/// most of the checkpoint.
 const RECENT_ANCHORS: usize = 4;
 
-/// The result of comparing a checkpoint's anchors (sample messages that identify the log) with the broker's current
-/// log.
+/// Whether the broker's log is still the one that a checkpoint describes. We find out by looking up the checkpoint's
+/// anchors, a few past messages whose positions and ids it stores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogMatch {
-    /// The log has the newest anchor's message and contradicts no other, or the checkpoint has no anchor.
+    /// The log looks unchanged. We recognize a log by its anchors, a few past messages whose positions and ids the
+    /// checkpoint stores. The newest anchor is still there and no older one that we compared has a different message,
+    /// or there are no anchors to compare.
     Same,
-    /// The broker has deleted the newer anchors' messages, as in a compaction or a work queue, but contradicts none.
+    /// The broker has deleted the newest of the sample messages (anchors) by which we recognize the log, as compaction
+    /// or a work queue does. We found no different message in the place of any anchor.
     AnchorsDeleted {
-        /// The newest anchor whose message the log still has.
+        /// The newest of the checkpoint's sample messages that the log still has.
         confirmed: Option<Anchor>,
         /// Whether the log may still have any message that the group has finished.
         has_older_messages: bool,
     },
-    /// The log is empty, although the subscription has passed the anchors. Either all messages were deleted, or the
-    /// server started without its data files and the old log may come back.
+    /// The log is empty, although the subscription has moved past the messages that the checkpoint remembers. Either
+    /// all messages were deleted, or the server started without its data files and the old log may come back.
     Empty,
-    /// The log has different messages at the anchors' positions, or ends before them. It was recreated or truncated, or
-    /// the id source has changed.
+    /// The log has different messages where the checkpoint expects its sample messages (anchors), or ends before them.
+    /// Either the log was recreated or truncated, or the consumer now derives message ids differently.
     Diverged {
         confirmed: Option<Anchor>,
         log_end: u64,
-        /// The newest message that differs from its anchor only in its id. See [`other_ids`](super::other_ids).
+        /// The newest message that has the position and publish time that the checkpoint expects, but a different id.
+        /// It suggests that the consumer now [derives ids differently](super::other_ids).
         with_other_id: Option<Anchor>,
     },
 }
 
 impl LogMatch {
-    /// Returns the position after the newest anchor that the log confirms. From there on, the log may hold different
-    /// messages than the checkpoint describes.
+    /// Returns the position from which the log may hold different messages than the checkpoint describes. That is just
+    /// after the newest of the checkpoint's sample messages (anchors) that we found in the log.
     pub(crate) fn recognized_until(self, checkpoint: &Checkpoint) -> u64 {
         position_after(self.confirmed_anchor(checkpoint))
     }
 
-    /// Returns the newest anchor of the checkpoint that the log still has.
+    /// Returns the newest of the checkpoint's anchors (sample messages that identify the log) that the log still has.
     pub(crate) const fn confirmed_anchor(self, checkpoint: &Checkpoint) -> Option<Anchor> {
         match self {
             Self::Same => checkpoint.anchor,
@@ -66,9 +70,10 @@ fn position_after(anchor: Option<Anchor>) -> u64 {
     anchor.map_or(0, |anchor| anchor.position + 1)
 }
 
-/// Sorts `anchors` by position and thins them to a logarithmic number. Keeps the [`RECENT_ANCHORS`] newest. The rest
-/// are bucketed by their distance from the newest, in powers of four, and each bucket keeps its oldest and newest
-/// anchor.
+/// Sorts `anchors`, the sample messages by which we recognize a log, and thins them to a logarithmic number.
+///
+/// Keeps the [`RECENT_ANCHORS`] newest. The rest are bucketed by their distance from the newest, in powers of four, and
+/// each bucket keeps its oldest and newest anchor.
 pub(crate) fn thin_anchors(anchors: &mut Vec<Anchor>) {
     anchors.sort_by_key(|anchor| anchor.position);
     anchors.dedup_by_key(|anchor| anchor.position);
@@ -83,8 +88,8 @@ pub(crate) fn thin_anchors(anchors: &mut Vec<Anchor>) {
 }
 
 impl Ledger {
-    /// Applies the result of comparing the checkpoint's anchors with the log. Positions above the newest confirmed
-    /// anchor lose their coverage, because they may hold different messages now.
+    /// Updates the checkpoint after its sample messages (anchors) were looked up in the log. Positions above the newest
+    /// one that still matches stop counting as finished, because they may hold different messages now.
     pub(crate) fn on_anchors_verified(&mut self, observation: &PartitionObservation<'_>, log_match: LogMatch) {
         self.event("recognized", |this| match log_match {
             LogMatch::Same => this.row.checked_anchor = this.row.anchor,
@@ -100,14 +105,16 @@ impl Ledger {
         });
     }
 
-    /// Adds `seen` messages as anchors. The caller must know that they come from the log that the checkpoint describes,
-    /// for example by verifying the existing anchors after reading them.
+    /// Stores `seen` messages as anchors, the samples by which we recognize the log later. The caller must know that
+    /// they come from the log that the checkpoint describes, for example by verifying the existing anchors after
+    /// reading `seen`.
     pub(crate) fn on_anchors_seen(&mut self, seen: &[Anchor]) {
         self.event("anchored", |this| this.add_anchors(seen));
     }
 
-    /// Handles a log that has no message just below the ack floor. The log may have been truncated and may reuse those
-    /// positions, so acks below the floor no longer prove anything, and a survey must check the records instead.
+    /// Handles a log that has no message just below the broker's committed offset (`floor`). The log may have been
+    /// truncated and may reuse those positions, so their acks no longer prove that the messages there are finished. A
+    /// background scan must look up the records instead.
     pub(crate) fn on_floor_not_found(&mut self, observation: &PartitionObservation<'_>) {
         self.event("floor not found", |this| {
             let (row, floor) = (&mut this.row, observation.progress.floor);
@@ -116,8 +123,8 @@ impl Ledger {
         });
     }
 
-    /// Drops the coverage above the `confirmed` anchor, because only the positions up to that anchor are known to hold
-    /// the same messages in the current log.
+    /// Stops counting positions as finished above `confirmed`, the newest of the checkpoint's sample messages that the
+    /// log still has. Later positions may hold different messages now.
     pub(crate) fn truncate_to_anchor(&mut self, confirmed: Option<Anchor>) {
         self.event("narrowed", |this| drop(this.uncover_after(confirmed)));
     }
@@ -144,8 +151,9 @@ impl Ledger {
             .max(self.row.accountable_from);
         let uncovered = self.uncover_after(confirmed);
         let first = uncovered.iter().next().map(|first| first.start);
-        // If the log has no older messages, as in a work queue that deletes each message on ack, there is nothing to
-        // survey below the ack floor.
+        // Have the background scan recheck the positions that we no longer count as finished. If the log has no older
+        // messages, as in a work queue that deletes each message on ack, there is nothing to scan below the committed
+        // offset.
         let start = if has_older_messages {
             first.unwrap_or(u64::MAX).min(self.row.next)
         } else {
@@ -160,9 +168,11 @@ impl Ledger {
         }
     }
 
-    /// Restarts the checkpoint at the subscription's ack floor after the log was replaced or truncated. Keeps only the
-    /// coverage up to the `confirmed` anchor. We do not know who acked the later positions in the new log, so they are
-    /// left to a survey and never rerun.
+    /// Restarts the checkpoint at the broker's committed offset after the log was replaced or truncated. Positions stay
+    /// finished only up to `confirmed`, the newest sample message that the log still has.
+    ///
+    /// We do not know who acked the later positions in the new log. A background scan looks up their records, but they
+    /// are never reprocessed.
     pub(super) fn restart_in_new_log(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -186,13 +196,13 @@ impl Ledger {
         }
         row.add_unsurveyed(row.next.min(cut)..log_end.max(exclusive_from), row.complete_at);
         let mut unexplained = row.next.min(cut).max(observation.progress.since.unwrap_or(0));
-        // Keep the range that an earlier survey had yet to check for lost records. The new log may still have those
-        // messages, and dropping the range would leave their loss unreported.
+        // Keep the range that the background scan had yet to check for lost records before the log changed. The new log
+        // may still have those messages, and dropping the range would leave their loss unreported.
         if let Some(previous) = &row.evidence.unexplained {
             unexplained = unexplained.min(previous.positions.start);
         }
-        // Restart `next` at the ack floor, not beyond it. Other processes may still commit the messages from the floor
-        // on, and a later restore that loses those commits must show up as a gap.
+        // Restart `next` at the broker's committed offset, not beyond it. Other processes may still commit the messages
+        // from there on. If a restore loses those commits, we notice only if `next` is behind the acks.
         row.next = observation.progress.floor;
         row.reread_from = exclusive_from;
         row.since = observation.progress.since;
@@ -203,9 +213,9 @@ impl Ledger {
         self.limit_doubt_to(log_end.max(observation.held_until));
     }
 
-    /// Removes the coverage and the anchors above the `confirmed` anchor, and returns the positions that were finished
-    /// there. Those positions become in doubt (possibly processed) rather than new, because the log may still have the
-    /// same messages.
+    /// Cuts the checkpoint back to `confirmed`, the newest of its sample messages (anchors) that we still trust.
+    /// Returns the later positions that were finished. They now count as possibly processed rather than new, because
+    /// the log may still have the same messages there.
     pub(super) fn uncover_after(&mut self, confirmed: Option<Anchor>) -> Ranges {
         let (row, cut) = (&mut self.row, position_after(confirmed));
         let mut uncovered = row.finished.clone();

@@ -1,8 +1,8 @@
-//! Keeps purges from deleting the records of a *hidden gap*: messages above the broker's ack floor that the group may
-//! already have processed, because a crash lost their acks or a rewind undid them.
+//! Keeps purges from deleting the records of a *hidden gap*: messages that the group may already have processed, but
+//! that the broker considers unacked because of a crash or a rewind.
 //!
-//! The broker will deliver these messages again, and only their records prevent a second run. We therefore mark their
-//! positions as unsurveyed, which makes purges wait.
+//! The broker will deliver these messages again, and only their records prevent a second run. We therefore add their
+//! positions to the checkpoint's `unsurveyed` range, which makes purges wait.
 
 use std::time::SystemTime;
 
@@ -11,9 +11,11 @@ use inbox_core::Checkpoint;
 use super::observation::PartitionObservation;
 use super::row::Ledger;
 
-/// How far beyond the last stored checkpoint the gate admits deliveries, in positions. After a crash, purges wait until
-/// the group has passed every position that the crashed process may have reached. Without this bound, that would be the
-/// end of the log, and a lagging group that restarts often would block purges forever.
+/// How many positions a consumer may run ahead of its last stored checkpoint.
+///
+/// After a crash, purges wait until the group has passed every position that the crashed process may have reached.
+/// Without this bound, that would be the end of the log, and a lagging group that restarts often would block purges
+/// forever.
 const MAX_LEAD: u64 = 1_000_000;
 
 /// Returns whether the stored checkpoint would keep purges from deleting the record for `position` if we crashed now.
@@ -30,9 +32,9 @@ pub(crate) fn records_needed_since(checkpoint: &Checkpoint) -> SystemTime {
     ahead.fold(checkpoint.complete_at, |time, unsurveyed| time.min(unsurveyed.since))
 }
 
-/// Returns whether we must ask the broker where the log ends, in order to bound the checkpoint's ranges. That is the
-/// case if the checkpoint refers to positions above the ack floor, or is about to because of a crash or a moved
-/// subscription.
+/// Returns whether we must ask the broker where the log ends, so that the checkpoint does not keep waiting for messages
+/// that do not exist. We must if the checkpoint refers to positions above the broker's committed offset, or is about to
+/// because of a crash or an offset reset.
 pub(crate) fn needs_log_end(observation: &PartitionObservation<'_>, checkpoint: &Checkpoint) -> bool {
     let unsurveyed_end = checkpoint.unsurveyed.iter().map(|unsurveyed| unsurveyed.positions.end);
     may_have_hidden_gap(observation, checkpoint)
@@ -47,9 +49,9 @@ fn may_have_hidden_gap(observation: &PartitionObservation<'_>, checkpoint: &Chec
     checkpoint.is_open || observation.has_moved(checkpoint) || has_later_deliveries(observation, checkpoint)
 }
 
-/// Returns whether other clients have received messages beyond both the checkpoint and the ack floor. This can happen
-/// even if the checkpoint is closed: one process closes it at shutdown, just before another receives deliveries and
-/// crashes.
+/// Returns whether other clients have received messages beyond both the checkpoint and the broker's committed offset.
+/// This can happen even if the checkpoint shows a clean shutdown: one process stops, and another then receives
+/// deliveries and crashes.
 fn has_later_deliveries(observation: &PartitionObservation<'_>, checkpoint: &Checkpoint) -> bool {
     observation.other_clients_until() > checkpoint.next.max(observation.progress.floor)
 }
@@ -60,9 +62,10 @@ impl Ledger {
         self.event("log ends", |this| this.limit_unsurveyed(end));
     }
 
-    /// Marks the positions that may have been processed without an ack (before a crash or a rewind) as unsurveyed, so
-    /// that purges keep their records until the subscription has passed them. No record has been purged since
-    /// `kept_since`.
+    /// Makes purges keep the records of messages that may be processed but unacked after a crash or a rewind. Marks
+    /// their positions as `unsurveyed`, so that purges wait until the subscription has passed them.
+    ///
+    /// `kept_since` is a time since which no record has been purged.
     pub(super) fn protect_hidden_gap(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -71,8 +74,9 @@ impl Ledger {
     ) {
         let row = &mut self.row;
         if may_have_hidden_gap(observation, row) {
-            // Purges do not wait for a closed checkpoint, so they may have run past its `complete_at`. That is
-            // harmless, because it needed none of the deleted records. Protect only the records that still exist.
+            // Protect only the records that still exist. After a clean shutdown, purges do not wait for the checkpoint,
+            // and may have deleted records newer than its `complete_at`. That is harmless, because the checkpoint
+            // needed none of them.
             let deleted_until = kept_since.unwrap_or(observation.now);
             let since = match row.complete_at {
                 complete_at if row.is_open => complete_at,
@@ -81,8 +85,8 @@ impl Ledger {
             if has_later_deliveries(observation, row) && row.complete_at < deleted_until {
                 row.passed.end = row.passed.end.max(observation.other_clients_until());
             }
-            // What looks like a moved subscription may be the work of a consumer without checkpoints, which could have
-            // processed messages arbitrarily far ahead.
+            // What looks like an offset reset may be the work of a consumer that keeps no checkpoints. That consumer
+            // could have processed messages arbitrarily far ahead, so protect the whole rest of the log.
             let end = if observation.has_moved(row) {
                 u64::MAX
             } else {
@@ -95,8 +99,9 @@ impl Ledger {
         self.extend_doubt_if_purged(kept_since);
     }
 
-    /// Marks the unsurveyed positions as possibly processed if a purge may have deleted some of their records despite
-    /// our protection. A delivery there that has no record is then reported instead of being treated as new.
+    /// Handles a purge that may have deleted records that we still had to look up (the `unsurveyed` range). Marks those
+    /// positions as possibly processed, so that a delivery there without a record is reported instead of treated as
+    /// new.
     pub(super) fn extend_doubt_if_purged(&mut self, kept_since: Option<SystemTime>) {
         let row = &mut self.row;
         if let Some(unsurveyed) =

@@ -3,10 +3,10 @@
 //!
 //! | module | events |
 //! | --- | --- |
-//! | [`origin`] | a subscription gets its first checkpoint; a former log returns |
-//! | [`anchors`] | the log matches the checkpoint fully, partly or not at all |
-//! | [`other_ids`] | the consumer's id source has changed |
-//! | [`subscription`] | an [`ObservationWindow`] starts; the broker's ack floor advances |
+//! | [`origin`] | a subscription gets its first checkpoint; a log that had been replaced comes back |
+//! | [`anchors`] | the sample messages that the checkpoint stores were compared with the broker's log |
+//! | [`other_ids`] | a deployment has changed how message ids are derived |
+//! | [`subscription`] | this process starts watching a partition; the broker confirms more acks |
 //! | [`scans`] | a range of the log was compared with the records |
 //! | [`sharding`] | the shards reconcile their checkpoints, or one reports messages that it has not processed |
 //! | [`row`] | all other events |

@@ -1,4 +1,4 @@
-//! [`PartitionObservation`]: the result of one poll, for one partition.
+//! [`PartitionObservation`]: what one poll of the database and the broker found for one partition.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -11,12 +11,14 @@ use crate::broker::LogProgress;
 /// How the broker distributes a partition's deliveries among clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PartitionKind {
-    /// One client at a time owns the partition, as on Kafka. An ack is ours if no other client has received the
-    /// message. A broker that shares a partition without numbering its deliveries also falls in this category, and
+    /// One client at a time owns the partition, as on Kafka. An ack must be ours if no other client has received the
+    /// message.
+    ///
+    /// We also use this for a broker that shares a partition but has no delivery sequence numbers. Such a broker
     /// reports that other clients may have received every message.
     Owned,
-    /// All clients share the partition, as on JetStream. The server numbers its deliveries, and our processes merge the
-    /// numbers that they received to prove that no other database's consumer got one.
+    /// All clients share the partition, as on JetStream, and the server gives each delivery a sequence number. If our
+    /// processes together have received every number, no delivery went to a consumer that uses another database.
     Shared { last_number: u64 },
 }
 
@@ -28,8 +30,8 @@ impl PartitionKind {
         }
     }
 
-    /// Returns the highest delivery number so far, or `None` if the broker does not number deliveries. Callers rely on
-    /// `None` comparing less than any number.
+    /// Returns the highest delivery sequence number so far, or `None` if the broker does not number deliveries. Callers
+    /// rely on `None` comparing less than any number.
     pub(super) const fn last_number(self) -> Option<u64> {
         match self {
             Self::Shared { last_number } => Some(last_number),
@@ -38,38 +40,41 @@ impl PartitionKind {
     }
 }
 
-/// The state of one partition at one poll. We collect this process's acks and nacks first, then read the database, and
-/// then ask the broker for its progress.
+/// What one poll found for one partition. A poll first collects this process's acks and nacks, then reads the database,
+/// and then asks the broker for the subscription's progress.
 pub(crate) struct PartitionObservation<'l> {
     /// When the database was read, by the store's clock.
     pub(crate) now: SystemTime,
     pub(crate) polled_at: Instant,
-    /// The number of progress requests so far that failed, or were slow enough to hide a broker restart.
+    /// How many requests for the broker's progress have failed so far, or were so slow that the broker could have
+    /// restarted in the meantime.
     pub(crate) broker_timeouts: u64,
     /// A random id that distinguishes this process from others that share the partition.
     pub(crate) process_id: u64,
     pub(crate) timeline: &'l str,
     /// One past the highest position that this process has skipped or handed to its workers.
     pub(crate) admitted_until: u64,
-    /// One past the highest position that the gate is holding for this update, or zero if there is none.
+    /// One past the highest position among the deliveries that are waiting for this checkpoint update before they can
+    /// be processed or skipped. Zero if none is waiting.
     pub(crate) held_until: u64,
     pub(crate) kind: PartitionKind,
     pub(crate) progress: &'l LogProgress,
 }
 
 impl PartitionObservation<'_> {
-    /// Returns the position from which no other client has had a delivery.
+    /// Returns an exclusive upper bound on the positions that the broker has delivered to other clients.
     pub(super) const fn other_clients_until(&self) -> u64 {
         self.progress.shared_until
     }
 
-    /// Returns the position from which only this process may have had deliveries.
+    /// Returns the first position from which messages can have been delivered only to this process. Earlier ones are
+    /// acked or may have gone to another client.
     pub(crate) fn exclusive_from(&self) -> u64 {
         self.progress.floor.max(self.other_clients_until())
     }
 
-    /// Returns the positions from the ack floor up to [`exclusive_from`](Self::exclusive_from), which other clients may
-    /// have received but not yet acked.
+    /// Returns the positions that other clients may have received but not yet acked. The range starts at the broker's
+    /// committed offset (`floor`).
     pub(crate) fn unacked(&self) -> Range<u64> {
         self.progress.floor..self.exclusive_from()
     }
@@ -80,7 +85,8 @@ impl PartitionObservation<'_> {
             .max(self.admitted_until.min(self.progress.delivered_until))
     }
 
-    /// Returns how the subscription was moved since the checkpoint was written.
+    /// Returns whether and where the subscription was repositioned, as by an offset reset, since the checkpoint was
+    /// written.
     pub(super) fn move_since(&self, checkpoint: &Checkpoint) -> SubscriptionMove {
         match self.progress.since {
             Some(since) if checkpoint.since != Some(since) => SubscriptionMove::To(since),

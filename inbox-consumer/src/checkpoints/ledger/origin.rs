@@ -1,5 +1,5 @@
-//! Creates a subscription's first checkpoint, archives a checkpoint when its log is replaced, and resumes from the
-//! archive if that log comes back.
+//! Creates a subscription's first checkpoint. Also archives a copy of a checkpoint when the broker's log is replaced,
+//! and resumes from that copy if the old log comes back.
 
 use std::time::SystemTime;
 
@@ -10,12 +10,14 @@ use super::observation::PartitionObservation;
 use super::report::{Report, Warning};
 use super::row::{Ledger, rule_out_reruns};
 
-/// How many archived checkpoints a subscription keeps per partition, for each [`ArchiveReason`].
+/// How many copies of superseded checkpoints a subscription keeps, per partition and [`ArchiveReason`]. We keep them in
+/// case a replaced log comes back or a change of message ids is rolled back.
 const MAX_ARCHIVES: usize = 3;
 
 const ARCHIVE_MARKER: &str = " (former log ";
 
-/// Why a checkpoint was archived. The reason is stored as a suffix of the archive's subscription name.
+/// Why we saved a copy of a checkpoint before restarting it. The reason is stored as a suffix of the copy's
+/// subscription name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ArchiveReason {
     LogChanged,
@@ -31,7 +33,8 @@ impl ArchiveReason {
     }
 }
 
-/// Returns whether `row` is a checkpoint that was archived because a process with a different id source took over.
+/// Returns whether `row` is a copy of a checkpoint, saved when a process that derives message ids differently took
+/// over.
 pub(super) fn is_id_change_archive(row: &Checkpoint) -> bool {
     row.subscription.ends_with(ArchiveReason::IdsChanged.suffix())
 }
@@ -39,23 +42,24 @@ pub(super) fn is_id_change_archive(row: &Checkpoint) -> bool {
 /// Why a partition may have no checkpoint, although the broker has acks in it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum AbsenceReason {
-    /// Either this is the first start with checkpoints, or the database was restored to a time before it. We cannot
-    /// tell which.
+    /// Either this is the first start with checkpoints enabled, or the database was restored from a backup that
+    /// predates the first checkpoint. We cannot tell which.
     Unknown,
-    /// An operator reset the checkpoints when the group had reached at most this position. Earlier messages must not be
-    /// surveyed.
+    /// An operator reset the checkpoints when the group had reached at most this position. The background scan must not
+    /// add earlier messages to the new checkpoint.
     Reset(u64),
-    /// An operator reset the checkpoints while this process was using one. The new checkpoint starts at the current ack
-    /// floor, and earlier messages are not surveyed.
+    /// An operator reset the checkpoints while this process was using one. The new checkpoint starts at the broker's
+    /// committed offset, and earlier messages are not added to it.
     ResetWhileRunning,
-    /// The broker's acks from `position` on carry this database's name. Those acks required a checkpoint, so a restore
-    /// must have lost it.
+    /// A restore has lost the checkpoint. We know because the broker's acks from `position` on are tagged with this
+    /// database's identifier, and our consumers make such acks only once they have a checkpoint.
     Lost { position: u64, delivered_after: SystemTime },
 }
 
-/// Returns the subscription name under which an archived checkpoint is stored, such as `billing (former log 1)`.
+/// Returns the subscription name under which we store the copy of a superseded checkpoint, such as
+/// `billing (former log 1)`.
 ///
-/// An archive is an ordinary checkpoint row. Version 0.1.3, which knows nothing of archives, therefore sees it as
+/// The copy is an ordinary checkpoint row. Version 0.1.3, which knows nothing of these copies, therefore sees it as
 /// another subscription's checkpoint, and a reset deletes it along with the others.
 fn archive_name(subscription: &str, number: usize, reason: ArchiveReason) -> String {
     format!("{subscription}{ARCHIVE_MARKER}{number}{}", reason.suffix())
@@ -65,8 +69,8 @@ pub(crate) fn is_archive_of(subscription: &str, row: &Checkpoint) -> bool {
     (row.subscription.strip_prefix(subscription)).is_some_and(|rest| rest.starts_with(ARCHIVE_MARKER))
 }
 
-/// Returns the position below which every lost commit has been repaired or reported. This is `next`, unless a survey
-/// has yet to check earlier positions for lost records.
+/// Returns the position below which every commit that the database lost has been repaired or reported. This is `next`,
+/// unless the background scan has yet to check earlier positions for lost records.
 pub(super) fn explained_until(row: &Checkpoint) -> u64 {
     let unexplained = row.evidence.unexplained.as_ref();
     unexplained.map_or(row.next, |unexplained| row.next.min(unexplained.positions.start))
@@ -86,8 +90,9 @@ impl Ledger {
         let current = others
             .iter()
             .filter(|other| !other.subscription.contains(ARCHIVE_MARKER));
-        // Inherit from a single predecessor, because a checkpoint's anchors confirm only its own coverage. Prefer one
-        // with the same filter, and then the most recently written.
+        // Inherit from just one other subscription's checkpoint. Each stores its own sample messages to verify the log,
+        // and those vouch only for its own finished positions. Prefer the same filter, and then the most recently
+        // written checkpoint.
         let predecessor = current
             .clone()
             .max_by_key(|other| (other.filter == progress.filter, other.written_at));
@@ -99,7 +104,8 @@ impl Ledger {
         ));
         this.event("first", |this| {
             let row = &mut this.row;
-            // Start closed, because an open checkpoint would be taken for one that a crashed consumer left behind.
+            // Start as if a consumer had stopped cleanly. With `is_open` set, the new checkpoint would be mistaken for
+            // one that a crashed consumer left behind.
             row.is_open = false;
             row.since = progress.since;
             row.sharding = sharding;
@@ -123,13 +129,14 @@ impl Ledger {
             }
             let subscription_start = progress.since.max(progress.first_delivery).unwrap_or(0);
             let own_from = start.max(subscription_start);
-            // Also check the positions after the predecessor's checkpoint. A restore may have lost that subscription's
-            // last commits and rolled its checkpoint back with them.
+            // If we inherit from another subscription, also look for lost records from where its checkpoint ends. A
+            // restore may have lost that subscription's last commits and rolled its checkpoint back with them.
             let from = predecessor.map_or(own_from, |predecessor| own_from.min(explained_until(predecessor)));
             row.add_unsurveyed(start.min(from)..row.next, observation.now);
             let end = row.next.min(observation.exclusive_from());
-            // Missing records can be blamed on a purge only if the group ran here before it had checkpoints. Acks that
-            // carry an unknown database name came from a consumer with checkpoints, so they rule that history out.
+            // A purge can explain missing records only if the group used this database before it kept checkpoints. Acks
+            // tagged with an unknown database's identifier rule that out, because only consumers with checkpoints tag
+            // their acks.
             let may_be_purged = others.is_empty() && progress.foreign_until == 0;
             this.set_unexplained(from..end, may_be_purged);
             if let Some(predecessor) = predecessor {
@@ -151,7 +158,8 @@ impl Ledger {
         row.anchor = inherited.anchor;
         row.checked_anchor = inherited.checked_anchor;
         row.evidence.earlier_anchors = inherited.evidence.earlier_anchors;
-        // Inherit nothing above the newest anchor, because we could not detect a truncation of the log there.
+        // Inherit nothing above the newest anchor, the last message by which we recognize the log. We could not detect
+        // a truncation there, and would skip new messages that reuse those positions.
         row.finished.truncate(row.recognized_until());
         row.left_out = inherited.left_out;
         row.accountable_from = inherited.accountable_from;
@@ -170,8 +178,9 @@ impl Ledger {
         self.event("may be a mirror", |this| this.row.evidence.replayed_until = end);
     }
 
-    /// Returns an archive of this checkpoint, to be stored in case its log or id source comes back. If all archive
-    /// names are taken, the result reuses the name of the oldest of `archives`, but never that of `in_use`.
+    /// Returns a copy of this checkpoint to store under another name, in case a replaced log comes back or a change of
+    /// message ids is rolled back. If all names are taken, the copy replaces the oldest of `archives`, but never
+    /// `in_use`.
     pub(crate) fn to_archive(
         &self,
         observation: &PartitionObservation<'_>,
@@ -183,7 +192,7 @@ impl Ledger {
         let available = names.filter(|name| in_use.is_none_or(|archive| archive.subscription != *name));
         let name = available.min_by_key(|name| {
             let occupant = archives.iter().find(|archive| archive.subscription == *name);
-            // If an earlier attempt already archived this checkpoint, overwrite that archive instead of evicting
+            // If an earlier attempt already saved a copy of this checkpoint, overwrite that copy instead of evicting
             // another.
             let is_own = occupant.is_some_and(|archive| archive.generation == self.row.generation);
             (!is_own, occupant.map(|archive| archive.written_at))
@@ -198,8 +207,8 @@ impl Ledger {
         copy
     }
 
-    /// Resumes from an [archived](Self::to_archive) checkpoint whose log has come back, as when a broker that started
-    /// with an empty disk gets its old disk back.
+    /// Resumes from the [copy of the checkpoint](Self::to_archive) that we saved when its log was replaced, because
+    /// that log is back. For example, a broker started with an empty disk and now has its old disk again.
     pub(crate) fn on_former_log_returned(&mut self, observation: &PartitionObservation<'_>, archive: &Checkpoint) {
         self.event("returned", |this| {
             this.resume_from_archive(archive);
@@ -210,8 +219,8 @@ impl Ledger {
         });
     }
 
-    /// Replaces the current checkpoint with `archive`, under the current subscription name, and returns the replaced
-    /// checkpoint.
+    /// Replaces the current checkpoint with `archive`, a copy saved earlier, but keeps the current subscription name.
+    /// Returns the replaced checkpoint.
     pub(super) fn resume_from_archive(&mut self, archive: &Checkpoint) -> Checkpoint {
         let replaced = std::mem::replace(&mut self.row, archive.clone());
         self.row.subscription.clone_from(&replaced.subscription);

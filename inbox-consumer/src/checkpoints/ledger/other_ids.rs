@@ -1,9 +1,9 @@
 //! Handles a deployment that changes the *id source*, the rule by which the consumer derives message ids.
 //!
 //! A process cannot find records that were written under different ids, so their messages look lost and would run
-//! again. We detect the change by a message that has an anchor's position and publish time but a different id. That
-//! evidence is enough to forbid reruns. It never justifies a skip, because a different log can have the same
-//! timestamps.
+//! again. To detect the change, we look up a sample message that the checkpoint stores (an anchor), and find the same
+//! position and publish time with a different id. That is enough to forbid reprocessing. It never justifies skipping a
+//! message, because a different log can have the same timestamps.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,21 +16,21 @@ use super::report::{Reason, Report, Warning};
 use super::row::{Ledger, rule_out_reruns};
 use super::window::LIVENESS_INTERVAL;
 
-/// For this long after a change of the id source, error reports name that change as the likely cause of missing
-/// records.
+/// For this long after a deployment changes how message ids are derived, error reports name that change as the likely
+/// cause of missing records.
 const LIKELY_CAUSE_PERIOD: Duration = Duration::from_secs(60);
 
 /// A running process notices within this time that another one has changed the checkpoint: one poll interval, plus
 /// request latency.
 const MAX_DETECTION_DELAY: Duration = Duration::from_millis(1_500);
 
-/// The most recent change of the id source in a partition. It is derived from the checkpoint that the first process to
-/// notice the change archived.
+/// The most recent change in how consumers derive message ids, as seen in one partition. The first process to notice a
+/// change saves a copy of the old checkpoint, and we read these details from that copy.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IdChange {
     pub(crate) noticed_at: SystemTime,
     delivered_until: u64,
-    /// The log was replaced after the id change, so `delivered_until` refers to a log that no longer exists.
+    /// The log was replaced after the message ids changed, so `delivered_until` refers to a log that no longer exists.
     is_from_former_log: bool,
 }
 
@@ -46,14 +46,15 @@ impl IdChange {
         })
     }
 
-    /// Returns whether the given process shares the partition and has not checked in since the id change was noticed.
-    /// That process may still be using the previous id source.
+    /// Returns whether the given process may still derive message ids the old way. That is the case if it shares the
+    /// partition, and its last heartbeat in the checkpoint predates the change.
     pub(crate) fn is_waiting_for(self, row: &Checkpoint, process_id: u64) -> bool {
         (row.evidence.sharers.get(&process_id)).is_some_and(|time| *time < self.noticed_at)
     }
 
-    /// Rewrites a report of missing records to blame this id change, if the messages are close to the change and the
-    /// report's own reason is only a moved subscription or a missing checkpoint.
+    /// Rewrites a report of missing records to blame this change in how message ids are derived. Applies only if the
+    /// messages are close to the change, and the report has no better explanation than an offset reset or a missing
+    /// checkpoint.
     pub(crate) fn set_report_reason(self, report: &mut Report) {
         let Report::Unchecked(unchecked) = report else { return };
         let is_near_change =
@@ -67,15 +68,16 @@ impl IdChange {
     }
 }
 
-/// Returns the time until which a process with a different id source may have received messages that the checkpoint
-/// does not show. Their records are under other ids, so we must not rerun them.
+/// Returns the time until which a process that derives message ids differently may have received messages that the
+/// checkpoint does not show. We cannot find their records, so they look lost, but we must not reprocess them.
 ///
-/// That process keeps accepting deliveries until its next poll. After a failover, the checkpoint may not list it as
-/// running, so every recent id change counts until the process has had time to update the checkpoint itself.
+/// Such a process keeps accepting deliveries until its next poll. A recent change of ids always counts, until the
+/// process has had time to update the checkpoint. We cannot rely on the checkpoint's list of running processes, which a
+/// failover may have rolled back.
 ///
-/// An older change counts only for an owned (Kafka-style) partition whose checkpoint was open, because the previous
-/// owner may have finished messages above the ack floor. On a shared subscription, `reread_from` already excludes such
-/// messages.
+/// An older change counts only on a Kafka-style partition whose previous owner had not stopped cleanly. That owner may
+/// have finished messages above the committed offset. When processes share a partition, `reread_from` already excludes
+/// such messages.
 pub(crate) fn mixed_ids_until(
     observation: &PartitionObservation<'_>,
     subscription: &str,
@@ -92,23 +94,24 @@ pub(crate) fn mixed_ids_until(
         .max()
 }
 
-/// What a process finds in the log when its id source differs from the one that the checkpoint was written with.
+/// What a process finds in the log when it derives message ids differently from the process that wrote the checkpoint.
 #[derive(Clone, Copy)]
 pub(crate) struct OtherIds<'c> {
-    /// The message of one of the checkpoint's anchors, with this process's id.
+    /// One of the checkpoint's sample messages, with the id that this process derives for it.
     pub(crate) anchor: Anchor,
-    /// An archived checkpoint that matches more of the log than the current one, as after rolling back to the previous
-    /// id source.
+    /// A saved copy of an earlier checkpoint that matches more of the log than the current one, as after rolling back
+    /// to the previous way of deriving ids.
     pub(crate) archive: Option<&'c Checkpoint>,
-    /// The newest anchor that the log confirms. It belongs to `archive` if that is set, and otherwise to the current
-    /// checkpoint.
+    /// The newest sample message that matches the log, including its id. It comes from `archive` if that is set, and
+    /// otherwise from the current checkpoint.
     pub(crate) confirmed: Option<Anchor>,
     pub(crate) log_end: u64,
 }
 
 impl Ledger {
-    /// Takes over a checkpoint that was written with a different id source. We cannot find the records behind it, so we
-    /// restart it at the subscription's current position, leaving no gap whose messages would look lost and run again.
+    /// Takes over a checkpoint from a process that derived message ids differently. We cannot find that process's
+    /// records, so its acked messages would look lost and run again. To prevent that, we restart the checkpoint at the
+    /// subscription's current position.
     pub(crate) fn on_ids_changed(&mut self, observation: &PartitionObservation<'_>, found: OtherIds<'_>) {
         self.event("ids changed", |this| {
             let explained_until = explained_until(&this.row).min(found.anchor.position + 1);
@@ -119,17 +122,19 @@ impl Ledger {
             }
             this.restart_in_new_log(observation, found.confirmed, found.log_end);
             this.set_unexplained(explained_until..observation.exclusive_from(), false);
-            // Store an anchor with our id, so that processes still on the previous id source see a mismatch and notice
-            // the change too.
+            // Store a sample message under the id that we derive. Processes that still derive the old ids then see a
+            // mismatch when they verify the log, and notice the change too.
             this.add_anchors(&[found.anchor]);
             this.rejoin_sharers(observation);
             this.reports.push(Report::Warning(Warning::IdsChanged));
         });
     }
 
-    /// Records that this process uses the checkpoint's id source after an id change. A process on the previous source
-    /// keeps acking until its next poll or until it crashes, so we forbid reruns until every process that shares the
-    /// partition has checked in or timed out.
+    /// After a change in how message ids are derived, records that this process uses the same ids as the checkpoint.
+    ///
+    /// A process with the old ids keeps acking until its next poll or until it crashes, and its messages would look
+    /// lost to us. We therefore forbid reprocessing until every process that shares the partition has written a new
+    /// heartbeat or timed out.
     pub(crate) fn on_ids_confirmed(&mut self, observation: &PartitionObservation<'_>, change: IdChange) {
         self.event("ids confirmed", |this| {
             if change.is_waiting_for(&this.row, observation.process_id) {
@@ -142,8 +147,8 @@ impl Ledger {
         });
     }
 
-    /// Removes this process from the checkpoint's list of sharers, so that `follow_acks` adds it back with the current
-    /// time. That shows the other processes that we have seen the id change.
+    /// Forces a new heartbeat, which shows the other processes that we have seen the change of message ids. We remove
+    /// our entry here, and `follow_acks` adds it back with the current time.
     fn rejoin_sharers(&mut self, observation: &PartitionObservation<'_>) {
         self.row.evidence.sharers.remove(&observation.process_id);
     }

@@ -5,15 +5,15 @@ use inbox_core::operators::{Anchor, FormerFilter};
 
 use crate::broker::{Fetched, Log};
 
-/// Whether a checkpoint shows a message as processed. Valid only while the log still has the checkpoint's anchor,
-/// because a replaced log reuses positions.
+/// Whether a checkpoint shows a message as processed. A recreated or truncated log reuses positions, so trust this only
+/// after checking that the log still has the sample message stored in the checkpoint's `anchor`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReplayStatus {
     /// The message is safe to hand to a worker. If it was processed before, its record still exists and deduplicates
     /// it.
     New,
-    /// The subscription may have passed the message before. It was either never processed, or processed and its record
-    /// may have been purged since.
+    /// The message may have been processed before, but we cannot tell. The subscription may already have moved past it
+    /// once, and its record may have been purged since.
     InDoubt,
     Finished,
 }
@@ -52,7 +52,7 @@ pub(crate) fn is_finished(checkpoint: &Checkpoint, log: &dyn Log, fetched: &Fetc
         || ReplayStatus::of(checkpoint, log, fetched.receipt, &fetched.message.subject) == ReplayStatus::Finished
 }
 
-/// Returns the anchors of a checkpoint, oldest first.
+/// Returns a checkpoint's anchors, the sample messages by which we recognize its log, oldest first.
 pub(crate) fn anchors_of(checkpoint: &Checkpoint) -> impl Iterator<Item = Anchor> {
     checkpoint
         .evidence
@@ -62,15 +62,17 @@ pub(crate) fn anchors_of(checkpoint: &Checkpoint) -> impl Iterator<Item = Anchor
         .chain(checkpoint.anchor)
 }
 
-/// Returns whether a message is one of the checkpoint's anchors and is finished. An anchor identifies the exact
-/// message, so the result holds even if the log has since been truncated or replaced.
+/// Returns whether a message is finished and is itself one of the checkpoint's anchors, the sample messages stored with
+/// their ids and publish times. That identifies the exact message, so the result holds even if the log has since been
+/// truncated or replaced.
 pub(crate) fn has_finished_anchor(checkpoint: &Checkpoint, log: &dyn Log, anchor: Anchor, subject: &str) -> bool {
-    // A checkpoint also covers positions that its filter excluded, whose messages were never processed.
+    // The finished ranges also span messages that the subscription's filter excluded, which were never processed.
     let is_selected = || checkpoint.filter.is_empty() || log.selects(&checkpoint.filter, subject) == Some(true);
     checkpoint.covers(anchor.position) && anchors_of(checkpoint).any(|own| own == anchor) && is_selected()
 }
 
-/// Returns the position from which all messages are [new](ReplayStatus::New) or finished.
+/// Returns the end of the positions for which the checkpoint may be unable to tell whether a message was processed.
+/// From there on, every message is either [new](ReplayStatus::New) or finished.
 pub(crate) fn in_doubt_until(checkpoint: &Checkpoint) -> u64 {
     let former = checkpoint.former.iter().map(|former| end_of(&former.finished));
     former.fold(checkpoint.passed.end, u64::max)

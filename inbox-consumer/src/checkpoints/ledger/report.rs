@@ -30,11 +30,11 @@ pub(crate) enum Warning {
     FormerLogReturned,
     AnchorsDeleted,
     FilterChanged,
-    /// The sharding changed while a shard still had acked messages to check, so any that it lost cannot be rerun
-    /// automatically.
+    /// The sharding changed before a shard had checked all acked messages for lost commits. Any that it lost cannot be
+    /// reprocessed automatically.
     ShardsChanged,
-    /// The subscription advanced by `positions` from `position` without any consumer that keeps checkpoints, for
-    /// example in an offset reset.
+    /// The subscription jumped ahead by `positions` from `position`, for example in an offset reset. No consumer that
+    /// keeps checkpoints acked those messages.
     MovedForward {
         position: u64,
         positions: u64,
@@ -44,7 +44,7 @@ pub(crate) enum Warning {
     Unprocessed {
         position: u64,
     },
-    /// Consumers of another database have acknowledged messages, at this position or later.
+    /// Consumers that write to another database have acked messages of this subscription, at this position or later.
     OtherDatabase {
         position: u64,
     },

@@ -1,4 +1,5 @@
-//! [`Ledger`]: owns a checkpoint and applies events to it. Debug builds check the invariants after each event.
+//! [`Ledger`] wraps a checkpoint so that every change is a named event. Debug builds check the checkpoint's invariants
+//! after each event.
 
 use std::mem;
 use std::ops::Range;
@@ -33,13 +34,13 @@ impl Ledger {
         self.row
     }
 
-    /// Takes the warnings and errors that events have produced since the last call.
+    /// Removes and returns the warnings and errors that changes to the checkpoint have produced, for the caller to log.
     pub(crate) fn take_reports(&mut self) -> Vec<Report> {
         mem::take(&mut self.reports)
     }
 
-    /// Applies one event. Debug builds then assert the checkpoint's invariants, unless they were already broken
-    /// beforehand, as in a row that another program has damaged.
+    /// Runs `apply`, one change to the checkpoint. Debug builds then assert the checkpoint's invariants, unless they
+    /// were already broken, as in a row that another program has damaged.
     pub(super) fn event<T>(&mut self, name: &str, apply: impl FnOnce(&mut Self) -> T) -> T {
         let is_checked = cfg!(debug_assertions) && self.row.broken_invariant().is_none();
         let result = apply(self);
@@ -49,8 +50,8 @@ impl Ledger {
         result
     }
 
-    /// Records that the seal (the marker record that reveals restores) was set to `time` after all commits that this
-    /// checkpoint covers.
+    /// Stores the timestamp of the seal, a marker record that we update after the commits that this checkpoint relies
+    /// on. Finding an older seal later means that the records were restored from a backup without the checkpoint.
     pub(crate) fn set_sealed_at(&mut self, time: SystemTime) {
         self.event("sealed", |this| this.row.sealed_at = Some(time));
     }
@@ -60,8 +61,8 @@ impl Ledger {
         self.event("stamped", |this| this.row.written_at = now);
     }
 
-    /// Discards everything that the checkpoint lists as finished, because the records were restored to an earlier
-    /// state. A survey later covers the positions whose records still exist.
+    /// Discards everything that the checkpoint lists as finished, because the records were restored from an older
+    /// backup. A background scan later adds back the messages whose records still exist.
     pub(crate) fn discard_coverage(&mut self, now: SystemTime) {
         self.event("disowned", |this| {
             this.uncover_after(None);
@@ -71,8 +72,8 @@ impl Ledger {
         });
     }
 
-    /// Closes the checkpoint and cancels its survey, so that purges do not wait for a consumer that can no longer read
-    /// the log.
+    /// Stops this checkpoint from delaying purges, and cancels its pending background scan. Used when the consumer can
+    /// no longer read the log, so purges would wait for it in vain.
     pub(crate) fn abandon(&mut self) {
         self.event("abandoned", |this| {
             this.row.is_open = false;
@@ -80,8 +81,8 @@ impl Ledger {
         });
     }
 
-    /// Records deliveries that are admitted while the log is unreachable. Marking their positions as unsurveyed makes
-    /// purges keep their records until the broker has their acks.
+    /// Protects the records of deliveries that we hand to the workers while we cannot read the broker's log. Marking
+    /// their positions as `unsurveyed` makes purges keep those records until the broker has the acks.
     pub(crate) fn on_admitted_without_log(&mut self, positions: impl Iterator<Item = u64>, now: SystemTime) {
         self.event("passed unseen", |this| {
             for position in positions {
@@ -91,8 +92,9 @@ impl Ledger {
         });
     }
 
-    /// Treats the rest of a replay's in-doubt positions as new, once we have warned that the replay may repeat effects.
-    /// Use this only on the gate's in-memory copy of the checkpoint, never on one that will be stored.
+    /// Treats the remaining "possibly processed" positions of a replay as new, because we have already warned that the
+    /// replay may repeat effects. Use this only on the in-memory copy that screens deliveries, never on a checkpoint
+    /// that will be stored.
     pub(crate) fn clear_reported_doubt(&mut self) {
         self.event("doubt reported", |this| {
             let row = &mut this.row;
@@ -103,14 +105,16 @@ impl Ledger {
         });
     }
 
-    /// Returns whether the checkpoint relies on commits that `previous` did not. If so, the seal must be advanced
-    /// before the write, or a restore of the records could lose those commits unnoticed.
+    /// Returns whether the checkpoint relies on database commits that `previous` did not. If so, the caller must first
+    /// update the seal, the marker record whose timestamp reveals restores. Otherwise a restore of the records could
+    /// lose those commits unnoticed.
     pub(crate) fn has_more_commits_than(&self, previous: &Checkpoint) -> bool {
         let (new, old) = (&self.row.evidence, &previous.evidence);
         self.row.finished != previous.finished || new.acked != old.acked || new.numbers.last() > old.numbers.last()
     }
 
-    /// Clears the acked positions and delivery numbers that consumers have shared through the checkpoint.
+    /// Clears what consumers have stored in the checkpoint about their own acks: the positions, and the broker's
+    /// delivery sequence numbers.
     pub(super) fn clear_ack_evidence(&mut self) {
         self.row.evidence.acked = Ranges::default();
         self.row.evidence.numbers = Numbers::default();
@@ -120,8 +124,8 @@ impl Ledger {
         self.row.cover(&Ranges::from_iter([positions]));
     }
 
-    /// Advances `next`, declaring all acks below it accounted for, and resets the count of attempts to reprocess lost
-    /// messages.
+    /// Advances `next`, declaring that the acked messages below it need no further check for lost commits. Also resets
+    /// the count of attempts to reprocess lost messages.
     pub(super) const fn advance_to(&mut self, next: u64) {
         self.row.next = next;
         self.row.rereads = 0;
@@ -145,8 +149,8 @@ impl Ledger {
     }
 }
 
-/// Forbids rerunning any message that is acked or that another process may have received so far. If such a message has
-/// no record, it is only reported.
+/// Forbids reprocessing any message that is already acked or that another process may have received. If such a message
+/// turns out to have no record, we only report it.
 pub(super) fn rule_out_reruns(row: &mut Checkpoint, observation: &PartitionObservation<'_>) {
     row.reread_from = row.reread_from.max(observation.exclusive_from());
     row.reached = row.reached.max(observation.exclusive_from());

@@ -1,4 +1,6 @@
-//! Applies the results of gap scans and surveys, which read a range of the log and look up each message's record.
+//! Applies the results of scans that read a range of the log and look up each message's record. A *gap scan* looks for
+//! commits that a restore or failover has lost. A *survey* adds older processed messages to the checkpoint in the
+//! background.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -18,24 +20,24 @@ const OTHER_DATABASE_TTL: Duration = Duration::from_secs(10 * 60);
 /// process.
 const MAX_TRUSTED_REREADS: u32 = 2;
 
-/// The results that a survey (a background scan of the log for messages with records) has not yet written to the
-/// checkpoint.
+/// Results of the survey that are not yet written to the checkpoint. The survey is a background scan that reads
+/// messages from the log and marks those with a record as finished.
 #[derive(Debug, Default)]
 pub(crate) struct SurveyFindings {
-    /// The positions that the survey has examined.
+    /// The positions that the scan has examined.
     pub(crate) positions: Range<u64>,
     pub(crate) finished: Ranges,
-    /// Messages that the survey read, which become anchors so that the `finished` positions can be verified against the
-    /// log later.
+    /// Sample messages that the scan read. We look them up again later, to verify that the log still has the same
+    /// messages at the `finished` positions.
     pub(crate) anchors: Vec<Anchor>,
     pub(crate) left_out: Ranges,
     /// The position and status of each examined message that belongs to this shard, in log order.
     pub(crate) statuses: Vec<(u64, RecordStatus)>,
-    /// Whether the survey is stuck because reading its next messages has failed at least twice in a row.
+    /// Whether the scan is stuck, because reading its next messages has failed at least twice in a row.
     pub(crate) is_blocked: bool,
 }
 
-/// What a survey found out about the record of a message that the broker considers acked.
+/// The result of looking up the record of an acked message during a background scan of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordStatus {
     /// The message needs no report. It has a record, or another shard's checkpoint confirms that it is finished.
@@ -62,8 +64,9 @@ impl Ledger {
         shared_at.is_some_and(|time| self.row.complete_at < time + OTHER_DATABASE_TTL)
     }
 
-    /// Advances the checkpoint to `end` once every message of the gap below `end` has a record. Coverage stops at the
-    /// last message in `seen`, because the log may end there and later put new messages at the remaining positions.
+    /// Advances the checkpoint to `end`, once a scan for lost commits has left no message below `end` without a record.
+    /// Marks positions as finished only up to the last message in `seen`. The log may end there, and later put new
+    /// messages at the remaining positions.
     pub(crate) fn on_gap_finished(&mut self, end: u64, seen: &[Anchor]) {
         self.event("gap finished", |this| {
             this.cover(this.row.next..seen.last().map_or(0, |last| last.position + 1));
@@ -72,17 +75,19 @@ impl Ledger {
         });
     }
 
-    /// Reports that the broker has deleted `positions` messages at the start of the gap, so we cannot check whether
-    /// their commits survived.
+    /// Reports that we cannot check `positions` acked messages from `next` on for lost commits, because the broker has
+    /// deleted them.
     pub(crate) fn on_gap_deleted(&mut self, positions: u64) {
         self.event("gap deleted", |this| {
             this.report_unchecked(this.row.next, positions, Reason::Deleted);
         });
     }
 
-    /// Advances the checkpoint to `end` without rerunning anything, and leaves those positions to a background survey.
-    /// `first` is the first message without a record and the reason not to rerun it. If set, we report that effects may
-    /// be missing from there on.
+    /// Advances the checkpoint to `end` without reprocessing anything. A background scan (the survey) looks up the
+    /// records of those positions later.
+    ///
+    /// `first` is the first message without a record, and the reason not to reprocess it. If it is set, we report that
+    /// effects may be missing from there on.
     pub(crate) fn defer_gap_to_survey(&mut self, end: u64, first: Option<(u64, Reason)>) {
         self.event("gap left", |this| {
             if let Some((first, reason)) = first {
@@ -93,9 +98,11 @@ impl Ledger {
         });
     }
 
-    /// Records an attempt to reprocess lost messages, and starts a new generation so that other consumers discard what
-    /// they have concluded from the checkpoint. Returns whether so many attempts were left unfinished that one of the
-    /// messages may be crashing the process.
+    /// Counts an attempt to reprocess lost messages. Returns whether so many attempts were left unfinished that one of
+    /// the messages may be crashing the process.
+    ///
+    /// Also changes the checkpoint's `generation`, which tells other consumers to discard what they have concluded from
+    /// it.
     pub(crate) fn on_reread_started(&mut self) -> bool {
         self.event("reread began", |this| {
             this.row.rereads = this.row.rereads.saturating_add(1);
@@ -104,7 +111,8 @@ impl Ledger {
         })
     }
 
-    /// Merges a survey's findings into the checkpoint, and reports acked messages that have no record.
+    /// Merges the findings of the survey, the background scan that looks up the records of acked messages, into the
+    /// checkpoint. Reports acked messages that have no record.
     ///
     /// The database has lost no commit from `watched_from` on, so a missing record there suggests that a consumer of
     /// another database acked the message. The `exclusive` positions are known not to have gone to another database.
@@ -127,9 +135,9 @@ impl Ledger {
             }
             row.trim_unsurveyed();
             this.add_anchors(&findings.anchors);
-            // After the log has lost anchored messages, a survey revisits positions that this database acked. A missing
-            // record there does not point to another database: it may have been purged by now, or a truncation may have
-            // put a new message at that position.
+            // Do not blame another database for missing records at positions that our own consumers acked. We rescan
+            // such positions after the log has lost the messages by which we recognized it. By then a record may have
+            // been purged, or a truncation may have put a new message at its position.
             let revisited = exclusive.start..exclusive.end.min(this.row.evidence.unrecognized_until);
             let (own, foreign): (Vec<_>, Vec<_>) = (findings.statuses.iter().copied())
                 .filter(|(position, status)| {
@@ -152,9 +160,9 @@ impl Ledger {
         });
     }
 
-    /// Reports the positions that the survey has yet to check for lost records, unless a purge could explain missing
-    /// records there. Called when the survey is stuck, because a corrupt message can block it forever and a loss would
-    /// go unreported.
+    /// Reports the acked positions that the background scan has yet to check for lost records, unless a purge could
+    /// explain missing records there. Called when the scan is stuck. A corrupt message can block it forever, and a loss
+    /// would then never be reported.
     fn report_unexplained(&mut self) {
         if let Some(unexplained) = self
             .row
@@ -167,9 +175,12 @@ impl Ledger {
         }
     }
 
-    /// Reclassifies a surveyed message using what we know of the group's history. The result is `Missing` if only a
-    /// lost commit explains the missing record, `MaybePurged` if finding a later record would explain it, and otherwise
-    /// `AccountedFor`.
+    /// Decides whether a scanned message without a record counts as lost, given what we know of the group's history.
+    /// Returns:
+    ///
+    /// - `Missing` if only a lost commit explains it.
+    /// - `MaybePurged` if it counts as lost unless a later message turns out to have a record.
+    /// - `AccountedFor` if there is nothing to report.
     fn refine_status(&self, position: u64, status: RecordStatus, may_be_purged: bool) -> RecordStatus {
         let first_finished = self.row.finished.iter().next().map(|first| first.start);
         let may_predate_subscription = self.row.since.is_none() && first_finished.is_none_or(|first| position < first);
@@ -182,11 +193,11 @@ impl Ledger {
         }
     }
 
-    /// Checks the positions that were acked before the checkpoint started, and reports those that a restore may have
-    /// lost.
+    /// Checks the positions that were acked before the checkpoint existed, and reports those whose records a restore
+    /// may have lost.
     ///
-    /// Purges delete the oldest records, while a restore loses the newest. A message that may have been purged is
-    /// therefore cleared as soon as a later message turns out to have a record.
+    /// Purges delete the oldest records, while a restore loses the newest. If a missing record may have been purged, we
+    /// therefore stop suspecting a restore as soon as a later message turns out to have a record.
     fn resolve_unexplained(&mut self, statuses: &[(u64, RecordStatus)]) {
         let Some(mut unexplained) = self.row.evidence.unexplained.take() else {
             return;

@@ -1,4 +1,4 @@
-//! Changes to a checkpoint that result from resharding, or from another shard's findings.
+//! Updates a checkpoint after resharding, or when another shard finds that a message was never processed.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -10,13 +10,14 @@ use inbox_core::operators::{Ranges, Sharding};
 use super::replay_status::end_of;
 use super::row::Ledger;
 
-/// The state of a partition that all shards' checkpoints support. It stays valid whichever shard each message belonged
-/// to, so it is safe to keep when messages move between shards.
+/// What the checkpoints of all shards agree on for one partition. It holds whichever shard each message belonged to, so
+/// it is safe to keep when resharding moves messages between shards.
 pub(crate) struct AgreedState {
-    /// Positions that some shards list as finished, but not all. They lose their coverage until a survey finds their
-    /// records.
+    /// Positions that some shards list as finished, but not all. They stop counting as finished until a background scan
+    /// finds their records.
     pub(crate) disputed: Ranges,
-    /// For [`Checkpoint::disputed`] and [`Checkpoint::disputed_epoch`].
+    /// A range enclosing all positions that the shards have disagreed on in any resharding, and the epoch of the last
+    /// such resharding. Stored as [`Checkpoint::disputed`] and [`Checkpoint::disputed_epoch`].
     pub(crate) ever_disputed: (Range<u64>, u64),
     /// The position from which the shard that is furthest behind still has to check acked messages.
     pub(crate) next: u64,
@@ -28,8 +29,8 @@ pub(crate) struct AgreedState {
 }
 
 impl Ledger {
-    /// Creates a new shard's checkpoint from that of the shard that is furthest ahead. The caller must advance the new
-    /// shard's seal and call `set_sealed_at` before writing it.
+    /// Creates a new shard's checkpoint from that of the shard that is furthest ahead. Before writing it, the caller
+    /// must update the new shard's seal (the marker record that reveals restores) and pass its time to `set_sealed_at`.
     pub(crate) fn for_new_shard(
         furthest: &Checkpoint,
         agreed: &AgreedState,
@@ -39,8 +40,9 @@ impl Ledger {
         let mut this = Self::new(furthest.clone());
         this.event("new shard", |this| {
             let row = &mut this.row;
-            // A closed checkpoint needs no old records, so date it from now. The new shard's canaries are new too, and
-            // could not rule out a purge for any earlier time.
+            // After a clean shutdown, no old records are needed, so date the checkpoint from now. With an earlier time,
+            // we could not tell lost records from purged ones, because the new shard's marker records for detecting
+            // purges are new too.
             row.complete_at = if agreed.is_open { since } else { now };
             row.written_at = now;
             row.unsurveyed = None;
@@ -51,8 +53,9 @@ impl Ledger {
         this
     }
 
-    /// Rolls the checkpoint back to the state that all shards support. Purges must keep the records from `since` on,
-    /// which the remaining scans need. This is idempotent, so checkpointers that race to apply it converge.
+    /// Rolls the checkpoint back to what all shards agree on, as a step of resharding. Makes purges keep the records
+    /// from `since` on, which we need to recheck the rolled-back positions. This is idempotent, so processes that race
+    /// to apply it converge.
     pub(crate) fn apply_agreement(&mut self, agreed: &AgreedState, since: SystemTime) {
         self.event("agreed", |this| {
             this.clear_ack_evidence();
@@ -79,8 +82,8 @@ impl Ledger {
         });
     }
 
-    /// Turns all finished positions into possibly processed ones. Used during resharding for a checkpoint that
-    /// describes a different log, because the other shards cannot confirm its coverage.
+    /// Downgrades all finished positions to "possibly processed". Used during resharding if this checkpoint describes a
+    /// different log than the other shards' checkpoints, which therefore cannot confirm those positions.
     pub(crate) fn uncover_all(&mut self) {
         self.event("uncovered", |this| {
             let row = &mut this.row;
@@ -90,9 +93,9 @@ impl Ledger {
         });
     }
 
-    /// Switches the checkpoint to a new sharding, after all shards have applied the [agreed
-    /// state](Self::apply_agreement). Earlier messages may have their effects in another shard, so none of them may be
-    /// rerun.
+    /// Switches the checkpoint to a new sharding, once all shards have [rolled back to a common
+    /// state](Self::apply_agreement). Forbids reprocessing earlier messages, because one that has no record here may
+    /// have been processed in its previous shard.
     pub(crate) fn adopt_sharding(&mut self, sharding: Sharding) {
         self.event("resharded", |this| {
             this.row.sharding = sharding;
@@ -101,8 +104,8 @@ impl Ledger {
         });
     }
 
-    /// Removes the coverage of `positions`, because the shard that owns those messages has found that it has no record
-    /// of them. If they later moved to this shard, we would otherwise skip them.
+    /// Stops counting `positions` as finished, because the shard that owns those messages has no record of them.
+    /// Otherwise we would skip them unprocessed if they later moved to this shard.
     pub(crate) fn on_left_out_elsewhere(&mut self, positions: &Ranges) {
         self.event("left out elsewhere", |this| {
             this.row.uncover(positions);

@@ -1,5 +1,5 @@
-//! Keeps a checkpoint in line with the subscription: reconciles the two when an [`ObservationWindow`] starts, and then
-//! follows the broker's ack floor.
+//! Keeps a checkpoint in line with the broker's subscription. Reconciles the two when this process starts watching a
+//! partition, and then advances the checkpoint as the broker confirms acks.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -29,9 +29,9 @@ pub(crate) struct WindowStart {
 }
 
 impl Ledger {
-    /// Starts observing the partition, as after a start, a rebalance or a failover. Reconciles the checkpoint with what
-    /// happened while we were not watching: a crash, a moved subscription, a changed filter, or acks by another
-    /// database.
+    /// Starts watching the partition, as after a process start, a rebalance or a failover. Reconciles the checkpoint
+    /// with what happened while we were not watching: a crash, an offset reset, a filter change, or acks by consumers
+    /// that use another database.
     pub(crate) fn start_window(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -43,8 +43,8 @@ impl Ledger {
                 this.cover_known_acks();
             }
             if let (None, Some(end)) = (this.row.anchor, start.log_end) {
-                // Positions beyond the log's end are new, except those of held deliveries, which may be a replay from a
-                // log that no longer exists.
+                // Any message that appears beyond the log's current end must be new. The exception is deliveries that
+                // are already waiting for this update, which may be a replay from a log that no longer exists.
                 this.limit_doubt_to(end.max(observation.held_until));
             }
             let has_other_filter = this.row.filter != observation.progress.filter;
@@ -66,15 +66,14 @@ impl Ledger {
     }
 
     /// Returns whether `start_window` found no acked messages to check, no possible replay and nothing to report. New
-    /// deliveries can then be admitted before the checkpoint's anchors are verified against the log.
+    /// deliveries can then go to the workers before we have verified that the log was not truncated or replaced.
     pub(crate) fn has_nothing_to_check(&self, observation: &PartitionObservation<'_>) -> bool {
         let floor = observation.progress.floor;
         self.reports.is_empty() && floor <= self.row.next && in_doubt_until(&self.row) <= floor
     }
 
-    /// Marks the positions that this database's consumers acked beyond `next` as finished. Used for a released
-    /// checkpoint: purges have not waited for it, so the records may be gone by the time the broker redelivers those
-    /// messages.
+    /// Marks the positions that this database's consumers acked beyond `next` as finished. Used when purges have
+    /// stopped waiting for the checkpoint, so the records may be gone by the time the broker redelivers those messages.
     fn cover_known_acks(&mut self) {
         let row = &mut self.row;
         let mut acked = row.evidence.acked.clone();
@@ -89,8 +88,9 @@ impl Ledger {
         self.reports.push(Report::Warning(Warning::FilterChanged));
     }
 
-    /// Moves finished positions above the newest anchor back to unsurveyed. If the log was truncated just after that
-    /// anchor, the anchor would still match, and we would skip the new messages at those positions.
+    /// Stops counting positions as finished if they lie above the newest anchor, the last message by which we recognize
+    /// the log. We could not detect a truncation there, and would skip the new messages that reuse those positions. A
+    /// background scan checks them again.
     fn uncover_unrecognized(&mut self) {
         let row = &mut self.row;
         let unrecognized = row.recognized_until()..end_of(&row.finished);
@@ -98,14 +98,15 @@ impl Ledger {
         row.add_unsurveyed(unrecognized, row.complete_at);
     }
 
-    /// Decides where the gap (the acked positions to check for lost commits) starts, and which part of it may be rerun.
-    /// For example, with `next` at 100 and the ack floor at 300:
+    /// Decides which acked positions to check for lost commits, and which of them may be reprocessed. For example, with
+    /// the checkpoint's `next` at 100 and the broker's committed offset at 300:
     ///
-    /// 1. The subscription was not moved. The gap is 100 to 299, and its lost messages may be rerun.
-    /// 2. It was moved forward to 200. The gap starts there, and 100 to 199 are left to a survey.
-    /// 3. It was rewound to 50. The gap starts there, but a message below 100 without a record was left out before,
-    ///    so it is not rerun.
-    /// 4. It was moved, and the broker does not say where to. Missing records in the gap are only reported.
+    /// 1. The subscription was not moved. We check 100 to 299, and may reprocess the lost messages.
+    /// 2. It was moved forward to 200. We check from there, and leave 100 to 199 to a background scan that reprocesses
+    ///    nothing.
+    /// 3. It was rewound to 50. We check from there, but reprocess nothing below 100, because a message there without a
+    ///    record was already left out before the rewind.
+    /// 4. It was moved, and the broker does not say where to. We only report missing records.
     fn follow_moves(&mut self, observation: &PartitionObservation<'_>, has_other_filter: bool) {
         let (row, progress, exclusive_from) = (&mut self.row, observation.progress, observation.exclusive_from());
         let rereadable_from = match row.rereadable() {
@@ -115,9 +116,9 @@ impl Ledger {
         if row.rereadable() == Rereadable::Nothing && row.next < progress.floor {
             self.reports.push(Report::Warning(Warning::ShardsChanged));
         }
-        // A rewind to the subscription's original start leaves `since` unchanged, and shows only as a new tenure
-        // (broker epoch). Its first deliveries may already be in flight, so move `next` back to the ack floor rather
-        // than to the end of those deliveries.
+        // A new `tenure` (the broker's epoch for the subscription) may be the only sign of a rewind, because rewinding
+        // to the original start leaves `since` unchanged. The first replayed messages may already be in flight, so move
+        // `next` back to the committed offset, not just to the end of those deliveries.
         let rewound_to = (row.tenure != progress.tenure).then(|| progress.since.unwrap_or(0));
         let end = rewound_to.map_or(exclusive_from, |since| since.max(progress.floor).min(exclusive_from));
         let stopped_at = row.next.min(end);
@@ -140,16 +141,16 @@ impl Ledger {
                 .push(Report::Warning(Warning::MovedForward { position, positions }));
         }
         row.next = moved_to.map_or(stopped_at, |since| stopped_at.min(since));
-        // After a rewind, every shard also receives earlier messages, so lower the positions from which each shard is
-        // responsible for them.
+        // Each shard is responsible for its messages only from a certain position on. A rewind delivers earlier
+        // messages to the shards too, so lower those positions.
         for position in row.shards_since.iter_mut().chain([&mut row.accountable_from]) {
             *position = row.next.min(*position);
         }
     }
 
-    /// Advances `next` past positions that an operator moved the subscription over, or that another database's
-    /// consumers acked. Missing records there do not indicate lost commits, so nothing is rerun. Some of the messages
-    /// may still have records here, so a survey checks them.
+    /// Advances `next` past positions that an operator skipped with an offset reset, or that consumers of another
+    /// database acked. A missing record there is not a lost commit, so nothing is reprocessed. Some of the messages may
+    /// still have records here, so a background scan looks for them.
     fn exclude_foreign_acks(&mut self, observation: &PartitionObservation<'_>) {
         let row = &mut self.row;
         let mut own_from = match observation.move_since(row) {
@@ -165,8 +166,8 @@ impl Ledger {
         row.next = row.next.max(own_from);
     }
 
-    /// Stores the broker's current tenure (its epoch for the subscription) in the checkpoint, and drops the ack
-    /// evidence that may not hold in that tenure.
+    /// Stores the broker's current `tenure` in the checkpoint. That epoch changes whenever the subscription may have
+    /// jumped, as in a rebalance or rewind, so we also drop what we knew about acks that may no longer hold.
     fn adopt_tenure(&mut self, observation: &PartitionObservation<'_>) {
         let (row, progress) = (&mut self.row, observation.progress);
         let last_number = observation.kind.last_number().unwrap_or(0);
@@ -182,7 +183,7 @@ impl Ledger {
         row.tenure.clone_from(&progress.tenure);
     }
 
-    /// Advances the checkpoint toward the broker's ack floor, as far as is possible without reading the log.
+    /// Advances the checkpoint toward the broker's committed offset, as far as is possible without reading the log.
     pub(crate) fn follow_acks(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -201,24 +202,26 @@ impl Ledger {
         });
     }
 
-    /// Advances `next` to the ack floor if we were watching the database for all positions in between, so that none of
-    /// their commits can have been lost. Does nothing while an earlier gap is unchecked.
+    /// Advances `next` to the broker's committed offset if running consumers watched the database while all messages in
+    /// between were processed. No restore or failover can then have lost their commits. Does nothing while earlier
+    /// acked positions still need checking.
     fn advance_over_watched(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let floor = observation.progress.floor;
         if !(window.watched_from..floor).contains(&self.row.next) {
             return;
         }
         let mut finished = Ranges::from_iter([window.own_acks(observation)]);
-        // On a shared partition, each process's acks are scattered. Leave them out until shutdown, because the merged
-        // delivery numbers will soon cover whole ranges.
+        // When several processes share a partition (JetStream), each one acks scattered positions, which would fragment
+        // `finished`. We add ours only at shutdown. Until then, the processes combine the broker's delivery sequence
+        // numbers to prove whole ranges finished.
         if observation.kind == PartitionKind::Owned || observation.progress.is_over {
             finished.extend(window.acked.iter());
         }
         self.advance_and_cover(floor, finished);
     }
 
-    /// Marks unsurveyed positions as finished if the delivery numbers prove that all their deliveries went to this
-    /// database's consumers.
+    /// Marks acked positions as finished if the broker's delivery sequence numbers prove that all their deliveries went
+    /// to this database's consumers. That saves a background scan from looking up their records.
     fn cover_by_delivery_numbers(&mut self, window: &ObservationWindow) {
         let unsurveyed = self
             .row
@@ -233,8 +236,8 @@ impl Ledger {
         }
     }
 
-    /// Merges this process's anchors, delivery numbers and acks into the checkpoint, where the other processes can use
-    /// them.
+    /// Copies what this process has seen into the checkpoint, where the other processes can use it: its acks, the
+    /// broker's sequence numbers of its deliveries, and anchors (sample messages that identify the log).
     fn merge_evidence(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let mut anchors = window.unwritten.anchors.clone();
         anchors.retain(|anchor| self.row.evidence.unrecognized_until <= anchor.position);
@@ -243,8 +246,8 @@ impl Ledger {
         evidence.watched_from = Some(window.watched_from);
         evidence.numbers.merge(&window.unwritten.numbers);
 
-        // While we are running, store only the acks below `watched_from`. Later positions were watched without
-        // interruption, so no running process needs our acks to rule out a loss there. At shutdown, store all of them.
+        // Stored acks save other processes from checking those positions for lost commits. From `watched_from` on,
+        // running processes already know that nothing was lost, so we store those acks only at shutdown.
         let mut acked = window.acked.clone();
         if !observation.progress.is_over {
             acked.truncate(window.watched_from);
@@ -254,8 +257,8 @@ impl Ledger {
         evidence.acked.remove(overflow.map(|range| range.start..u64::MAX));
     }
 
-    /// Advances `next` over the start of a gap for as long as the positions are already finished, or were acked by this
-    /// database's consumers. Those positions need no scan.
+    /// Shortens the range that must be scanned for lost commits. Advances `next` for as long as the checkpoint already
+    /// lists the positions as finished, or as acked by this database's consumers.
     fn advance_over_known(&mut self, floor: u64, window: &ObservationWindow) {
         while self.row.next < floor.min(window.watched_from) {
             let (row, next) = (&self.row, self.row.next);
@@ -267,8 +270,9 @@ impl Ledger {
         }
     }
 
-    /// Advances `next` to `end` and covers the `finished` positions in between. The other positions become unsurveyed,
-    /// until delivery numbers or a survey prove them finished.
+    /// Advances `next` to `end`, and adds the given `finished` positions in between to the checkpoint. The other
+    /// positions stay `unsurveyed` until we prove that our consumers acked them, or a background scan has looked up
+    /// their records.
     fn advance_and_cover(&mut self, end: u64, mut finished: Ranges) {
         let start = self.row.next.max(self.row.evidence.unrecognized_until);
         finished.remove([0..start, end..u64::MAX]);
@@ -282,16 +286,17 @@ impl Ledger {
         self.cover(positions.start.max(self.row.evidence.unrecognized_until)..positions.end);
     }
 
-    /// Advances `complete_at`, the time from which purges count back. Closes the checkpoint once the last consumer has
-    /// stopped and all deliveries are acked.
+    /// Updates how far the checkpoint holds back purges. While `is_open` is set, purges measure the retention back from
+    /// `complete_at`, which we advance here. We clear `is_open` once the last consumer has stopped and all deliveries
+    /// are acked.
     fn update_open_state(&mut self, observation: &PartitionObservation<'_>, window: &mut ObservationWindow) {
         let (row, progress) = (&mut self.row, observation.progress);
         row.evidence.acked.remove(Some(0..row.next));
         row.evidence.is_named |= progress.own_since.is_some() && progress.floor <= row.next;
         row.passed.end = row.passed.end.max(progress.floor);
         row.reached = observation.dispatched_until().max(observation.held_until);
-        // Do not advance `complete_at` during a replay. The messages just after the replayed range may have been
-        // processed before the rewind, and only their records prevent a second run, so purges must keep those.
+        // Keep holding back purges during a replay, by not advancing `complete_at`. The messages just after the
+        // replayed range may have been processed before the rewind, and only their records prevent a second run.
         let is_replay = row.next < end_of(&row.finished);
         for candidate in [
             window.pending_complete_at,
@@ -303,8 +308,8 @@ impl Ledger {
             }
             row.complete_at = row.complete_at.max(candidate.1);
         }
-        // Store our tenure when we reopen a closed checkpoint. A process that has lost the partition closes the
-        // checkpoint only if the tenure is its own.
+        // When we resume a cleanly stopped checkpoint, mark it as ours by storing our `tenure` (assignment epoch). A
+        // process that has lost the partition marks the checkpoint as stopped only if the stored tenure is its own.
         if !row.is_open {
             row.tenure.clone_from(&progress.tenure);
         }
@@ -318,8 +323,8 @@ impl Ledger {
     fn update_sharers(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let sharers = &mut self.row.evidence.sharers;
         let age = |time: SystemTime| observation.now.duration_since(time).unwrap_or_default();
-        // A process that is alone does not refresh its entry, so an old entry does not mean that it has died. Measure
-        // its silence from when we joined, at the earliest.
+        // Drop processes whose heartbeat has timed out, but count from when we joined at the earliest. A process that
+        // is alone on the partition writes no heartbeats, so an old entry does not mean that it has died.
         sharers.retain(|process_id, time| {
             *process_id == observation.process_id || age(window.started_at.max(*time)) < 2 * LIVENESS_INTERVAL
         });

@@ -1,4 +1,4 @@
-//! Single events, and their reports. The simulation tests them together.
+//! Tests individual checkpoint changes and the warnings that they produce. The simulation tests them in combination.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -24,7 +24,8 @@ fn anchor(position: u64) -> Anchor {
     )
 }
 
-/// All clients share the partition, and have acknowledged one delivery for each position below the floor.
+/// Returns the progress of a JetStream-style partition that all clients share. Each position below `floor` was
+/// delivered once and acked.
 fn shared(floor: u64) -> LogProgress {
     let mut progress = LogProgress::new("orders", "first", floor);
     progress.since = Some(0);
@@ -59,7 +60,7 @@ fn begin(floor: u64) -> (Ledger, ObservationWindow) {
     (ledger, window)
 }
 
-/// The floor moves on, and this process has acknowledged its `own` positions.
+/// Simulates a poll at which the broker has all acks below `floor`, and this process has acked the `own` positions.
 fn ack(ledger: &mut Ledger, window: &mut ObservationWindow, floor: u64, own: Range<u64>) {
     let outcome = |position| DeliveryOutcome {
         partition: "orders".into(),

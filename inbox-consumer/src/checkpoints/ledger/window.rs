@@ -13,15 +13,17 @@ use super::anchors::thin_anchors;
 use super::observation::{PartitionKind, PartitionObservation};
 use crate::engine::acks::outcomes::DeliveryOutcome;
 
-/// Every running consumer writes its acks and delivery numbers to the checkpoint within this time.
+/// Every running consumer writes what it has acked to the checkpoint within this time, as positions or as the broker's
+/// delivery sequence numbers.
 pub(crate) const LIVENESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How many samples of the broker's progress we keep. If a handler takes longer than that many polls, the delivery
-/// numbers cannot prove its ack, and a survey checks the record instead.
+/// How many snapshots of the broker's progress we keep, at most one per poll. Proving that an ack was ours needs a
+/// snapshot from before the delivery. If a handler outlasts them all, a background scan looks up the message's record
+/// instead.
 const MAX_SAMPLES: usize = 32;
 
-/// We assume that a broker that loses the tail of its log, as in a crash, delivers nothing for at least this long. Any
-/// pause of this length may therefore hide a truncation.
+/// We assume that a broker that crashes and loses the tail of its log delivers nothing for at least this long. After
+/// any such pause in deliveries, the log may therefore have been truncated.
 pub(crate) const MIN_BROKER_DOWNTIME: Duration = Duration::from_millis(500);
 
 /// An uninterrupted series of polls of one partition, during which the subscription and the log stayed the same and the
@@ -33,17 +35,18 @@ pub(crate) struct ObservationWindow {
     generation: String,
     exclusive_from: u64,
     next: u64,
-    /// Messages at or above this position first reached a worker during this window.
+    /// Messages at or above this position first reached a worker after this process began watching the partition.
     pub(super) start_position: u64,
-    /// Start of the range observed continuously by this process or by others whose windows overlap ours. The database
-    /// has lost no commit of a message at or above this position.
+    /// The database has lost no commit of a message at or above this position. This process, or others that overlapped
+    /// with it, polled the database throughout those deliveries and saw no restore or failover.
     pub(super) watched_from: u64,
-    /// A position, and a time before which no message at or above it had reached a worker. Once the checkpoint's `next`
-    /// reaches the position, its `complete_at` advances to the time.
+    /// The next candidate for the checkpoint's `complete_at`, the time from which purges measure the retention. No
+    /// message at or above the position had reached a worker before the time, so we can store the time once the
+    /// checkpoint's `next` reaches the position.
     pub(super) pending_complete_at: (u64, SystemTime),
-    /// When this window started, by the store's clock.
+    /// When this uninterrupted series of polls started, by the store's clock.
     pub(super) started_at: SystemTime,
-    /// Whether the checkpoint was released (purges had stopped waiting for it) when this window started.
+    /// Whether purges had stopped waiting for the checkpoint when we began watching the partition.
     pub(super) was_released: bool,
     baseline: ProgressSample,
     /// The broker's progress at recent polls, oldest first. A poll that shows no change adds no sample.
@@ -87,8 +90,8 @@ impl ProgressSample {
         state(self) == state(other)
     }
 
-    /// Returns the delivery numbers that the broker issued between an `earlier` sample and this one, or `None` if it
-    /// does not number deliveries.
+    /// Returns the sequence numbers of the deliveries that the broker made between an `earlier` sample and this one, or
+    /// `None` if it does not number deliveries.
     const fn numbers_since(&self, earlier: &Self) -> Option<Range<u64>> {
         match (earlier.kind, self.kind) {
             (PartitionKind::Shared { last_number: first }, PartitionKind::Shared { last_number: last }) => {
@@ -104,9 +107,9 @@ impl ProgressSample {
 pub(super) struct UnwrittenEvidence {
     pub(super) numbers: Numbers,
     pub(super) anchors: Vec<Anchor>,
-    /// The highest message that we received before each pause in deliveries, and the highest since the last pause. If
-    /// the broker lost the tail of its log during a pause, the message before that pause is gone, so checking these
-    /// detects the truncation.
+    /// Messages to look up in the log, to detect a truncation: the highest that we received before each pause in
+    /// deliveries, and the highest since the last pause. A pause may have been a broker crash. If the crash lost the
+    /// tail of the log, the message before the pause is gone.
     anchors_to_check: Vec<Anchor>,
 }
 
@@ -130,8 +133,9 @@ impl ObservationWindow {
         }
     }
 
-    /// Returns whether a new poll and the stored checkpoint continue this window. They do not after a rebalance, a
-    /// rewind, a filter change, a restore or a failover, or if the checkpoint was released or has a new generation.
+    /// Returns whether what we learned from earlier polls still holds, given a new poll and the stored checkpoint. It
+    /// does not after a rebalance, rewind, filter change, restore or failover. Nor does it if purges have stopped
+    /// waiting for the checkpoint, or another process has changed its `generation` to make us start over.
     pub(crate) fn is_continued_by(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let is_same_subscription = self.tenure == observation.progress.tenure
             && self.exclusive_from <= observation.exclusive_from()
@@ -156,9 +160,9 @@ impl ObservationWindow {
         self.next < observation.admitted_until && (self.tenure == row.tenure || row.written_at <= self.started_at)
     }
 
-    /// Returns whether another owner of the partition has written the checkpoint since this window started, although
-    /// the broker client still reports our assignment. One of us has lost the partition in a rebalance, but we cannot
-    /// tell which.
+    /// Returns whether another owner of the partition has written the checkpoint since we began watching it, although
+    /// our broker client still says that the partition is ours. One of us has lost the partition in a rebalance, but we
+    /// cannot tell which.
     pub(crate) fn is_taken_over(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let is_later = self.timeline == observation.timeline && self.started_at < row.written_at;
         is_later
@@ -167,8 +171,8 @@ impl ObservationWindow {
             && self.tenure != row.tenure
     }
 
-    /// Adds a poll that [continues](Self::is_continued_by) this window, along with this process's acks and nacks from
-    /// before that poll.
+    /// Records a new poll, along with this process's acks and nacks from before that poll. The caller must first check
+    /// with [`is_continued_by`](Self::is_continued_by) that no rebalance, rewind, restore or failover came in between.
     pub(crate) fn observe(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -178,8 +182,9 @@ impl ObservationWindow {
         self.exclusive_from = observation.exclusive_from();
         self.next = row.next;
         if let Some(position) = row.evidence.watched_from {
-            // Starting a window resets the stored value, so a lower one was written since then by a process whose
-            // window overlaps ours. We can rely on what that process has watched.
+            // If another process has watched the database for lost commits from an earlier position, rely on that. We
+            // reset the stored value when we began watching, so its writer overlapped with us and no failover can have
+            // gone unseen in between.
             self.watched_from = self.watched_from.min(position);
         }
         let sample = ProgressSample::of(observation);
@@ -188,8 +193,9 @@ impl ObservationWindow {
             self.samples.push_back(sample);
         }
 
-        // Ignore deliveries from before this window, and those that the broker's progress does not include. They may
-        // come from a log that has since been replaced, or their commits may have been lost in a failover.
+        // Ignore deliveries from before we began watching the partition, and those beyond what the broker says it has
+        // delivered. They may come from a log that has since been replaced, or their commits may have been lost in a
+        // failover.
         let is_new = |outcome: &DeliveryOutcome| {
             self.start_position <= outcome.anchor.position || self.baseline.kind.last_number() < outcome.number
         };
@@ -206,7 +212,7 @@ impl ObservationWindow {
         self.acked.remove(Some(0..row.next));
     }
 
-    /// Records that `row` was stored, including all evidence that this process had not yet written.
+    /// Records that the checkpoint `row` was stored, and drops the buffered delivery data that went into it.
     pub(crate) fn on_written(&mut self, row: &Checkpoint) {
         self.next = row.next;
         self.generation.clone_from(&row.generation);
@@ -214,8 +220,8 @@ impl ObservationWindow {
     }
 
     /// Returns whether other clients also receive this partition's messages. The server then tracks the subscription's
-    /// position, and continues from it even after losing the tail of its log. An unchanged tenure (broker epoch)
-    /// therefore does not prove that the log is unchanged.
+    /// position, and carries on from it even after losing the tail of its log. We cannot count on the broker to signal
+    /// a truncation in that case.
     pub(crate) fn is_shared(&self, observation: &PartitionObservation<'_>) -> bool {
         match observation.kind {
             PartitionKind::Shared { .. } => true,
@@ -234,8 +240,8 @@ impl ObservationWindow {
         self.unwritten.anchors.last().map_or(0, |last| last.position + 1)
     }
 
-    /// Returns the position from which running consumers have watched the database without interruption, so that it has
-    /// lost no commit there.
+    /// Returns the position from which the database has lost no commit. Running consumers have polled it without
+    /// interruption since then, and seen no restore or failover.
     pub(crate) const fn watched_from(&self) -> u64 {
         self.watched_from
     }
@@ -244,9 +250,9 @@ impl ObservationWindow {
         self.was_released
     }
 
-    /// Returns the position at which a survey should stop for now. On a shared partition, other processes may not yet
-    /// have written their delivery numbers for the most recent acks, and those numbers would make reading the log
-    /// unnecessary.
+    /// Returns where the survey, the background scan that looks up the records of acked messages, should stop for now.
+    /// When processes share the partition, it stays behind the most recent acks. The other processes may be about to
+    /// write proof that they made those acks, which saves reading the log.
     pub(crate) fn survey_limit(&self, observation: &PartitionObservation<'_>) -> u64 {
         if observation.kind == PartitionKind::Owned {
             return observation.progress.floor;
@@ -263,7 +269,7 @@ impl ObservationWindow {
         self.start_position.max(observation.other_clients_until())..observation.progress.floor
     }
 
-    /// Returns positions below the floor that were provably not delivered to a consumer of another database.
+    /// Returns a range of acked positions that provably were not delivered to a consumer that uses another database.
     pub(crate) fn exclusive_positions(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> Range<u64> {
         let Some(first_number) = self.baseline.kind.last_number() else {
             return self.own_acks(observation);
@@ -283,8 +289,9 @@ impl ObservationWindow {
         start..self.samples.iter().rfind(is_complete).unwrap_or(&self.baseline).floor
     }
 
-    /// Returns the acked positions whose deliveries all have a number in `numbers`. Given the numbers that this
-    /// database's consumers received, that proves that nobody else acked those positions.
+    /// Returns the positions that only this database's consumers can have acked. `numbers` holds the broker's sequence
+    /// numbers of the deliveries that those consumers received. If none is missing between two polls, nobody else
+    /// received a message in that interval.
     pub(super) fn acks_proven_by(&self, numbers: &Numbers, has_filter: bool) -> Ranges {
         let mut acks = Ranges::default();
         let mut samples = self.samples.iter();
@@ -295,9 +302,11 @@ impl ObservationWindow {
             let has_all_numbers = range.clone().is_some_and(|range| numbers.contains_all(range));
             let delivered = range.map_or(0, |range| range.end - range.start);
             let has_jumped = !has_filter && earlier.delivered_until + delivered < later.delivered_until;
-            // Trust the interval only if we received all its deliveries, no progress request timed out, and the broker
-            // skipped no position (which we can check only without a filter). During a timeout, the server may have
-            // lost messages that the filter had excluded, and moved past different ones at the same positions.
+            // Trust the interval between two polls only if:
+            // - Our consumers received all of its deliveries.
+            // - The broker skipped no position. We can check this only without a filter.
+            // - No progress request timed out. The server could have crashed meanwhile, lost messages that the filter
+            //   had excluded, and moved past different ones at the same positions.
             if has_all_numbers && !has_jumped && earlier.broker_timeouts == later.broker_timeouts {
                 acks.add(start..later.floor);
             } else {
@@ -323,9 +332,10 @@ impl UnwrittenEvidence {
     }
 }
 
-/// Merges this process's acks into ranges of positions. With a filter, a range also spans the positions between two
-/// first deliveries that have consecutive numbers and arrived without a pause, because the filter must have excluded
-/// everything in between.
+/// Merges this process's acks into ranges of positions.
+///
+/// With a subscription filter, a range also spans positions that the filter must have excluded. Those lie between two
+/// first deliveries that have consecutive sequence numbers and arrived too close together for a broker restart.
 fn acked_positions(outcomes: &[DeliveryOutcome], has_filter: bool) -> Vec<Range<u64>> {
     let is_contiguous = |a: &DeliveryOutcome, b: &DeliveryOutcome| {
         let are_consecutive =
