@@ -1,9 +1,9 @@
-//! The [`ReplayGate`] sits between the broker and the workers. It holds a delivery back if the delivery may be a
-//! replay, or if messages that the database has lost must be reprocessed first.
+//! The [`ReplayGate`] sits between the broker and the workers. It holds a delivery back if the message may have been
+//! processed before, or if messages that the database has lost must be reprocessed first.
 //!
-//! A held delivery waits until the checkpointer has polled the broker and the database **after** the delivery arrived.
-//! An earlier poll could miss a restore or a replaced log. Only later deliveries of the same partition wait behind a
-//! held one.
+//! The delivery then waits for the checkpointer, the task that maintains the checkpoints, to poll the broker and the
+//! database. That poll must happen **after** the delivery arrived, because an earlier one could miss a database restore
+//! or a recreated topic. Later deliveries from the same partition wait too, but other partitions carry on.
 
 mod partition_gates;
 mod replay;
@@ -27,15 +27,16 @@ use crate::engine::job::Job;
 use crate::engine::scheduler::Load;
 use crate::engine::source::gate::{Gate, GateEvent};
 
-/// The maximum number of messages per fetch during a replay. Large fetches pay off because each one costs a check of
-/// the log and the database.
+/// The maximum number of messages per fetch while the broker is replaying finished messages. Every batch must be
+/// checked against the broker's log and the database before we skip it, so large batches are cheaper.
 const MAX_REPLAY_FETCH: usize = 5_000;
 
 pub(crate) struct ReplayGate {
-    /// Indexed by shard. `None` for a shard without a checkpointer, whose deliveries are never held.
+    /// One entry per shard (database). `None` if the shard keeps no checkpoints, so its deliveries go straight to the
+    /// workers.
     shards: Vec<Option<ShardGate>>,
     events: mpsc::UnboundedReceiver<(usize, CheckpointerEvent)>,
-    /// The number and size of the deliveries held across all shards and partitions.
+    /// The number and size of all deliveries that we are holding back from the workers, across shards and partitions.
     held: Load,
 }
 
@@ -43,14 +44,16 @@ struct ShardGate {
     partitions: Arc<Mutex<PartitionGates>>,
     checks: mpsc::UnboundedSender<ReplayCheckBatch>,
     is_ready: bool,
-    /// The held deliveries, by partition. A partition that has none has no entry.
+    /// The deliveries that are waiting to be either skipped or passed to the workers, by partition. A partition with
+    /// none waiting has no entry.
     queues: BTreeMap<Arc<str>, Queue>,
-    /// For the partitions in a replay, how many of their next deliveries are expected to be skipped.
+    /// For each partition where the broker is replaying finished messages, how many more deliveries we expect to skip.
     replays: BTreeMap<Arc<str>, usize>,
 }
 
 struct Queue {
-    /// How many deliveries at the front of the queue have been sent to the checkpointer and await its decision.
+    /// How many deliveries at the front of the queue we have asked the checkpointer task about. It has yet to tell us
+    /// which of them to skip.
     submitted: usize,
     deliveries: VecDeque<(LogPosition, Job)>,
 }
@@ -68,8 +71,8 @@ impl ReplayGate {
         self.shards.push(None);
     }
 
-    /// Adds a gated shard. Returns what its checkpointer needs: the shared admission state, and the receiver for replay
-    /// checks.
+    /// Adds a shard (database) that keeps checkpoints. Returns two handles for its checkpointer task: the shared state
+    /// that says which deliveries may go straight to the workers, and the channel on which we ask about all others.
     pub(super) fn add_shard(
         &mut self,
         log: Option<Arc<dyn Log>>,
@@ -134,8 +137,8 @@ impl ReplayGate {
         }
     }
 
-    /// Applies the checkpointer's decisions to a partition's held deliveries. Returns the deliveries to skip, and
-    /// appends those that go to the workers to `passed`.
+    /// Releases a partition's waiting deliveries, now that the checkpointer task has decided which of them to skip.
+    /// Returns those to skip, and appends those that go to the workers to `passed`.
     fn apply_decisions(
         &mut self,
         shard: usize,
@@ -156,8 +159,9 @@ impl ReplayGate {
         };
         self.held -= deliveries.iter().map(|(_, job)| Load::of(job)).sum();
         for (index, (position, job)) in deliveries.drain(..submitted).enumerate() {
-            // Count skipped deliveries as admitted too. Otherwise, after a failover, the checkpointer would take their
-            // acks for new work on the new primary, and mark messages as finished that the failover has lost.
+            // Record the position even if we skip the delivery, because we still ack it. After a database failover, the
+            // checkpointer would otherwise mistake that ack for work done on the new primary. It would then mark a
+            // message as finished whose commit the failover has lost.
             shard.partitions.lock().record_admitted(&partition, position.position);
             if decisions.skipped.get(skipped.len()) == Some(&index) {
                 skipped.push(job);
@@ -191,9 +195,10 @@ impl Gate for ReplayGate {
             .any(|shard| shard.partitions.lock().is_on())
     }
 
-    /// Held deliveries do not count against the prefetch's message limit while another partition can make progress, so
-    /// that one blocked partition does not starve the others. This exemption ends at `MAX_REPLAY_FETCH` held messages,
-    /// and their bytes always count.
+    /// Returns how much of the prefetch limit is used by the deliveries that we are holding back from the workers.
+    ///
+    /// While another partition can make progress, only their bytes count, so that one blocked partition does not starve
+    /// the others. From `MAX_REPLAY_FETCH` waiting messages on, their number counts too.
     fn load(&self) -> Load {
         let has_open_partition = |shard: &ShardGate| shard.partitions.lock().has_open(|name| !self.is_waiting(name));
         if (1..MAX_REPLAY_FETCH).contains(&self.held.messages) && self.shards.iter().flatten().any(has_open_partition) {
@@ -205,8 +210,9 @@ impl Gate for ReplayGate {
         self.held
     }
 
-    /// Allows a large fetch even while the previous batch is still held, so that fetching a replay overlaps with
-    /// checking it.
+    /// Returns how many messages the next fetch may request regardless of the prefetch limit, because we expect to skip
+    /// them as already finished. The previous batch may still be waiting for its check, so that fetching and checking
+    /// overlap.
     fn replay_capacity(&self) -> usize {
         if self.held.messages > MAX_REPLAY_FETCH {
             return 0;
@@ -264,7 +270,8 @@ impl ShardGate {
 }
 
 impl Queue {
-    /// Sends all queued deliveries to the checkpointer for a decision, unless an earlier batch is still undecided.
+    /// Asks the checkpointer task which of the queued deliveries to skip. Does nothing while an earlier request is
+    /// unanswered.
     fn submit_checks(&mut self, sender: &mpsc::UnboundedSender<ReplayCheckBatch>) {
         let Some((LogPosition { partition, .. }, _)) = self.deliveries.front().filter(|_| self.submitted == 0) else {
             return;
@@ -273,8 +280,8 @@ impl Queue {
             anchor: Anchor::new(position.position, job.message()),
             subject: job.message().subject.clone(),
         };
-        // The checkpointer receives until the consumer shuts down, so a send can only fail when nobody needs the
-        // decision.
+        // Ignore a failed send. The checkpointer task keeps its receiver until the consumer shuts down, and by then
+        // nobody needs the answer.
         let _ = sender.send((Arc::clone(partition), self.deliveries.iter().map(check).collect()));
         self.submitted = self.deliveries.len();
     }

@@ -1,4 +1,5 @@
-//! The messages and the admission state that the replay gate shares with a shard's checkpointer.
+//! What the consumer loop shares with a shard's checkpointer task: the state that says which deliveries may go straight
+//! to the workers, and the requests and responses about all other deliveries.
 
 use std::sync::Arc;
 
@@ -10,7 +11,8 @@ use tokio::sync::oneshot;
 use crate::broker::{Fetched, Log, LogPosition};
 use crate::checkpoints::ledger::{ReplayStatus, is_purge_protected};
 
-/// Asks the checkpointer whether a held delivery is a replay of a finished message.
+/// Asks the checkpointer task whether a delivery should be skipped because its message is already finished. The
+/// delivery waits for the answer.
 pub(crate) struct ReplayCheck {
     pub(crate) anchor: Anchor,
     pub(crate) subject: String,
@@ -26,32 +28,36 @@ impl ReplayCheck {
     }
 }
 
-/// A partition's name and its held deliveries, which the checkpointer decides on together.
+/// A partition's name, and one request for each of its deliveries that is waiting to be skipped or processed. The
+/// checkpointer task answers the whole batch at once.
 pub(crate) type ReplayCheckBatch = (Arc<str>, Vec<ReplayCheck>);
 
-/// An event from a checkpointer to the consumer loop. The channel pairs each event with the shard's index.
+/// An event that a shard's checkpointer task sends to the consumer loop, together with the shard's index.
 pub(crate) enum CheckpointerEvent {
-    /// The checkpointer has polled the subscription once, or tried to, so the consumer may start fetching. Deliveries
-    /// fetched before that poll would look as if another process had received them.
+    /// The consumer may start fetching, because the checkpointer task has read the subscription's position from the
+    /// broker once, or tried to. If we fetched before that read, our own deliveries would look as if another process
+    /// had received them.
     Ready,
     Decisions(Arc<str>, ReplayDecisions),
-    /// Messages that the database has lost and the workers must reprocess. Each sender fires when its message is acked,
-    /// and is dropped otherwise.
+    /// Acked messages that the workers must reprocess, because a restore or failover has lost their commits. Each
+    /// sender fires if its message is acked again, and is dropped otherwise.
     LostMessages(Vec<(Fetched<u64>, oneshot::Sender<()>)>),
     Fatal(Error),
 }
 
 #[derive(Default)]
 pub(crate) struct ReplayDecisions {
-    /// The deliveries to skip, as ascending indexes into the batch of replay checks.
+    /// The deliveries to ack without running the handler, as ascending indexes into the [`ReplayCheckBatch`].
     pub(super) skipped: Vec<usize>,
-    /// How many positions directly after this batch are also known to be finished. Sizes the next fetch.
+    /// How many positions directly after this batch are also known to be finished. We expect to skip those too, so the
+    /// next fetch can be that large.
     pub(super) expected_skips: u64,
 }
 
-/// Tracks, for each partition, which deliveries may go to the workers without a replay check by the checkpointer.
+/// Tracks, for each partition, which deliveries may go straight to the workers. All others wait until the checkpointer
+/// task has decided whether to skip them.
 pub(crate) struct PartitionGates {
-    /// `None` if checkpoints are off, in which case every delivery is admitted.
+    /// The broker's log. `None` if checkpoints are off, in which case every delivery goes straight to the workers.
     log: Option<Arc<dyn Log>>,
     partitions: HashMap<Arc<str>, PartitionGate>,
 }
@@ -67,11 +73,11 @@ struct PartitionGate {
 enum GateState {
     #[default]
     Closed,
-    /// Every delivery needs a replay check, as with `Closed`. But the checkpointer is free to decide at once, so the
-    /// partition still counts as able to make progress when the prefetch is shared out.
+    /// As with `Closed`, every delivery waits until the checkpointer task has decided whether to skip it. But here that
+    /// task can answer at once, so the partition does not count as blocked when we apply the prefetch limit.
     ChecksRequired,
-    /// Deliveries that are new according to the checkpoint `row` are admitted without a check. The messages in `except`
-    /// still need one, because they may be [stale](super::stale): finished, but since lost from the log.
+    /// Deliveries that are new according to the checkpoint `row` go straight to the workers. The messages in `except`
+    /// must be checked first. They look new, but may have been finished [before the log was truncated](super::stale).
     Open { row: Box<Checkpoint>, except: Vec<Anchor> },
 }
 
@@ -108,15 +114,17 @@ impl PartitionGates {
         self.partitions.get(partition).map_or(0, |gate| gate.admitted_until)
     }
 
-    /// Returns whether `is_free` holds for any partition whose gate is not closed.
+    /// Returns whether any partition can make progress: it is not `Closed`, and `is_free` returns `true` for its name.
     pub(super) fn has_open(&self, is_free: impl Fn(&str) -> bool) -> bool {
         (self.partitions.iter()).any(|(name, gate)| !matches!(gate.state, GateState::Closed) && is_free(name))
     }
 
-    /// Admits a delivery if it needs no replay check. Returns `false` if the caller must hold it.
+    /// Returns whether a delivery may go straight to the workers, and records its position if so. Otherwise, the caller
+    /// must keep it waiting until the checkpointer task has decided whether to skip it.
     pub(super) fn try_admit(&mut self, LogPosition { partition, position }: &LogPosition, message: &Message) -> bool {
         let Some(log) = self.log.as_deref() else { return true };
-        // A position below `next` means that the subscription was rewound and the checkpoint does not reflect that yet.
+        // The checkpoint has accounted for the acks below `next`. A delivery from there is not new: the subscription
+        // was rewound, and the checkpoint does not reflect that yet.
         let is_new = |row: &Checkpoint| {
             (row.next <= *position && is_purge_protected(row, *position))
                 && ReplayStatus::of(row, log, *position, &message.subject) == ReplayStatus::New

@@ -1,7 +1,7 @@
-//! Decides whether to skip or process held deliveries at positions that the subscription has passed before.
+//! Decides whether to skip or process deliveries that the broker may be replaying, for example after an offset reset.
 //!
-//! A delivery is *in doubt* if it may have been processed, but the checkpoint does not list it as finished. Without a
-//! record to settle the question, we process it with a warning, or stop under `StopAtLoss`.
+//! A delivery is *in doubt* if it may have been processed before, but the checkpoint does not list it as finished. If
+//! it has no record either, we process it with a warning, or stop the consumer under `StopAtLoss`.
 
 use std::mem;
 use std::sync::Arc;
@@ -17,12 +17,14 @@ use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::checkpoints::shards::{Confirmation, Shards, disagreement_error};
 use crate::engine::options::Checkpointing;
 
-/// Remembers what has been reported about a partition's current replay, so that the operator is warned once per replay.
+/// Remembers whether we have warned that a replay of old messages in this partition may repeat effects, so that the
+/// operator gets one warning per replay.
 #[derive(Default)]
 pub(crate) struct ReplayTracker {
     doubt: DoubtState,
-    /// Whether the current batch has already made the shards reconcile their checkpoints, because one of its messages
-    /// appears to have moved between shards. Only happens without a `shard_version`.
+    /// Whether we have already made the shards reconcile their checkpoints for the current batch of deliveries. We do
+    /// that once if a message seems to have moved to another shard although the consumer has no `shard_version` to
+    /// announce the move.
     has_assumed_move: bool,
 }
 
@@ -30,41 +32,46 @@ pub(crate) struct ReplayTracker {
 enum DoubtState {
     #[default]
     None,
-    /// We have warned that this replay may repeat effects. Holds the checkpoint's latest `next`, so that we notice
-    /// another rewind.
+    /// We have warned that the broker is replaying messages whose effects may be repeated. Holds the checkpoint's last
+    /// seen `next` position. If `next` drops below that, the subscription was rewound again and we warn again.
     Reported(u64),
-    /// We have warned that this replay may repeat effects, but must keep checking its deliveries, because a later one
-    /// may turn out to have moved here from another shard. Holds the position of the last batch's first message in
-    /// doubt.
+    /// We have warned that effects may be repeated, but keep checking the replayed deliveries, because a later one may
+    /// have moved here from another shard. Holds the first position in the last batch that had no record but may have
+    /// been processed before.
     WatchingForMove(u64),
 }
 
-/// A partition's batch of held deliveries, with everything needed to decide which of them to skip.
+/// A batch of one partition's deliveries that are being kept from the workers, with everything needed to decide which
+/// of them to skip as already finished.
 pub(crate) struct HeldDeliveries<'w, 's> {
     pub(crate) shard: &'w ShardContext,
     pub(crate) log: &'w LogReader,
     pub(crate) shards: &'w Shards,
     pub(crate) poll: &'w ShardPoll<'s>,
     pub(crate) partition: &'w Arc<str>,
-    /// If this checkpoint covers any of the deliveries, the caller has verified that it describes the current log.
+    /// The partition's checkpoint. If it lists any of the deliveries as safe to skip, the caller has already verified
+    /// that the broker's log has not been truncated or replaced under it.
     pub(crate) checkpoint: &'w Checkpoint,
     pub(crate) checks: &'w [ReplayCheck],
     pub(crate) has_warned_of_skips: &'w AtomicBool,
 }
 
-/// A held delivery that the checkpoint shows as finished or possibly processed, rather than [new](ReplayStatus::New).
+/// A delivery that is not [new](ReplayStatus::New): according to the checkpoint, its message is finished or may have
+/// been processed before.
 #[derive(Clone, Copy)]
 struct ReplayedDelivery<'r> {
-    /// The delivery's index in the batch of replay checks.
+    /// The delivery's index in [`HeldDeliveries::checks`].
     index: usize,
     check: &'r ReplayCheck,
     is_covered: bool,
 }
 
 impl ReplayTracker {
-    /// Returns the checkpoint to judge deliveries by. Once we have warned that a replay may repeat effects, the result
-    /// treats the remaining in-doubt positions as new, so that they are not held and reported again. That lasts until
-    /// the replay has passed those positions, or the subscription is rewound again.
+    /// Returns a copy of `checkpoint` that does not trigger the same warning twice.
+    ///
+    /// Once we have warned that a replay may repeat effects, the copy treats the remaining messages that may have been
+    /// processed as new, so they go straight to the workers. That lasts until the replay is past those messages, or the
+    /// subscription is rewound again.
     pub(crate) fn without_reported_doubt(&mut self, checkpoint: Checkpoint) -> Checkpoint {
         let DoubtState::Reported(next) = self.doubt else {
             return checkpoint;
@@ -79,8 +86,8 @@ impl ReplayTracker {
         ledger.into_row()
     }
 
-    /// Decides which held deliveries to skip, and reports those whose effects may be repeated. Returns `None` if the
-    /// batch must wait for a later poll, because other shards have to update their checkpoints first.
+    /// Decides which of the waiting deliveries to skip as already finished, and reports those that may run a second
+    /// time. Returns `None` if other shards must update their checkpoints first. The batch then waits for a later poll.
     pub(crate) async fn decide(&mut self, held: HeldDeliveries<'_, '_>) -> Result<Option<ReplayDecisions>, Failure> {
         let HeldDeliveries {
             shard, log, partition, ..
@@ -109,9 +116,9 @@ impl ReplayTracker {
         if !self.may_run(&held, &confirmation, &missing)? {
             return Ok(None);
         }
-        // Skip every delivery that the checkpoint covers, even if other shards did not confirm it and only its record
-        // did. If we left it to a worker, a purge could delete the record before the claim, and the handler would run
-        // again.
+        // Skip every delivery that our checkpoint lists as finished, including those that other shards could not
+        // confirm but that have a record. Leaving those to a worker is unsafe: a purge could delete the record first,
+        // and the handler would run again.
         replayed.retain(|delivery| delivery.is_covered);
         if let Some(first) = replayed.first() {
             held.warn_of_skips(first.check.position());
@@ -126,12 +133,12 @@ impl ReplayTracker {
         }))
     }
 
-    /// Reports the first of the `missing` deliveries, which have no record but may have been processed before, and
-    /// returns whether they may run now.
+    /// Returns whether the `missing` deliveries may run now, and reports that effects may be repeated. They have no
+    /// record, but may have been processed before.
     ///
-    /// Returns `false` if one of them has moved here from another shard and the shards have not yet reconciled their
-    /// checkpoints. An old backup of this shard may list that message as finished, so after a restore we would skip it
-    /// although its effects are lost.
+    /// Returns `false` if one of them has moved here from another shard, and the shards have not reconciled their
+    /// checkpoints yet. An old backup of this shard may list that message as finished. If we ran it now and that backup
+    /// were restored, we would skip the message although its effects are lost.
     fn may_run(
         &mut self,
         held: &HeldDeliveries<'_, '_>,
@@ -164,8 +171,8 @@ impl ReplayTracker {
 }
 
 impl<'w> HeldDeliveries<'w, '_> {
-    /// Returns the indexes of the [stale] deliveries to skip: the log lost their messages while they were held, so the
-    /// current checkpoint no longer covers them, but an earlier checkpoint proves that they are finished.
+    /// Returns the indexes of the [stale] deliveries to skip, whose messages the broker has lost since delivering them.
+    /// The current checkpoint no longer lists them as finished, but an earlier one does.
     async fn stale_and_finished(&self) -> Result<Vec<usize>, Failure> {
         let mut indexes = Vec::new();
         for (index, check) in self.checks.iter().enumerate() {
@@ -180,8 +187,8 @@ impl<'w> HeldDeliveries<'w, '_> {
         Ok(indexes)
     }
 
-    /// Returns the held deliveries that the checkpoint shows as finished or possibly processed. Omits messages that an
-    /// operator has asked to run again with `forget`.
+    /// Returns the deliveries in this batch that, according to the checkpoint, are finished or may have been processed
+    /// before. Omits messages that an operator has asked to run again with `forget`.
     async fn replayed(&self) -> Result<Vec<ReplayedDelivery<'w>>, Failure> {
         let replayed = self.checks.iter().enumerate().filter_map(|(index, check)| {
             let status = check.replay_status(self.checkpoint, &*self.log.inner);

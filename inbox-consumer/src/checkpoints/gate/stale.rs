@@ -1,7 +1,9 @@
-//! Handles *stale* deliveries, whose messages the log lost while they were held, as in a truncation during a replay.
+//! Handles *stale* deliveries: the broker delivered a message and then lost it, for example in a log truncation, while
+//! we were still deciding whether to skip it.
 //!
-//! The current checkpoint no longer covers a stale delivery, so it would run again. We can still skip it if a
-//! checkpoint from before the truncation has exactly that message (position, id and publish time) as a finished anchor.
+//! After the truncation, the checkpoint no longer lists that position as finished, so the message would run again. We
+//! can still skip it if an older checkpoint lists it as finished and stores it as an anchor. An anchor (position, id
+//! and publish time) identifies the exact message, whatever has happened to the log since.
 
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
@@ -12,9 +14,11 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader};
 use crate::checkpoints::shards::Shards;
 
-/// Returns the finished messages at or above `current.next` that any `stored` checkpoint keeps as anchors. A delivery
-/// of such a message looks new to `current`, but may be a replay from before a truncation, so the gate must hold it for
-/// a check.
+/// Returns messages that look new to the `current` checkpoint, but that one of the `stored` checkpoints lists as
+/// finished. A delivery of such a message may be a replay from before the log was truncated, so it must be checked
+/// before it goes to a worker.
+///
+/// Only anchors qualify: the few messages that a checkpoint stores by position, id and publish time.
 pub(crate) fn anchors_ahead(stored: &[Checkpoint], current: &Checkpoint) -> Vec<Anchor> {
     let mut ahead = Vec::new();
     for row in stored {
@@ -23,8 +27,8 @@ pub(crate) fn anchors_ahead(stored: &[Checkpoint], current: &Checkpoint) -> Vec<
     ahead
 }
 
-/// Returns whether a held delivery's message is gone from the log, but a stored checkpoint proves that it is finished.
-/// Cancel safe.
+/// Returns whether to skip a delivery whose message the broker has lost since delivering it. We do if a stored
+/// checkpoint lists that exact message (position, id and publish time) as finished. Cancel safe.
 pub(super) async fn is_finished(
     log: &LogReader,
     shards: &Shards,
@@ -36,8 +40,9 @@ pub(super) async fn is_finished(
     if !poll.stored(partition).iter().any(proves_finished) {
         return Ok(false);
     }
-    // If the log still has the message, the delivery is not stale and the normal rules apply. One matching anchor is
-    // not enough to skip a message of the current log, because a checkpoint can mix anchors from two logs.
+    // If the broker still has the message, leave the decision to the current checkpoint. Finding this one message in a
+    // stored checkpoint is not enough to skip it then, because a checkpoint can mix messages from before and after the
+    // log was replaced.
     if log.anchor_at(partition, anchor.position).await? == Some(*anchor) {
         return Ok(false);
     }

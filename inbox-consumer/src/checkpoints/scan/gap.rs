@@ -1,8 +1,9 @@
-//! Checks a *gap*: positions beyond the checkpoint that the broker considers acked, and whose commits the database may
-//! have lost.
+//! Checks a *gap*: messages that the broker considers acked, but that the checkpoint has not accounted for. The
+//! database may have lost their commits.
 //!
-//! After a crash, every message in the gap has a record. After a restore or a failover, some have none. We rerun those
-//! only if nothing else, such as a purge or a moved subscription, can explain the missing records.
+//! If the consumer merely crashed, every message in the gap has a record. After a database restore or failover, some
+//! have none. We reprocess those only if nothing else, such as a purge or an offset reset, can explain the missing
+//! records.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -20,36 +21,40 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext, excerpt_anchors};
 use crate::checkpoints::shards::{RoutedMessage, Shards};
 
-/// How long we keep retrying a failed read before giving up on a gap that predates a move of the subscription. A broker
-/// that has just restarted becomes readable within this time.
+/// How long we retry a failing read of messages that were acked before the subscription was moved (an offset reset).
+/// After that, we move on without checking them for lost commits. A broker that has just restarted becomes readable
+/// within this time.
 const UNREADABLE_LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Limits how long an unreadable partition can delay the repair of another partition.
+/// The timeout for reading other partitions to find out whether message ids are now derived differently. Without it,
+/// one unreadable partition could delay reprocessing the lost messages of another.
 const ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// State that a gap scan keeps between steps, for the duration of one observation window.
+/// What we remember between batches while checking acked messages for lost commits. Reset after a rebalance, rewind,
+/// restore or failover.
 #[derive(Default)]
 pub(crate) struct GapScanState {
-    /// Whether we have already confirmed that the broker's delivery count is high enough for the rest of the gap to
-    /// have been delivered, rather than skipped by a reset.
+    /// Whether the broker's delivery count has proved high enough for all the remaining messages to have been
+    /// delivered. A lower count would mean that an offset reset skipped them. We compare only once.
     has_enough_deliveries: bool,
-    /// When we started waiting for other processes to record their acks of messages that the broker has deleted.
+    /// When we first found that the broker has deleted messages that we need to check. Before reporting them, we give
+    /// other processes time to write to the checkpoint that they acked those messages.
     waiting_since: Option<Instant>,
-    /// When reads of the log started failing.
+    /// When our reads of messages from the broker started failing.
     failing_since: Option<Instant>,
 }
 
-/// The result of [`GapScan::check_next`].
+/// The result of checking one batch of acked messages for lost commits with [`GapScan::check_next`].
 pub(crate) enum GapCheck {
-    /// The checkpoint has advanced, and there is nothing to rerun in this step.
+    /// The checkpoint has moved past the batch, and none of its messages needs to be reprocessed.
     Advanced,
-    /// The scan cannot make progress until the next poll.
+    /// The batch cannot be checked yet. Try again after the next poll of the database and the broker.
     RetryLater,
     Lost(LostMessages),
 }
 
-/// Acked messages whose commits the database has lost. Once they have been reprocessed, the gap is finished up to
-/// `end`.
+/// Acked messages whose commits the database has lost in a restore or failover. Once they have been reprocessed, the
+/// checkpoint can advance to `end`.
 pub(crate) struct LostMessages {
     pub(crate) messages: Vec<Fetched<u64>>,
     pub(crate) end: u64,
@@ -68,18 +73,19 @@ pub(crate) struct GapScan<'g, 's> {
 }
 
 impl GapScan<'_, '_> {
-    /// Checks the first few hundred messages of a gap for records. Either advances the checkpoint past them, or returns
-    /// the lost messages that must be reprocessed first.
+    /// Looks up the records of the first few hundred messages in a gap, a range of acked positions whose commits the
+    /// database may have lost. Either advances the checkpoint past them, or returns the lost messages that must be
+    /// reprocessed first.
     pub(crate) async fn check_next(mut self, Range { start, mut end }: Range<u64>) -> Result<GapCheck, Failure> {
         let row = self.ledger.row();
-        // Messages below `reread_from` must not be rerun, for example because the subscription was moved. Never read
-        // across that position, so that one rule applies to the whole batch.
+        // Messages below `reread_from` must not be reprocessed even if they have no record, for example because an
+        // offset reset skipped them on purpose. End the batch there, so that one rule applies to all its messages.
         let was_moved = start < row.reread_from;
         if was_moved {
             end = end.min(row.reread_from);
         }
-        // Stop before the first position that this database's consumers are known to have acked. Those positions need
-        // no scan, and must not be reported if the broker has deleted their messages.
+        // Stop at the first position that this database's consumers are known to have acked. Its commit needs no check.
+        // If we read it anyway and the broker had deleted the message, we would wrongly report a possible loss.
         let acked_from = row.evidence.acked.iter().next().map(|acked| acked.start);
         let unknown = start
             ..acked_from
@@ -90,8 +96,8 @@ impl GapScan<'_, '_> {
                 self.ledger.defer_gap_to_survey(end, Some((start, Reason::Released)));
                 return Ok(GapCheck::Advanced);
             }
-            // Give up on this range if it stays unreadable. None of its messages would be rerun anyway, and the
-            // operator may have moved the subscription precisely to get past a corrupt message.
+            // These messages precede a move of the subscription, so we would not reprocess them anyway. Give up if they
+            // stay unreadable: the operator may have moved the subscription precisely to get past a corrupt message.
             Err(Failure::Log(error)) if was_moved => {
                 let failing_since = self.state.failing_since.get_or_insert_with(Instant::now);
                 if failing_since.elapsed() < UNREADABLE_LOG_TIMEOUT {
@@ -126,18 +132,19 @@ impl GapScan<'_, '_> {
             None => None,
         };
         if let Some((first, reason)) = unchecked {
-            // Without a `shard_version`, a message that routes to another shard now may have belonged to this one when
-            // it was lost, so include it in the report.
+            // Without a `shard_version`, messages can move between shards unannounced. One that routes to another shard
+            // now may have been processed and lost here, so include it in the range that we report as possibly lost.
             let first_foreign = foreign.first().filter(|_| self.shards.is_unversioned());
             let first = first_foreign.map_or(first, |message| first.min(message.position()));
             self.ledger.defer_gap_to_survey(end, Some((first, reason)));
         } else if was_moved {
-            // Do not mark the range as finished yet. The move may also have skipped other shards' messages, and only a
-            // survey looks up their records.
+            // All of this shard's messages have a record, but do not mark the range as finished yet. The move of the
+            // subscription may have skipped other shards' messages. Leave the range to the survey, the background scan
+            // that looks up records in every shard.
             self.ledger.defer_gap_to_survey(excerpt.end, None);
         } else if let Some(last) = lost.iter().rfind(|fetched| self.overlaps_id_change(fetched)) {
-            // Report the messages that may have records under other ids, but only up to the last such message. Later
-            // ones can still be rerun.
+            // The rule for deriving message ids has changed, so messages up to `last` may have records under their old
+            // ids. Report them instead of reprocessing them. Later messages can still be reprocessed.
             let first = if self.shards.is_unversioned() {
                 start
             } else {
@@ -161,7 +168,8 @@ impl GapScan<'_, '_> {
                 }
                 Ok(true) => self.ledger.on_gap_finished(excerpt.end, &seen),
                 Ok(false) => self.ledger.defer_gap_to_survey(end, Some((start, Reason::Unversioned))),
-                // If another shard is unreachable, block new deliveries only when lost messages must run before them.
+                // We could not consult another shard. If we found lost messages, fail, which blocks new deliveries
+                // until the lost ones have run. Otherwise, let deliveries continue and retry later.
                 Err(failure) if has_lost => return Err(failure),
                 Err(_) => return Ok(GapCheck::RetryLater),
             }
@@ -169,8 +177,8 @@ impl GapScan<'_, '_> {
         Ok(GapCheck::Advanced)
     }
 
-    /// Returns two lists: this shard's messages that should have a record but do not, and other shards' messages that
-    /// the checkpoint does not list as finished.
+    /// Returns two lists: this shard's messages that have no record, and the messages that route to other shards. Both
+    /// omit messages that the checkpoint already lists as finished.
     async fn find_missing(
         &self,
         mut messages: Vec<Fetched<u64>>,
@@ -180,16 +188,16 @@ impl GapScan<'_, '_> {
         let (own, foreign) = routed.partition(|message| message.shard == self.shard.index);
         let mut missing = self.shards.look_up_records(own).await?.missing;
         if !missing.is_empty() {
-            // An operator deleted a forgotten message's record on purpose. The message runs when the broker next
-            // delivers it, not as part of a repair.
+            // A message whose record an operator deleted with `forget` is not lost, so do not reprocess it here. It
+            // runs when the broker next delivers it.
             let forgotten = self.poll.forgotten().await?;
             missing.retain(|message| !forgotten.contains(&message.fetched.message.id));
         }
         Ok((missing.into_iter().map(|message| message.fetched).collect(), foreign))
     }
 
-    /// Returns a reason other than a lost commit that could explain why `first` has no record. If there is one,
-    /// rerunning the message might repeat its effects, so we only report it.
+    /// Returns a reason, other than a lost commit, why the acked message `first` might have no record. If there is one,
+    /// reprocessing the message might repeat its effects, so the caller only reports it.
     async fn other_explanation(&mut self, first: &Fetched<u64>) -> Result<Option<Reason>, Failure> {
         let (notes, since) = (self.poll.notes.clone(), records_needed_since(self.ledger.row()));
         Ok(
@@ -209,8 +217,9 @@ impl GapScan<'_, '_> {
         )
     }
 
-    /// Returns the earliest time at which a message in the gap can have been delivered. Producers can backdate the
-    /// publish time, so the checkpoint's `complete_at` is a lower bound too.
+    /// Returns the earliest time at which a message beyond the checkpoint can have been delivered. The publish time
+    /// alone may be too early, because producers can backdate it. We also know that no such message was delivered
+    /// before the checkpoint's `complete_at`.
     fn earliest_delivery(&self, fetched: &Fetched<u64>) -> SystemTime {
         let complete_at = self.ledger.row().complete_at;
         fetched
@@ -219,15 +228,17 @@ impl GapScan<'_, '_> {
             .map_or(complete_at, |time| time.max(complete_at))
     }
 
-    /// Returns whether the message may have gone to a process that had not yet noticed a change of the id source.
+    /// Returns whether the message may have gone to a process that still derived message ids by an earlier rule. Its
+    /// record would then be stored under an id that we do not look up.
     fn overlaps_id_change(&self, fetched: &Fetched<u64>) -> bool {
         let row = self.ledger.row();
         mixed_ids_until(self.observation, &row.subscription, self.poll.stored(&row.partition))
             .is_some_and(|end| self.earliest_delivery(fetched) < end)
     }
 
-    /// Returns whether other partitions show that the id source has changed. Only needed if this partition's checkpoint
-    /// has no anchor, and so no stored message id to compare with.
+    /// Returns whether other partitions show that the rule for deriving message ids has changed, which would make
+    /// processed messages look lost. We normally detect that with the anchor, a past message whose id the checkpoint
+    /// stores. This is the fallback for a checkpoint without one.
     async fn other_partitions_show_id_change(&self, first: &Fetched<u64>) -> bool {
         let row = self.ledger.row();
         if row.anchor.is_some() {
@@ -240,7 +251,8 @@ impl GapScan<'_, '_> {
         if has_noticed_change {
             return true;
         }
-        // The other partitions may not have compared their anchors yet.
+        // No partition has recorded a change of message ids, but they may not have checked yet. Reread the message that
+        // each checkpoint stores as its anchor, and see whether it now gets a different id.
         let others: Vec<_> = partitions()
             .flatten()
             .filter(|other| other.subscription == row.subscription && other.partition != row.partition)
@@ -257,8 +269,9 @@ impl GapScan<'_, '_> {
         timeout(ID_CHECK_TIMEOUT, any_has_other_id).await == Ok(true)
     }
 
-    /// Returns whether `first` may have been replayed and acked as a duplicate of an old record that a purge has since
-    /// deleted. The message would then look lost although its effects exist.
+    /// Returns whether `first` may only look lost because its record was purged. In a replay, a message can be acked as
+    /// a duplicate of a very old record. If a purge then deletes that record, the message has none although its effects
+    /// exist.
     async fn may_be_purged_duplicate(&self, first: &Fetched<u64>) -> Result<bool, Failure> {
         if self.ledger.row().evidence.replayed_until <= first.receipt {
             return Ok(false);
@@ -267,25 +280,27 @@ impl GapScan<'_, '_> {
         Ok(times.is_none_or(|(published, kept)| published < kept))
     }
 
-    /// Returns whether `first` may belong to a different log than the checkpoint describes, and may be old enough for
-    /// its record to have been purged.
+    /// Returns whether `first` may only look lost because the topic or stream was replaced, and the message's record
+    /// was purged.
     ///
-    /// Unless an anchor ties the checkpoint to this log, its timestamps say nothing about when the message was
-    /// processed. But a message published after the oldest record known to be kept cannot have been purged, whichever
-    /// log it is in.
+    /// The checkpoint's timestamps say when a message was processed only if both belong to the same log. The proof of
+    /// that is an anchor, a past message that the checkpoint stores and that the log still has. But whichever log it is
+    /// in, a message published after the oldest record known to be kept cannot have been purged.
     async fn may_be_from_other_log(&self, first: &Fetched<u64>) -> Result<bool, Failure> {
         let row = self.ledger.row();
-        // An anchor proves nothing about positions that were acked before the checkpoint restarted in this log. A group
-        // member that had not noticed the log change can move `next` back to those positions.
+        // `unexplained` positions were acked before the checkpoint started over in this log, so recognizing the log
+        // does not tell us when they were processed. We can still end up checking them, because a group member that had
+        // not noticed the new log can move the checkpoint's `next` back.
         let is_unexplained =
             (row.evidence.unexplained.iter()).any(|unexplained| unexplained.positions.contains(&first.receipt));
         let stored = self.poll.stored(&row.partition);
         let archives = stored.iter().filter(|other| is_archive_of(&row.subscription, other));
         let changed_at = archives.map(|archive| archive.written_at).max();
-        // A message published before the last log change suggests that an older log has come back, even if its archived
-        // checkpoint is gone. Without publish times, a change of the id source looks like a log change, and its
-        // rollback looks like a returning log. To catch that case, we compare the time at which the gap started
-        // instead.
+        // If the message was published before we last saw the log replaced, an older log has probably come back, even
+        // if we no longer have that log's checkpoint.
+        //
+        // Without a publish time, use the checkpoint's `complete_at` instead. On such a broker, changing how ids are
+        // derived looks like a replaced log, so rolling that change back must count as the old log returning.
         let time = first.message.published_at.unwrap_or(row.complete_at);
         let has_returned = changed_at.is_some_and(|changed| time < changed);
         Ok(match first.message.published_at {
@@ -295,11 +310,12 @@ impl GapScan<'_, '_> {
         })
     }
 
-    /// Returns whether the broker has made fewer deliveries than there are messages from `first` on. If so, someone
-    /// moved the subscription past them while no consumer with checkpoints was running, and they were skipped on
-    /// purpose.
+    /// Returns whether the messages from `first` on were skipped on purpose rather than lost. That is the case if the
+    /// broker has made fewer deliveries than there are such messages: someone moved the subscription past them while no
+    /// consumer with checkpoints was running.
     ///
-    /// A high enough count does not rule out a move, because redeliveries count too, so we log a warning in that case.
+    /// Redeliveries count too, so a high enough count does not rule out such a move. We then return `false` and log a
+    /// warning.
     async fn was_moved_after(&mut self, first: u64) -> Result<bool, Failure> {
         let (partition, end) = (&self.ledger.row().partition, self.observation.progress.delivered_until);
         let Some(mut deliveries) = self
@@ -311,7 +327,8 @@ impl GapScan<'_, '_> {
             return Ok(false);
         };
         let mut from = first;
-        // Positions can be empty or filtered out, so read the log to count the actual messages.
+        // A position can be empty, or its message filtered out, so the size of the range overstates the number of
+        // messages. Read the log to count them.
         while end.saturating_sub(from) > deliveries {
             let excerpt = self.log.read(partition, from..end).await?;
             let Some(remaining) = deliveries.checked_sub(excerpt.messages.len() as u64) else {

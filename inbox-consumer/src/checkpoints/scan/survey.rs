@@ -1,7 +1,8 @@
-//! [`Survey`]: a background scan that backfills a checkpoint. It reads messages that the subscription has already
-//! passed, and marks those with a record as finished before a purge deletes the record.
+//! [`Survey`]: a background scan that adds older processed messages to a checkpoint. It reads acked messages from the
+//! broker and marks those with a record as finished. A replay then skips them even after their records are purged.
 //!
-//! It also looks up other shards' messages, because resharding may route them to this shard in a later replay.
+//! It also looks up messages that belong to other shards, because a resharding may route them to this shard in a later
+//! replay.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -14,25 +15,28 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext, excerpt_anchors};
 use crate::checkpoints::shards::{OtherShards, RecordLookup, RoutedMessage, Shards};
 
-/// A background scan of one partition for messages that have records. It runs between checkpoint updates, which store
-/// its findings, and is dropped when the partition's observation window ends.
+/// A background scan that finds one partition's older processed messages, so that the checkpoint can list them as
+/// finished. It runs between checkpoint updates, and each update stores its results. It is dropped after a rebalance,
+/// rewind, restore or failover.
 pub(crate) struct Survey {
-    /// The checkpoint as of the last update.
+    /// The partition's checkpoint, as of its last update.
     checkpoint: Checkpoint,
     /// The positions still to read. They are all acked, so no worker is processing their messages.
     remaining: Range<u64>,
     /// The results that have not been written to the checkpoint yet.
     findings: SurveyFindings,
-    /// `None` if the consumer has only one database.
+    /// Reads and corrects the other shards' checkpoints. `None` if the consumer has only one database.
     other_shards: Option<OtherShards>,
-    /// Whether the survey's last read of the log failed.
+    /// Whether our last attempt to read messages from the broker failed.
     last_read_failed: bool,
 }
 
 impl Survey {
-    /// Plans a survey of the checkpoint's unsurveyed positions below `end`, or returns `None` if there is nothing to
-    /// do. Resumes `previous`, unless the stored range now starts outside what `previous` has read, as when another
-    /// process got further.
+    /// Plans a scan of the positions below `end` that the checkpoint has yet to check for records (its `unsurveyed`
+    /// range). Returns `None` if there is nothing to do.
+    ///
+    /// Continues where the `previous` scan stopped, unless that range now starts outside what `previous` has read. That
+    /// happens, for example, when another process got further.
     pub(crate) fn plan(previous: Option<Self>, checkpoint: &Checkpoint, end: u64, shards: &Shards) -> Option<Self> {
         let unsurveyed = match &checkpoint.unsurveyed {
             Some(stored) => stored.positions.clone(),
@@ -70,8 +74,9 @@ impl Survey {
         !self.findings.finished.is_empty()
     }
 
-    /// Returns whether the `current` checkpoint has lost coverage that this survey relied on, as when another process
-    /// finds anchors deleted. The survey did not look up the records at those positions, so it must read them again.
+    /// Returns whether this scan must start over, because it skipped positions as finished that the `current`
+    /// checkpoint no longer lists. Their records were never looked up. Another process removes such positions when, for
+    /// example, the broker has deleted the messages by which we recognize the log.
     pub(crate) fn is_stale(&self, current: &Checkpoint) -> bool {
         let mut uncovered = self.checkpoint.finished.clone();
         uncovered.remove([0..self.findings.positions.start, self.remaining.start..u64::MAX]);
@@ -80,7 +85,8 @@ impl Survey {
         !uncovered.is_empty() || filters.any(|(old, new)| new.recognized_until < old.recognized_until)
     }
 
-    /// Surveys the next batch of messages, or skips a range that is already finished. Cancel safe.
+    /// Reads the next batch of messages from the broker and notes which of them are finished. If the checkpoint already
+    /// lists the next positions as finished, only moves past them. Cancel safe.
     pub(crate) async fn step(
         &mut self,
         shard: &ShardContext,
@@ -103,14 +109,14 @@ impl Survey {
             }
         }
         let excerpt = log.read(&checkpoint.partition, self.remaining.clone()).await;
-        // Consider the survey stuck only after two consecutive failed reads, which are 30 seconds apart. A single
-        // failure may be a brief outage.
+        // Consider the scan stuck only after two failed reads in a row, which are 30 seconds apart. A single failure
+        // may be a brief broker outage.
         self.findings.is_blocked = self.last_read_failed && excerpt.is_err();
         self.last_read_failed = excerpt.is_err();
         let mut excerpt = excerpt?;
         let seen = excerpt_anchors(&excerpt);
-        // Cover positions only up to the last message that we read. A subscription can be moved past the end of the
-        // log, so the empty positions after that message may still receive new messages.
+        // Mark nothing as finished beyond the last message that we read. A subscription can be moved past the end of
+        // the log, so new messages may still arrive at the empty positions, and we must not skip those.
         let Some(end) = seen.last().map(|last| last.position + 1) else {
             self.remaining.start = excerpt.end;
             return Ok(());
@@ -143,8 +149,9 @@ impl Survey {
         Ok(())
     }
 
-    /// Splits `start..end` at the `missing` messages, and returns the pieces that can be marked as finished: those that
-    /// contain a `finished` message or extend a range that is already covered.
+    /// Returns the parts of `start..end` that can be marked as finished. We split the range at the `missing` messages,
+    /// which have no record. A piece qualifies if it contains a `finished` message, or directly follows a position that
+    /// is already marked as finished.
     fn finished_ranges(
         &self,
         Range { start, end }: Range<u64>,
@@ -169,8 +176,8 @@ impl Survey {
         ranges.filter(is_finished).collect()
     }
 
-    /// Removes the positions of this shard's unprocessed messages from the other shards' checkpoints, which may have
-    /// assumed that they were finished. Cancel safe.
+    /// Removes the messages that this shard never processed from the other shards' checkpoints. Those shards may have
+    /// assumed that we finished them, and would skip them if a resharding routed them there. Cancel safe.
     pub(crate) async fn correct_other_shards(&mut self, shard: &ShardContext) -> Result<()> {
         if let Some(other_shards) = &mut self.other_shards {
             let left_out = other_shards.apply_corrections(shard, &self.checkpoint).await?;
@@ -196,8 +203,8 @@ impl Survey {
     }
 }
 
-/// Returns the position and record status of each message that belongs to this shard, in log order. Omits messages
-/// whose records an operator deleted with `forget`.
+/// Returns each message's position and whether it has a record or may have lost it to a purge, in log order. Omits
+/// other shards' messages, and messages whose records an operator deleted with `forget`.
 async fn record_statuses(
     shard: &ShardContext,
     poll: &ShardPoll<'_>,
@@ -227,8 +234,8 @@ async fn record_statuses(
     Ok(statuses)
 }
 
-/// Decides whether a purge can explain a message's missing record. A record is never older than its message, so a
-/// recently published message cannot have been purged.
+/// Decides whether a purge can explain why a message has no record. A record is written after its message is published,
+/// so a recent message's record cannot have been purged. `kept_since` is a time since which no record has been purged.
 fn classify_missing(
     shard: &ShardContext,
     message: &Message,

@@ -1,5 +1,5 @@
-//! [`Agreement`]: merges all shards' checkpoints for a partition into a state that is safe whichever shard each message
-//! belonged to. A position stays finished only if every shard lists it as finished. Does no I/O.
+//! [`Agreement`]: merges all shards' checkpoints for a partition, so that the result stays correct when messages move
+//! between shards. A position stays finished only if every shard lists it as finished. Does no I/O.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,15 +9,18 @@ use inbox_core::operators::Ranges;
 
 use crate::checkpoints::ledger::{AgreedState, Ledger};
 
-/// A shard's checkpoint, cut back to the newest anchor that the current log confirms.
+/// A shard's checkpoint after comparison with the broker's log. If the log was truncated, the checkpoint has been cut
+/// back to the part that is unchanged.
 pub(super) struct VerifiedCheckpoint {
     pub(super) checkpoint: Checkpoint,
-    /// The current time by this shard's clock. Clocks differ between shards, so we compare ages rather than timestamps.
+    /// The current time by this shard's database clock. Clocks differ between shards, so we compare ages rather than
+    /// timestamps.
     pub(super) now: SystemTime,
 }
 
 impl VerifiedCheckpoint {
-    /// Returns how far back this shard still needs records, in order to check its gap and finish its survey.
+    /// Returns how far back this shard still needs records. It uses them to check acked messages for lost commits, and
+    /// to add older processed messages to its checkpoint.
     fn age(&self) -> Duration {
         let surveyed_since = self.checkpoint.unsurveyed.iter().map(|unsurveyed| unsurveyed.since);
         let oldest = surveyed_since.fold(self.checkpoint.complete_at, SystemTime::min);
@@ -26,15 +29,18 @@ impl VerifiedCheckpoint {
 }
 
 pub(super) struct Agreement<'v> {
-    /// The checkpoint with the highest `next`.
+    /// The checkpoint of the shard that is furthest ahead in the partition. New shards start from a copy of it.
     furthest: &'v Checkpoint,
     agreed: AgreedState,
     age: Duration,
 }
 
 impl<'v> Agreement<'v> {
-    /// Computes the state that all `checkpoints` support, or `None` if there are none. If `is_complete` is false, a
-    /// shard's checkpoint is missing. That shard may have lost any message, so no position stays finished.
+    /// Merges the shards' `checkpoints`, keeping as finished only what all of them list as finished. Returns `None` if
+    /// there are no checkpoints.
+    ///
+    /// If `is_complete` is false, some shard's checkpoint is missing. That shard may have lost any message, so no
+    /// position stays finished.
     pub(super) fn of(
         checkpoints: &'v [VerifiedCheckpoint],
         is_complete: bool,
@@ -50,8 +56,9 @@ impl<'v> Agreement<'v> {
                 for (_, mut confirmed) in
                     finished_by_filter(other).filter(|(other_filter, _)| is_complete && *other_filter == filter)
                 {
-                    // Ignore what `other` lists as finished between its newest anchor and the newest anchor of any
-                    // shard. A truncation may have replaced those messages without `other` noticing.
+                    // Each checkpoint can verify the log only up to its own `recognized_until()`. If another shard can
+                    // verify more, ignore what `other` lists as finished in between. A truncation may have replaced
+                    // those messages without `other` noticing.
                     confirmed.remove(Some(other.recognized_until()..recognized_until));
                     unconfirmed.remove(confirmed.iter());
                 }
@@ -79,14 +86,15 @@ impl<'v> Agreement<'v> {
         })
     }
 
-    /// Returns a shard's checkpoint, rolled back to the state that all shards support.
+    /// Returns a shard's checkpoint, rolled back so that it lists as finished only what all shards agree on.
     pub(super) fn apply_to(&self, VerifiedCheckpoint { checkpoint, now }: &VerifiedCheckpoint) -> Checkpoint {
         let mut ledger = Ledger::new(checkpoint.clone());
         ledger.apply_agreement(&self.agreed, self.since(*now));
         ledger.into_row()
     }
 
-    /// Returns the first checkpoint for a newly added shard. The caller must set its seal time before writing it.
+    /// Returns the first checkpoint for a newly added shard. Before writing it, the caller must call `set_sealed_at`
+    /// with the time of that shard's seal, the marker record by which we detect a restore of the records.
     pub(super) fn first_checkpoint(&self, now: SystemTime) -> Ledger {
         Ledger::for_new_shard(self.furthest, &self.agreed, self.since(now), now)
     }
@@ -97,8 +105,9 @@ impl<'v> Agreement<'v> {
     }
 }
 
-/// Returns a range spanning every position that the shards have ever disagreed on, and the last sharding epoch in which
-/// they did. Combines what the checkpoints have stored with the new disagreements at the start of `epoch`.
+/// Returns one range that spans every position on which the shards have ever disagreed about whether it is finished.
+/// Also returns the epoch (sequence number) of the last resharding that found a disagreement. Includes both earlier
+/// reshardings and the current one, `epoch`.
 fn ever_disputed(checkpoints: &[VerifiedCheckpoint], disputed: &Ranges, epoch: u64) -> (Range<u64>, u64) {
     let all = || checkpoints.iter().map(|verified| &verified.checkpoint);
     let new = span(disputed.iter().chain(all().flat_map(|row| row.left_out.iter())));
@@ -111,8 +120,9 @@ fn ever_disputed(checkpoints: &[VerifiedCheckpoint], disputed: &Ranges, epoch: u
     )
 }
 
-/// Returns whether `stale` predates a resharding that `other` has completed, and in which the shards disagreed on some
-/// positions. A shard restored from an old backup may still list those positions as finished.
+/// Returns whether `stale` has missed a resharding that `other` completed, and that found the shards disagreeing on
+/// which positions are finished. If so, `stale` may come from an old backup and wrongly list those positions as
+/// finished.
 fn has_missed_dispute(stale: &Checkpoint, other: &Checkpoint) -> bool {
     stale.sharding.epoch.max(stale.disputed_epoch) < other.disputed_epoch
         && other.disputed_epoch <= other.sharding.epoch
@@ -127,7 +137,7 @@ fn finished_by_filter(checkpoint: &Checkpoint) -> impl Iterator<Item = (&str, Ra
     former.chain([(&*checkpoint.filter, checkpoint.finished.clone())])
 }
 
-/// Returns the smallest range that contains all these positions, if there are any.
+/// Returns the smallest range that contains all the `ranges`, or `None` if they are all empty.
 fn span(ranges: impl Iterator<Item = Range<u64>>) -> Option<Range<u64>> {
     ranges
         .filter(|range| !range.is_empty())

@@ -1,5 +1,5 @@
-//! [`AllShards`]: reads the checkpoints of all shards, and rewrites them to their common [`Agreement`] when the
-//! sharding changes.
+//! [`AllShards`]: reads the checkpoints of all shards. When the number of shards or the `shard_version` changes, it
+//! rewrites them to their [`Agreement`], which keeps only the positions that every shard lists as finished.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -14,8 +14,9 @@ use crate::checkpoints::evidence::{Seal, notes, required_seal_time, verify_ancho
 use crate::checkpoints::ledger::{Ledger, LogMatch};
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 
-/// Returns `checkpoint` cut back to the newest anchor that the current log confirms, or `None` if it describes an
-/// entirely different log.
+/// Returns `checkpoint` without the positions that the broker's log may have lost or reused. To find those, we compare
+/// the log with the anchors, a few past messages that the checkpoint stores. Returns `None` if the checkpoint describes
+/// an entirely different log.
 pub(super) async fn verified_checkpoint(
     log: &LogReader,
     checkpoint: &Checkpoint,
@@ -44,8 +45,9 @@ pub(super) fn latest_sharding(stored: &[Checkpoint], partition: &str) -> Option<
         .max_by_key(|sharding| sharding.epoch)
 }
 
-/// Logs that a shard has missed the last resharding, probably because it was restored from an older backup. We cannot
-/// repair that: checkpoints do not record which messages were moved to the shard, so it still skips them.
+/// Logs that a shard has missed the last resharding, probably because it was restored from an older backup. It may lack
+/// the data that was moved to it, yet a replay still skips those messages. We cannot repair that, because checkpoints
+/// do not record which messages were moved.
 pub(super) fn report_missed_move(shard: &ShardContext, partition: &str) {
     tracing::error!(
         group = %shard.store.group(), partition, shard = shard.index,
@@ -54,20 +56,20 @@ pub(super) fn report_missed_move(shard: &ShardContext, partition: &str) {
     );
 }
 
-/// The migration of one subscription's checkpoints for one partition to a new sharding.
+/// The migration of one subscription's checkpoints for one partition, in all shards, to a new shard configuration.
 struct Migration<'m> {
     subscription: &'m str,
     partition: &'m str,
-    /// The newest sharding stored in any shard. It equals `to` if other shards have already migrated and only some lag
-    /// behind.
+    /// The newest shard configuration stored in any shard. It equals `to` if some shards have already migrated and the
+    /// rest only need to catch up.
     from: Sharding,
     to: Sharding,
-    /// How many shards may have processed messages, and so must contribute a checkpoint for any position to stay
+    /// How many shards may have processed messages. Unless we have a checkpoint from that many, no position stays
     /// finished.
     required_shards: usize,
 }
 
-/// The checkpoint tables of all shards that have a running checkpointer.
+/// The checkpoint table of every shard that is currently maintaining checkpoints.
 pub(super) struct AllShards<'s> {
     shards: &'s ShardSet,
     pub(super) tables: Vec<(&'s ShardContext, CheckpointTable<'s>)>,
@@ -86,8 +88,8 @@ impl<'s> AllShards<'s> {
         Ok(Self { shards, tables, stored })
     }
 
-    /// Migrates all shards' checkpoints for a partition to this consumer's sharding, and returns that sharding. Returns
-    /// `None` if a write loses its compare-and-swap.
+    /// Migrates all shards' checkpoints for a partition to this consumer's shard configuration, and returns that
+    /// configuration. Returns `None` if a write fails because someone else changed the checkpoint first.
     pub(super) async fn agree(
         &mut self,
         shard: &ShardContext,
@@ -98,8 +100,9 @@ impl<'s> AllShards<'s> {
         let from = latest_sharding(&self.stored, partition).unwrap_or_default();
         let mut to = self.shards.sharding_after(from);
         to.epoch = to.epoch.max(min_epoch);
-        // With an unchanged `shard_version`, the application promises that no message has moved. A removed shard then
-        // has had no messages since the last resharding, so we do not need its checkpoint.
+        // If shards were removed but `shard_version` is unchanged, we do not need their checkpoints. The unchanged
+        // version is the application's promise that no message has moved, so those shards have had no messages since
+        // the last resharding.
         let required_shards = if self.shards.has_same_version(from) {
             from.shards.min(to.shards)
         } else {
@@ -113,8 +116,8 @@ impl<'s> AllShards<'s> {
             );
         }
         self.report_undone_moves(partition, from)?;
-        // Migrate the checkpoints of all subscriptions, not just ours, because a renamed subscription inherits coverage
-        // from the others.
+        // Migrate the checkpoints of all subscriptions, not just ours. A renamed subscription inherits finished
+        // positions from the others' checkpoints, so those must be correct too.
         let earlier = of_partition(&self.stored, partition).filter(|row| row.sharding.epoch < to.epoch);
         let subscriptions: BTreeSet<_> = earlier.map(|row| row.subscription.clone()).collect();
         let migrations: Vec<_> = subscriptions
@@ -137,8 +140,8 @@ impl<'s> AllShards<'s> {
         Ok(has_succeeded.then_some(to))
     }
 
-    /// Logs an error for each shard whose checkpoint predates the last resharding, as after a restore from an older
-    /// backup.
+    /// Logs an error for each shard whose checkpoint predates the last resharding. That happens when a shard is
+    /// restored from an older backup.
     fn report_undone_moves(&self, partition: &str, latest_of_all: Sharding) -> Result<(), Failure> {
         let layout = |sharding: Sharding| (sharding.version, sharding.shards);
         for (shard, table) in &self.tables {
@@ -150,8 +153,9 @@ impl<'s> AllShards<'s> {
         Ok(())
     }
 
-    /// Rolls every checkpoint that still has an older sharding back to the state that all shards support, and creates
-    /// checkpoints for new shards. Returns `false` if a write loses its compare-and-swap.
+    /// Rolls back every checkpoint that still has an older shard configuration, so that it lists as finished only what
+    /// all shards agree on. Also creates checkpoints for new shards. Returns `false` if a write fails because someone
+    /// else changed the checkpoint first.
     async fn apply_agreement(&mut self, log: &LogReader, migration: &Migration<'_>) -> Result<bool, Failure> {
         let &Migration {
             subscription,
@@ -175,8 +179,9 @@ impl<'s> AllShards<'s> {
                 continue;
             }
             is_complete = false;
-            // This checkpoint describes a different log, so no other shard can confirm it. Drop its coverage, or we
-            // would trust it under the new sharding if that log came back.
+            // This checkpoint describes a log that has since been replaced, so no other shard can confirm it. Clear its
+            // finished positions. Otherwise, if the old log came back, we would trust them although messages may have
+            // moved between shards.
             if stored.sharding.epoch < to.epoch {
                 let mut ledger = Ledger::new(stored);
                 ledger.uncover_all();
@@ -197,8 +202,8 @@ impl<'s> AllShards<'s> {
                 return Ok(false);
             }
         }
-        // Write the new shards' checkpoints last. If we crashed after writing them first, the next attempt would count
-        // them as confirmations, and overlook that an old shard's checkpoint is missing.
+        // Write the new shards' checkpoints last. If we wrote them first and crashed, the next attempt would count them
+        // toward `required_shards`, and could overlook that an old shard's checkpoint is missing.
         for (shard, table) in new_shards {
             if !shard_request(shard, write_initial(shard, table, &agreement)).await? {
                 return Ok(false);
@@ -224,8 +229,8 @@ impl<'s> AllShards<'s> {
     }
 }
 
-/// Writes a new shard's first checkpoint. Creates a canary and the seal first, because the checkpoint depends on those
-/// marker records to detect purges and restores.
+/// Writes a new shard's first checkpoint, after creating the two marker records that it depends on. The canary reveals
+/// whether records have been purged, and the seal reveals whether they have been restored from a backup.
 async fn write_initial(
     shard: &ShardContext,
     table: &mut CheckpointTable<'_>,

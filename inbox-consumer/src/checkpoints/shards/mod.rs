@@ -1,14 +1,15 @@
-//! [`Shards`]: everything that a checkpointer needs from the consumer's other databases. With a single database, most
-//! methods return a constant.
+//! [`Shards`]: coordinates checkpoints across the consumer's databases (shards). With a single database, most methods
+//! return a constant.
 //!
-//! Each shard's checkpoint also covers the other shards' messages, assuming that those shards have processed them. That
-//! assumption could cause a false skip once a message moves between shards, so there are three safeguards:
+//! Each shard's checkpoint also lists the other shards' messages as finished, assuming that those shards have processed
+//! them. If that is wrong and a message later moves to this shard, we would skip it unprocessed. There are three
+//! safeguards:
 //!
-//! - When a survey finds that its shard lacks a message, it removes that position from the checkpoints of the
-//!   [`other_shards`].
-//! - After a [`resharding`], checkpoints cover only the positions that all shards had covered.
-//! - [`unversioned`] shards, whose messages can move unannounced, check with each other before skipping or rerunning a
-//!   message.
+//! - When a shard's background scan finds one of its own messages without a record, it removes that position from the
+//!   checkpoints of the [`other_shards`].
+//! - After a [`resharding`], a position stays finished only if all shards had listed it as finished.
+//! - Without a `shard_version`, messages can move unannounced. Such [`unversioned`] shards check with each other before
+//!   they skip or reprocess a message.
 
 mod agreement;
 mod all_shards;
@@ -42,12 +43,13 @@ use crate::engine::options::Options;
 enum ShardingMode {
     Single,
     Versioned,
-    /// There are several shards but no `shard_version`, so messages can move between shards without the stored sharding
-    /// changing.
+    /// There are several shards, but the application has set no `shard_version`. It may therefore change how messages
+    /// are routed to shards without the checkpoints showing it.
     Unversioned,
 }
 
-/// Cross-shard operations, shared by all of a consumer's checkpointers. Each caller passes its own [`ShardContext`].
+/// The checkpoint operations that involve more than one shard (database). Each shard has its own checkpointer task.
+/// They all share this value, and pass in their own [`ShardContext`].
 pub(super) struct Shards {
     mode: ShardingMode,
     shard_set: Arc<ShardSet>,
@@ -69,9 +71,9 @@ impl Shards {
         }
     }
 
-    /// Returns the sharding to use for a partition, or `None` if its `stored` checkpoints must be
-    /// [migrated](Self::migrate_checkpoints) first. `previous` is the sharding that this process last used for the
-    /// partition.
+    /// Returns the shard configuration to use for a partition. Returns `None` if its `stored` checkpoints are from an
+    /// older configuration and must be [migrated](Self::migrate_checkpoints) first. `previous` is the configuration
+    /// that this process last used for the partition.
     pub(super) fn ready_sharding(
         &self,
         shard: &ShardContext,
@@ -82,8 +84,9 @@ impl Shards {
         if self.mode == ShardingMode::Single {
             let last = stored.first().map(|first| first.sharding);
             let own = previous.unwrap_or_else(|| self.shard_set.sharding_after(last.unwrap_or_default()));
-            // Once we have a sharding, accept checkpoints with a newer one. Otherwise, two processes with different
-            // shard settings would keep undoing each other's migrations.
+            // Once this process has settled on a shard configuration, it accepts checkpoints written under a newer one.
+            // Otherwise, two processes with different shard settings would keep migrating the checkpoints back and
+            // forth.
             let is_current =
                 |row: &Checkpoint| row.sharding == own || (previous.is_some() && own.epoch < row.sharding.epoch);
             if stored.iter().all(is_current) {
@@ -93,8 +96,9 @@ impl Shards {
         self.resharding.ready_sharding(shard, stored, partition)
     }
 
-    /// Migrates a partition's checkpoints in all shards to this consumer's sharding, so that it becomes
-    /// [ready](Self::ready_sharding). Also tries to migrate the partitions in `others`. Cancel safe.
+    /// Migrates a partition's checkpoints in all shards to this consumer's number of shards and `shard_version`, so
+    /// that [`ready_sharding`](Self::ready_sharding) accepts them. Also tries to migrate the partitions in `others`.
+    /// Cancel safe.
     pub(super) async fn migrate_checkpoints(
         &self,
         shard: &ShardContext,
@@ -105,8 +109,8 @@ impl Shards {
         self.resharding.migrate_checkpoints(shard, log, partition, others).await
     }
 
-    /// Logs an error if `shard` has no checkpoint for the partition although a resharding gave every shard one, which
-    /// suggests a restore from before the resharding. Cancel safe.
+    /// Logs an error if `shard` has no checkpoint for the partition although it has been resharded. A resharding gives
+    /// every shard a checkpoint, so this shard was probably restored from an older backup. Cancel safe.
     pub(super) async fn check_missing_checkpoint(&self, shard: &ShardContext, partition: &str) -> Result<(), Failure> {
         self.resharding.check_missing_checkpoint(shard, partition).await
     }
@@ -123,8 +127,9 @@ impl Shards {
         self.mode == ShardingMode::Unversioned
     }
 
-    /// Returns the database name that all shards use to tag their acks, or `None` if it cannot be determined yet. A
-    /// single database keeps its `own` name.
+    /// Returns the name with which we tag acks at the broker, to tell them from the acks of a consumer that uses
+    /// another database. All shards share one name, while a single database keeps its `own`. Returns `None` if the name
+    /// cannot be determined yet.
     pub(super) async fn resolve_database_name(&self, own: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
         match self.mode {
             ShardingMode::Single => Ok(Some(own)),
@@ -144,8 +149,8 @@ impl Shards {
         messages.into_iter().map(route).collect()
     }
 
-    /// Looks up each message's record in the shard that the message routes to. The lookup claims the messages and rolls
-    /// back, so pass only messages that no worker is processing.
+    /// Looks up each message's record in the shard that the message routes to. Pass only messages that no worker is
+    /// processing, because the lookup claims each message as a worker would, and then rolls back.
     pub(super) async fn look_up_records(&self, messages: Vec<RoutedMessage>) -> Result<RecordLookup> {
         self.shard_set.look_up_records(messages).await
     }
@@ -154,13 +159,15 @@ impl Shards {
         self.mode == ShardingMode::Unversioned
     }
 
-    /// Creates a survey's view of the other shards' checkpoints, or returns `None` if there is only one shard.
+    /// Creates the handle through which a survey, the background scan for older processed messages, reads and corrects
+    /// the other shards' checkpoints. Returns `None` if there is only one shard.
     pub(super) fn other_shards(&self) -> Option<OtherShards> {
         (self.mode != ShardingMode::Single)
             .then(|| OtherShards::new(Arc::clone(&self.shard_set), self.mode == ShardingMode::Versioned))
     }
 
-    /// Creates the handle through which `shard` consults the other shards' checkpoints during one poll.
+    /// Creates the handle through which `shard` asks the other shards whether they may have processed its messages. The
+    /// handle caches their checkpoints, so use it for only one poll of the database and the broker.
     pub(super) fn peer_check<'s>(&'s self, shard: &'s ShardContext) -> PeerCheck<'s> {
         PeerCheck(
             self.needs_peer_check()
@@ -168,9 +175,9 @@ impl Shards {
         )
     }
 
-    /// Collects the other shards' checkpoints if they must confirm that a partition's replayed deliveries can be
-    /// skipped. Returns `None` if the deliveries must wait for another shard to create or migrate its checkpoint.
-    /// Cancel safe.
+    /// Collects what we need from the other shards before skipping a partition's replayed deliveries. Without a
+    /// `shard_version`, that is all their checkpoints, and otherwise nothing. Returns `None` if the deliveries must
+    /// wait for a shard to create or migrate its checkpoint. Cancel safe.
     pub(super) async fn confirm_replay(
         &self,
         log: &LogReader,
@@ -186,9 +193,11 @@ impl Shards {
         Ok(checkpoints.map(|checkpoints| Confirmation::Required { checkpoints, shards }))
     }
 
-    /// Returns whether every shard has a checkpoint for the partition, current or archived, that satisfies `proves`.
-    /// Always returns `true` unless the shards are unversioned, because only those must confirm each other's skips.
-    /// Cancel safe.
+    /// Returns whether every shard has a checkpoint for the partition that satisfies `proves`. Archived checkpoints
+    /// count too, such as those from before the log was replaced.
+    ///
+    /// Shards need each other's confirmation only if there are several and no `shard_version` is set. In all other
+    /// cases, this returns `true`. Cancel safe.
     pub(super) async fn confirm_by_any_checkpoint(
         &self,
         partition: &str,
@@ -205,14 +214,15 @@ impl Shards {
         Ok(confirmations == self.shard_set.count())
     }
 
-    /// Forces the partition's checkpoints to be migrated to a new sharding epoch after `last`, as if the application
-    /// had raised `shard_version`.
+    /// Treats the partition as resharded since the shard configuration `last`, as if the application had raised
+    /// `shard_version`. All shards must then reconcile their checkpoints before they continue.
     pub(super) fn assume_move(&self, partition: &Arc<str>, last: Sharding) {
         self.resharding.assume_move(partition, last);
     }
 }
 
-/// Consults the other shards' checkpoints during one poll. Does nothing unless the shards are [unversioned].
+/// Asks the other shards whether they may have processed a message that now routes to this one. Does nothing unless the
+/// shards are [unversioned]: without a `shard_version`, messages can move between them unannounced.
 pub(super) struct PeerCheck<'s>(Option<Mutex<PeerCheckpoints<'s>>>);
 
 impl PeerCheck<'_> {
@@ -229,8 +239,11 @@ impl PeerCheck<'_> {
         }
     }
 
-    /// Returns whether the other shards rule out that any message in a batch from the gap has moved between shards.
-    /// `foreign` are the batch's messages that route to other shards, and `lost` are those that route here but have no
+    /// Returns whether the other shards rule out that any message in a batch has moved between shards. The batch comes
+    /// from a gap, a range of acked messages that we are checking for lost commits. A moved message could look lost
+    /// here although another shard processed it.
+    ///
+    /// `foreign` are the batch's messages that route to other shards. `lost` are those that route here but have no
     /// record.
     pub(super) async fn explains_gap(
         &self,

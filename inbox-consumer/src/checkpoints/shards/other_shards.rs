@@ -1,8 +1,8 @@
-//! Lets a survey read and correct the checkpoints of other shards.
+//! Lets a survey, the background scan for older processed messages, read and correct the other shards' checkpoints.
 //!
-//! Each shard's checkpoint also covers the other shards' messages, assuming that those shards have processed them. If
-//! that is wrong and such a message later moves to the shard that assumed it, a replay would skip it. A shard that
-//! finds one of its own messages unprocessed therefore removes that position from all other checkpoints.
+//! Each shard's checkpoint also lists the other shards' messages as finished, assuming that those shards have processed
+//! them. If that is wrong and a resharding moves such a message, a replay would skip it unprocessed. A shard that finds
+//! one of its own messages unprocessed therefore removes that position from all other checkpoints.
 
 use std::collections::HashMap;
 use std::mem;
@@ -21,17 +21,17 @@ use crate::checkpoints::evidence::verify_anchors;
 use crate::checkpoints::ledger::{Ledger, LogMatch, is_finished};
 use crate::checkpoints::servers::ShardContext;
 
-/// Every shard's checkpointer notices a new tenure (broker epoch) or sharding within this time. If two checkpoints
-/// differ for longer, we assume that different processes wrote them and merely have different names for the same
-/// tenure.
+/// How long two shards' checkpoints may differ in shard configuration or tenure (the broker's epoch, which changes in a
+/// rebalance or rewind) before we treat them as in sync anyway. Every shard notices a real change within this time. A
+/// longer difference is assumed to mean that two processes merely name the same tenure differently.
 const MAX_TENURE_LAG: Duration = Duration::from_secs(30);
 
-/// The delay before rechecking the other shards' checkpoints is this multiple of the last check's duration, up to
-/// [`MAX_RECHECK_DELAY`].
+/// We periodically check that the other shards do not list our unprocessed messages as finished. The delay between
+/// checks is this multiple of the last check's duration, up to [`MAX_RECHECK_DELAY`].
 const RECHECK_DELAY_FACTOR: u32 = 50;
 const MAX_RECHECK_DELAY: Duration = Duration::from_secs(60);
 
-/// Another shard's checkpoint for the same partition.
+/// Another shard's checkpoint for the partition that this shard is scanning.
 struct OtherShard {
     shard: usize,
     checkpoint: Checkpoint,
@@ -40,19 +40,20 @@ struct OtherShard {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SyncState {
-    /// The other shard's checkpoint has the same tenure (broker epoch) and sharding as ours, so their positions are
-    /// comparable.
+    /// The other shard has seen the same rebalances, rewinds and reshardings as this one, so positions in the two
+    /// checkpoints are comparable.
     InSync,
-    /// Either the other shard or this one has seen a change, such as a rewind, that has not reached both yet.
+    /// One of the two shards has seen a change, such as a rewind of the subscription, that the other has not noticed
+    /// yet. Positions in their checkpoints are not comparable.
     OutOfSync,
-    /// The other shard's checkpointer has stopped, so its checkpoint will not advance.
+    /// The task that maintains the other shard's checkpoint has stopped, so that checkpoint will not advance.
     Abandoned,
 }
 
 impl OtherShard {
-    /// Marks the other shard as out of sync if the log contradicts its anchors. A matching tenure does not prove that
-    /// its positions refer to the current log, because a checkpointer can store a new tenure before it has verified the
-    /// log.
+    /// Marks the other shard as out of sync if its checkpoint describes a different log: a message that it stores is no
+    /// longer the one at that position. Comparing the broker's epoch (`tenure`) is not enough, because a shard can
+    /// store a new epoch before it has checked the log.
     async fn compare_with_log(&mut self, shard: &ShardContext) {
         let Some(log) = shard.log.as_ref().filter(|_| self.state == SyncState::InSync) else {
             return;
@@ -62,7 +63,8 @@ impl OtherShard {
         }
     }
 
-    /// Returns the position at which our survey should stop until this other shard has caught up.
+    /// Returns the position at which our scan for processed messages must pause until this other shard's checkpoint has
+    /// caught up.
     const fn survey_limit(&self) -> u64 {
         match self.state {
             SyncState::InSync => self.checkpoint.next,
@@ -71,8 +73,9 @@ impl OtherShard {
         }
     }
 
-    /// Returns whether this other shard's checkpoint proves that `message` is finished. We trust it only for its own
-    /// messages, and for messages from before their current shard was added.
+    /// Returns whether this other shard's checkpoint proves that `message` is finished. A checkpoint also lists
+    /// messages that it merely assumes were processed elsewhere. We therefore trust it only for its own shard's
+    /// messages, and for messages that predate the shard they now route to.
     fn confirms_finished(&self, message: &RoutedMessage, log: &dyn Log) -> bool {
         let since = self.checkpoint.shards_since.get(message.shard);
         let knows = message.shard == self.shard || since.is_some_and(|since| message.position() < *since);
@@ -93,20 +96,21 @@ impl OtherShard {
     }
 }
 
-/// The other shards' checkpoints for one partition, as used by that partition's survey.
+/// The other shards' checkpoints for one partition. The survey, the background scan for older processed messages, uses
+/// them as proof that a message is finished, and corrects them where they are wrong.
 pub(crate) struct OtherShards {
     shards: Arc<ShardSet>,
     /// Whether the consumer has a `shard_version`. Without one, a message may have belonged to any shard, so no single
     /// shard's checkpoint proves that it is finished.
     are_versioned: bool,
-    /// The other shards' checkpoints, read at most once between two checkpoint updates.
+    /// The other shards' checkpoints. We read them at most once between two updates of our own checkpoint.
     cache: Option<Vec<OtherShard>>,
     differs_since: HashMap<usize, Instant>,
-    /// Positions that this shard has not processed, but that other shards may still list as finished. They stay
-    /// unsurveyed until we have corrected those shards' checkpoints.
+    /// The positions of messages that this shard never processed, but that other shards may still list as finished. Our
+    /// checkpoint does not count them as scanned until we have removed them from those shards' checkpoints.
     pending_corrections: Ranges,
-    /// When to check the other shards again. Restoring a shard from a backup undoes our corrections to its checkpoint,
-    /// so we reapply them periodically.
+    /// When to check again that no other shard lists our unprocessed messages as finished. We repeat this periodically,
+    /// because restoring a shard from a backup brings back the positions that we removed from its checkpoint.
     recheck_at: Instant,
 }
 
@@ -122,12 +126,13 @@ impl OtherShards {
         }
     }
 
-    /// Makes the survey's next step read the other shards' checkpoints again.
+    /// Discards our copies of the other shards' checkpoints, so that the scan reads them again before its next batch.
     pub(crate) fn invalidate_cache(&mut self) {
         self.cache = None;
     }
 
-    /// Returns the position at which the survey should stop until the other shards have caught up. Cancel safe.
+    /// Returns the position at which our scan for processed messages must pause until the other shards' checkpoints
+    /// have caught up. Cancel safe.
     pub(crate) async fn survey_limit(&mut self, shard: &ShardContext, own: &Checkpoint) -> Result<u64> {
         if self.cache.is_none() {
             let (shards, mut others) = (Arc::clone(&self.shards), Vec::new());
@@ -152,8 +157,9 @@ impl OtherShards {
         self.are_versioned && self.all().any(|other| other.confirms_finished(message, log))
     }
 
-    /// Queues [corrections](Self::apply_corrections) for those `missing` messages that belong to this shard and that
-    /// another shard may list as finished.
+    /// Notes which of the `missing` messages, which have no record, belong to this shard but may be listed as finished
+    /// by another. [`apply_corrections`](Self::apply_corrections) later removes them from the other shards'
+    /// checkpoints.
     pub(crate) fn queue_corrections(
         &mut self,
         shard: &ShardContext,
@@ -177,8 +183,9 @@ impl OtherShards {
         self.pending_corrections.iter().next().map(|first| first.start)
     }
 
-    /// Removes the positions of this shard's unprocessed messages from the other shards' checkpoints. Returns the
-    /// queued positions once all shards are corrected, and otherwise an empty set. Cancel safe.
+    /// Removes the messages that this shard never processed from the other shards' checkpoints, so that those shards
+    /// cannot skip them after a resharding. Returns the newly removed positions once every shard is updated, and an
+    /// empty set until then. Cancel safe.
     pub(crate) async fn apply_corrections(&mut self, shard: &ShardContext, own: &Checkpoint) -> Result<Ranges> {
         let started_at = Instant::now();
         if !self.pending_corrections.is_empty() {
@@ -186,8 +193,9 @@ impl OtherShards {
                 return Ok(mem::take(&mut self.pending_corrections));
             }
         } else if !own.left_out.is_empty() && started_at >= self.recheck_at {
-            // Reapply earlier corrections, except at positions from `next` on or still unsurveyed. A replay may be
-            // processing the former right now, and may already have processed the latter.
+            // Remove our unprocessed messages (`left_out`) from the other checkpoints again, in case a restore has
+            // brought them back. Omit positions from `next` on, which a replay may be processing right now. Also omit
+            // those still to be scanned (`unsurveyed`), which a replay may have processed already.
             let mut passed = own.left_out.clone();
             passed.truncate(own.next);
             passed.remove(own.unsurveyed.iter().map(|unsurveyed| unsurveyed.positions.clone()));
@@ -201,8 +209,8 @@ impl OtherShards {
         self.cache.iter().flatten()
     }
 
-    /// Removes `positions`, which `own` has passed without processing them, from every other shard's checkpoint.
-    /// Returns whether that succeeded for all shards.
+    /// Removes `positions` from the finished positions of every other shard's checkpoint, because this shard moved past
+    /// those messages without processing them. Returns whether that succeeded for all shards.
     async fn uncover(&mut self, shard: &ShardContext, own: &Checkpoint, positions: &Ranges) -> Result<bool> {
         let (shards, mut is_done) = (Arc::clone(&self.shards), true);
         for peer in shards.except(shard) {
@@ -216,8 +224,9 @@ impl OtherShards {
                 if *ledger.row() != other.checkpoint {
                     other.compare_with_log(shard).await;
                 }
-                // Do not correct a shard that is out of sync. It may have seen a replay that processed these messages,
-                // or its positions may refer to a different log.
+                // Leave the other checkpoint alone if only one of us has noticed a change at the broker or a
+                // resharding. The other shard may have seen a replay that processed these messages, or its positions
+                // may refer to a different log.
                 if other.state == SyncState::OutOfSync {
                     return Ok(false);
                 }

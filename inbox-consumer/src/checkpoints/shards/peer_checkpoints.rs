@@ -1,5 +1,6 @@
-//! [`PeerCheckpoints`]: consults the other [unversioned](super::unversioned) shards about a period that this shard may
-//! have lost in a restore. Messages may have moved between shards during that period.
+//! [`PeerCheckpoints`]: asks the other shards what happened during a period that this shard may have lost in a restore.
+//! Only [unversioned](super::unversioned) shards need this: without a `shard_version`, messages may have moved between
+//! shards unannounced during that period.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::time::UNIX_EPOCH;
@@ -14,7 +15,8 @@ use crate::checkpoints::ledger::{PartitionObservation, is_finished, records_need
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::engine::options::Checkpointing;
 
-/// Caches the other shards' checkpoint tables for the duration of one poll, reading each at most once.
+/// Caches the other shards' checkpoint tables, so that we read each at most once per poll of our own database and the
+/// broker.
 pub(super) struct PeerCheckpoints<'s> {
     shards: &'s ShardSet,
     shard: &'s ShardContext,
@@ -23,14 +25,14 @@ pub(super) struct PeerCheckpoints<'s> {
 }
 
 pub(super) struct GapExcerpt {
-    /// The messages of other shards.
+    /// The messages in this batch that route to other shards.
     pub(super) foreign: Vec<RoutedMessage>,
-    /// The messages of this shard that have no record in it.
+    /// The messages in this batch that route to this shard, but have no record here.
     pub(super) lost: Vec<Delivery>,
 }
 
 enum TableRead<'s> {
-    /// `None` for a shard without checkpoints.
+    /// The shard's checkpoint table, or `None` if the shard cannot keep checkpoints.
     Table(Option<CheckpointTable<'s>>),
     Failed,
 }
@@ -45,11 +47,12 @@ impl<'s> PeerCheckpoints<'s> {
         }
     }
 
-    /// Returns whether the other shards rule out that a message in this batch from the gap has moved between shards.
-    /// Every other shard must:
+    /// Returns whether the other shards rule out that a message in this batch has moved between shards. We are checking
+    /// the batch for lost commits, and a moved message could look lost here although another shard processed it. Every
+    /// other shard must:
     ///
-    /// - have a record for each of its own (`foreign`) messages that its checkpoint lists as finished;
-    /// - have no record for any `lost` message;
+    /// - have a record for each message that routes to it (from `foreign`) and that its checkpoint lists as finished;
+    /// - have no record for any `lost` message, which routes to this shard but has no record here;
     /// - have purged no records from that period, if any message is `lost`.
     pub(super) async fn explains_gap(
         &mut self,
@@ -59,7 +62,8 @@ impl<'s> PeerCheckpoints<'s> {
         GapExcerpt { mut foreign, lost }: GapExcerpt,
     ) -> Result<bool, Failure> {
         let (shards, has_lost) = (self.shards, !lost.is_empty());
-        // Shards have different clocks, so pass an age between them rather than a timestamp.
+        // Work out how far back the other shards must still have records. Their clocks differ from ours, so use an age
+        // rather than a timestamp.
         let age = observation
             .now
             .duration_since(records_needed_since(own))
@@ -81,8 +85,9 @@ impl<'s> PeerCheckpoints<'s> {
                         .iter()
                         .any(|other| is_finished(other, &*log.inner, &message.fetched))
                 });
-                // Match by id only. If the id has a record with a different payload, the message was dead-lettered in
-                // that shard, so it was still routed there.
+                // Look up the records by id only, ignoring the payload. We only want to know whether the message was
+                // routed to that shard. A record with a different payload means that the message was dead-lettered
+                // there for reusing an id, which counts too.
                 for message in &mut peer_messages {
                     message.delivery = message.delivery.id().into();
                 }
@@ -109,8 +114,8 @@ impl<'s> PeerCheckpoints<'s> {
         Ok(true)
     }
 
-    /// Returns the highest position that any shard's checkpoint has passed. Below it, a message that routes to this
-    /// shard may already have been processed, here or elsewhere.
+    /// Returns the furthest position that the subscription has moved past, according to any shard's checkpoint. Below
+    /// it, a message that routes to this shard may already have been processed, here or in another shard.
     pub(super) async fn passed_until(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -121,13 +126,14 @@ impl<'s> PeerCheckpoints<'s> {
         for peer in self.shards.except(self.shard) {
             match self.table(peer).await {
                 Ok(table) => {
-                    // Ignore a damaged row here, because that shard's own checkpointer reports it.
+                    // Ignore a checkpoint that cannot be decoded. The task that maintains that shard's checkpoints
+                    // reports it.
                     let other = table.and_then(|table| table.checkpoint(&own.subscription, &own.partition).ok()?);
                     end = end.max(other.map_or(0, |other| other.passed.end));
                 }
                 Err(failure) if needs_all || observation.progress.floor < end => return Err(failure),
-                // Nothing suggests a replay, so continue without the unreachable shard. One shard's outage must not
-                // stop the others.
+                // Nothing suggests that the broker is replaying old messages, so continue without the unreachable
+                // shard. One shard's outage must not stop the others.
                 Err(_) => self.warn_unreachable(peer.index),
             }
         }

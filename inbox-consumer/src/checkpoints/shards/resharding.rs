@@ -1,12 +1,14 @@
-//! [`Resharding`]: migrates checkpoints to a new [`Sharding`] when the number of shards or the `shard_version` changes.
+//! [`Resharding`]: migrates checkpoints to a new shard configuration ([`Sharding`]) when the number of shards or the
+//! `shard_version` changes.
 //!
-//! A shard's checkpoint also covers the other shards' messages, assuming that those shards processed them, and does not
-//! record which messages were its own. Before any message can be routed to a different shard, we therefore roll all
-//! checkpoints of its partition back to their [agreement](super::agreement), the state that every shard supports. New
-//! shards start from that state.
+//! A shard's checkpoint also lists the other shards' messages as finished, assuming that those shards processed them.
+//! It does not record which messages were its own, so it could wrongly skip a message that moves to it. Before any
+//! message is routed differently, we therefore roll all checkpoints of its partition back to their
+//! [agreement](super::agreement): only what every shard lists as finished stays finished. New shards start from that
+//! state.
 //!
-//! Only then do the checkpoints get the new sharding. A checkpoint that turns up later with an older sharding, after a
-//! crash or a restore, is migrated in the same way on its own.
+//! Only then do the checkpoints get the new configuration. If a crash or a restore leaves a checkpoint with an older
+//! one, we later migrate that checkpoint alone in the same way.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -20,24 +22,28 @@ use super::all_shards::{AllShards, latest_sharding, of_partition, report_missed_
 use super::shard_set::ShardSet;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 
-/// The maximum number of attempts to migrate checkpoints while other checkpointers keep changing them.
+/// How many times we try to migrate the checkpoints to a new shard configuration. An attempt fails if another task or
+/// process writes one of them at the same time.
 const MAX_ATTEMPTS: usize = 20;
 
-/// Tracks and migrates the sharding of each partition. Shared by all of a consumer's checkpointers.
+/// Tracks which shard configuration each partition's checkpoints use, and migrates them when it changes. The
+/// checkpointer tasks of all shards share one instance.
 pub(super) struct Resharding {
     shards: Arc<ShardSet>,
-    /// The sharding that this process uses for each partition. Entries are never removed, so that processes with
-    /// different shard settings do not keep undoing each other's migrations.
+    /// The shard configuration that this process uses for each partition. Entries are never removed, so that processes
+    /// with different shard settings do not keep migrating the checkpoints back and forth.
     agreed: Mutex<HashMap<Arc<str>, Sharding>>,
-    /// The (partition, shard index) pairs whose stored sharding has already been compared with the one in `agreed`.
+    /// The (partition, shard index) pairs whose stored shard configuration we have compared with `agreed`. Each shard
+    /// gets one such chance to show that `agreed` is outdated.
     compared: Mutex<HashSet<(Arc<str>, usize)>>,
     /// The partitions for which some checkpoint shows that messages have moved between shards.
     moved: Mutex<HashSet<Arc<str>>>,
-    /// The latest read of all shards' checkpoints for each partition, which other checkpointers can reuse. The lock
-    /// also ensures that only one checkpointer at a time reads or migrates all shards.
+    /// The latest read of all shards' checkpoints for each partition, which the other shards' tasks can reuse. The lock
+    /// also ensures that only one task at a time reads or migrates all shards.
     snapshots: tokio::sync::Mutex<HashMap<Arc<str>, Snapshot>>,
     snapshots_started: AtomicU64,
-    /// The number of completed migrations. Lets a caller detect that one finished while it was waiting for the lock.
+    /// The number of completed checkpoint migrations. Lets a task detect that one finished while it was waiting for the
+    /// `snapshots` lock.
     migrations: AtomicU64,
 }
 
@@ -59,8 +65,8 @@ impl Resharding {
         }
     }
 
-    /// Returns the sharding to use for a partition, or `None` if this shard's `stored` checkpoints must be migrated
-    /// first.
+    /// Returns the shard configuration to use for a partition. Returns `None` if this shard's `stored` checkpoints must
+    /// first be migrated to the current configuration.
     pub(super) fn ready_sharding(
         &self,
         shard: &ShardContext,
@@ -70,12 +76,12 @@ impl Resharding {
         self.detect_move(stored, partition);
         let last = latest_sharding(stored, partition);
         let own = self.shards.sharding_after(last.unwrap_or_default());
-        // The shard that set `agreed` may have been restored from a backup with an outdated epoch. Give every shard one
-        // chance to raise the epoch.
+        // `agreed` may be outdated, if the shard that set it was restored from a backup taken before a resharding. Give
+        // every shard one chance to raise its epoch, the count of reshardings.
         let is_agreed = self.agreed.lock().contains_key(partition);
         let is_first_comparison = is_agreed && self.compared.lock().insert((Arc::clone(partition), shard.index));
-        // With several shards, one that has no checkpoint may have just been added, so it cannot decide the sharding
-        // alone.
+        // If there are several shards, one without a checkpoint must not set the configuration alone. It may have just
+        // been added, and then knows nothing about earlier reshardings.
         if last.map_or(own.shards == 1, |last| last == own || is_first_comparison) {
             self.require_sharding(partition, own);
         }
@@ -86,50 +92,53 @@ impl Resharding {
     }
 
     fn detect_move(&self, stored: &[Checkpoint], partition: &Arc<str>) {
-        // Epoch 1 alone does not indicate a move, because a partition's first start with several shards also increments
-        // the epoch.
+        // The epoch counts changes of the shard configuration. Epoch 1 alone does not mean that messages have moved,
+        // because a partition's very first start with several shards counts as a change too.
         let shows_move = |row: &Checkpoint| row.sharding.epoch > 1 || row.shards_since.iter().any(|since| *since > 0);
         if of_partition(stored, partition).any(shows_move) {
             self.moved.lock().insert(Arc::clone(partition));
         }
     }
 
-    /// Logs an error if a [ready](Self::ready_sharding) shard has no checkpoint for the partition although a resharding
-    /// gave every shard one, which suggests a restore from before the resharding. Cancel safe.
+    /// Logs an error if `shard` has no checkpoint for the partition although it has been resharded. A resharding gives
+    /// every shard a checkpoint, so this shard was probably restored from an older backup. Call this once
+    /// [`ready_sharding`](Self::ready_sharding) has returned `Some`. Cancel safe.
     pub(super) async fn check_missing_checkpoint(&self, shard: &ShardContext, partition: &str) -> Result<(), Failure> {
         let has_moved = self.moved.lock().contains(partition);
-        // Read the table again, because another checkpointer may have created this shard's checkpoint since the
-        // caller's poll.
+        // Read the table again before reporting. Another shard's task may have created this shard's checkpoint since
+        // the caller found it missing.
         if has_moved && latest_sharding(&shard.table().await?.checkpoints()?, partition).is_none() {
             report_missed_move(shard, partition);
         }
         Ok(())
     }
 
-    /// Raises the sharding epoch required for a partition. Shards with an older epoch wait until their checkpoints are
-    /// [migrated](Self::migrate_checkpoints).
+    /// Raises the minimum epoch (count of reshardings) that a partition's checkpoints must have. A shard whose
+    /// checkpoints are older waits until they are [migrated](Self::migrate_checkpoints).
     fn require_sharding(&self, partition: &Arc<str>, sharding: Sharding) {
         let mut agreed = self.agreed.lock();
         let agreed = agreed.entry(Arc::clone(partition)).or_insert(sharding);
         agreed.epoch = agreed.epoch.max(sharding.epoch);
     }
 
-    /// Requires a new sharding epoch after `last` for the partition, as if the application had raised `shard_version`.
+    /// Treats the partition as resharded since the shard configuration `last`, as if the application had raised
+    /// `shard_version`. Its checkpoints must then be migrated before they are used again.
     pub(super) fn assume_move(&self, partition: &Arc<str>, last: Sharding) {
         let mut next = self.shards.sharding_after(last);
         next.epoch = last.epoch.saturating_add(1);
         self.require_sharding(partition, next);
     }
 
-    /// Returns every shard's checkpoint for a partition, each verified against its shard's seal and cut back to what
-    /// the current log confirms. Returns `None` if a shard has yet to create or migrate its checkpoint. Cancel safe.
+    /// Returns every shard's checkpoint for a partition, without the finished positions that we can no longer trust
+    /// because the shard's records were restored or the broker's log changed. Returns `None` if a shard has yet to
+    /// create or migrate its checkpoint. Cancel safe.
     pub(super) async fn verified_checkpoints(
         &self,
         log: &LogReader,
         partition: &Arc<str>,
     ) -> Result<Option<Vec<Checkpoint>>, Failure> {
-        // We can reuse another checkpointer's snapshot if it started after this call, and therefore after the held
-        // deliveries arrived.
+        // Reuse another task's read of the checkpoints only if it started after this call. It is then newer than the
+        // deliveries that we are deciding on, so it cannot miss a restore that preceded them.
         let first_valid = self.snapshots_started.load(Ordering::SeqCst);
         let mut snapshots = self.snapshots.lock().await;
         if let Some(snapshot) = snapshots
@@ -155,10 +164,12 @@ impl Resharding {
         Ok(Some(checkpoints))
     }
 
-    /// Migrates a partition's checkpoints until all shards are [ready](Self::ready_sharding). Returns early if another
-    /// migration finished while we waited for the lock, because that one may have included this partition.
+    /// Migrates a partition's checkpoints in all shards to the current shard configuration, retrying until
+    /// [`ready_sharding`](Self::ready_sharding) accepts them. Returns early if another migration finished while we
+    /// waited for the lock, because that one may have included this partition.
     ///
-    /// Each attempt reads all shards, so we also migrate the partitions in `others` where possible. Cancel safe.
+    /// Each attempt has to read all shards anyway, so we also migrate the partitions in `others` where possible. Cancel
+    /// safe.
     pub(super) async fn migrate_checkpoints(
         &self,
         shard: &ShardContext,

@@ -1,4 +1,4 @@
-//! [`RoutedMessage`]: a message read from the log, with the index of the shard that it routes to.
+//! [`RoutedMessage`]: a message read from the broker's log, with the index of the shard (database) that it routes to.
 
 use inbox_core::Delivery;
 
@@ -6,8 +6,8 @@ use crate::broker::Fetched;
 
 pub(crate) struct RoutedMessage {
     pub(crate) fetched: Fetched<u64>,
-    /// The index of the message's shard. Zero for a message that routes to no shard, because it is dead-lettered in the
-    /// first one.
+    /// The index of the shard that the message routes to. If routing fails, this is zero, because the message is then
+    /// dead-lettered in the first shard.
     pub(crate) shard: usize,
     pub(super) delivery: Delivery,
 }
@@ -17,9 +17,9 @@ impl RoutedMessage {
         self.fetched.receipt
     }
 
-    /// Returns the deliveries whose records a scan accepts as proof that this message is finished. Besides its own id,
-    /// that can be an id derived from its position: the message was dead-lettered under that id if it arrived before
-    /// the id source had a fallback.
+    /// Returns the keys under which this message may have a record. Besides its own id, that can be an id derived from
+    /// its position. A message without a usable id was dead-lettered under the latter if it arrived before a fallback
+    /// id was configured.
     pub(super) fn deliveries(&self) -> impl Iterator<Item = Delivery> {
         [self.delivery]
             .into_iter()

@@ -27,14 +27,14 @@ impl ShardSet {
         }
     }
 
-    /// Returns this consumer's sharding for a partition whose stored sharding is `last`. The epoch increases if the
-    /// number of shards or the version differs.
+    /// Returns this consumer's shard configuration for a partition whose checkpoints were written under `last`. Its
+    /// epoch, the count of reshardings, increases if the number of shards or the `shard_version` has changed.
     pub(super) fn sharding_after(&self, last: Sharding) -> Sharding {
         last.continued_with(self.all.len(), self.version.unwrap_or(0))
     }
 
-    /// Returns whether the configured `shard_version` equals that of `sharding`, which is the application's promise
-    /// that no message has moved between shards since.
+    /// Returns whether the configured `shard_version` equals the one stored in `sharding`. By keeping the version, the
+    /// application promises that no message has moved between shards since then.
     pub(super) fn has_same_version(&self, sharding: Sharding) -> bool {
         self.version == Some(sharding.version)
     }
@@ -56,8 +56,8 @@ impl ShardSet {
         shard_of(self.select.as_ref(), self.all.len(), message).unwrap_or(0)
     }
 
-    /// Looks up each message's record, querying only the shards that the messages route to. The lookup claims the
-    /// messages and rolls back, so pass only messages that no worker is processing.
+    /// Looks up each message's record, querying only the shards that the messages route to. Pass only messages that no
+    /// worker is processing, because the lookup claims each message as a worker would, and then rolls back.
     pub(super) async fn look_up_records(&self, messages: Vec<RoutedMessage>) -> Result<RecordLookup> {
         let mut by_shard: BTreeMap<usize, Vec<Delivery>> = BTreeMap::new();
         for message in &messages {
@@ -76,8 +76,9 @@ impl ShardSet {
         Ok(RecordLookup { recorded, missing })
     }
 
-    /// Returns the database name stored in the first shard that has one. If none has, stores `new` in the first shard.
-    /// Returns `None` if that write loses a race, or if no shard keeps checkpoints.
+    /// Returns the name with which all shards tag their acks at the broker, taken from the first shard that stores one.
+    /// If none does, stores `new` in the first shard. Returns `None` if that write loses a race, or if no shard keeps
+    /// checkpoints.
     pub(super) async fn resolve_database_name(&self, new: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
         let mut first = None;
         for shard in self.all().filter(|shard| shard.has_checkpointer()) {
@@ -98,13 +99,15 @@ impl ShardSet {
     }
 }
 
-/// Runs a request against `shard`, and turns any store error into a retryable [`Failure::Shard`]. Only that shard's own
-/// checkpointer may decide that an error is permanent.
+/// Runs a request against `shard`, and turns any database error into a retryable [`Failure::Shard`]. The caller may be
+/// working for a different shard, and only the task that maintains `shard`'s own checkpoints may treat its errors as
+/// permanent.
 pub(super) async fn shard_request<T, E: Into<Failure>>(
     shard: &ShardContext,
     request: impl Future<Output = Result<T, E>>,
 ) -> Result<T, Failure> {
-    // Fail fast if the shard is known to be down. Waiting for its timeout would slow down the other shards' polls.
+    // Fail fast if the shard is known to be down. Waiting for its timeout would delay the checkpoint updates of the
+    // healthy shards.
     if shard.health.has_waiters() {
         return Err(Failure::Shard(shard_unavailable(shard.index)));
     }

@@ -1,11 +1,12 @@
-//! Cross-checks for shards that have no `shard_version`, whose messages may have moved between shards at any start.
+//! Cross-checks for *unversioned* shards. If the application sets no `shard_version`, any restart may route messages to
+//! different shards without notice.
 //!
-//! One shard's checkpoint then proves nothing about a message. It may cover the message only on the assumption that
-//! another shard processed it, and that shard may since have lost the commit.
+//! One shard's checkpoint then proves nothing about a message. It may list the message as finished only because it
+//! assumed that another shard processed it, and that shard may since have lost the commit.
 //!
 //! We therefore skip a replayed message without a record only if all shards [confirm](Confirmation) that it is
 //! finished. If they disagree, the consumer stops, because only the application knows whether the message has moved.
-//! For the checks before a rerun, see [`peer_checkpoints`](super::peer_checkpoints).
+//! For the checks before reprocessing a lost message, see [`peer_checkpoints`](super::peer_checkpoints).
 
 use inbox_core::operators::Ranges;
 use inbox_core::{Checkpoint, Error, ErrorKind};
@@ -14,7 +15,8 @@ use crate::broker::Log;
 use crate::checkpoints::ledger::ReplayStatus;
 use crate::checkpoints::servers::{Failure, ShardContext};
 
-/// The checkpoints of all shards, if they must agree before a partition's held deliveries can be skipped.
+/// The evidence from other shards that we need before skipping a partition's replayed deliveries. Without a
+/// `shard_version`, any shard may have processed a message, so all their checkpoints must list it as finished.
 pub(crate) enum Confirmation {
     NotNeeded,
     Required {
@@ -24,8 +26,8 @@ pub(crate) enum Confirmation {
 }
 
 impl Confirmation {
-    /// Returns whether a message that this shard's checkpoint covers may be skipped. If confirmation is required, every
-    /// shard's checkpoint must list it as finished.
+    /// Returns whether we may skip a message that this shard's checkpoint lists as finished. If confirmation is
+    /// `Required`, every other shard's checkpoint must list it as finished too.
     pub(crate) fn confirms_finished(&self, log: &dyn Log, position: u64, subject: &str) -> bool {
         let Self::Required { checkpoints, shards } = self else {
             return true;
@@ -35,8 +37,8 @@ impl Confirmation {
         checkpoints.iter().filter(confirms).count() == *shards
     }
 
-    /// Returns the positions that other shards have recorded as their own unprocessed messages. If one of those
-    /// messages is delivered to this shard, it has moved between shards.
+    /// Returns the positions of messages that, according to another shard, belong to that shard and were never
+    /// processed. If one of those messages now routes to this shard, it has moved between shards.
     pub(crate) fn left_out_elsewhere(&self, own: &Checkpoint) -> Ranges {
         let Self::Required { checkpoints, .. } = self else {
             return Ranges::default();
