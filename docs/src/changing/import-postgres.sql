@@ -12,7 +12,7 @@ CREATE TEMPORARY TABLE old_pending (position bigint, event_id uuid, consumer_gro
 -- In SQLite, a dead letter that blocks its key is due in the year 9999. Here it has no time.
 CREATE FUNCTION pg_temp.as_time(bigint) RETURNS timestamptz LANGUAGE sql AS
     $$ SELECT timestamptz 'epoch' + nullif($1, 253370764800000) * interval '1 millisecond' $$;
--- PostgreSQL's store replaces NUL in texts, and shortens long keys.
+-- PostgreSQL's store replaces NUL in text, and shortens long keys.
 CREATE FUNCTION pg_temp.as_text(text) RETURNS text LANGUAGE sql AS
     $$ SELECT convert_from(decode(replace(regexp_replace($1, '..', '\& ', 'g'), '00', 'EFBFBD'), 'hex'), 'UTF8') $$;
 CREATE FUNCTION pg_temp.as_key(text) RETURNS text LANGUAGE sql AS
