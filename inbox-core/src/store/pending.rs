@@ -257,9 +257,9 @@ pub trait Pending: InboxStore {
     ///
     /// For example, a consumer dequeues three messages with the same key and crashes. Their leases expire, so all three
     /// are interrupted. The call that returns the first one invalidates the other two leases, so that the old holder
-    /// cannot settle those messages. The two stay interrupted, and each is later returned alone. They have no holder,
-    /// so they do not keep their key busy. Treat a message that was parked as [`Running`](PendingState::Running) with
-    /// token 0 in the same way.
+    /// cannot settle those messages. The two stay interrupted, so rule 4 later applies to each of them. They have no
+    /// holder, so they do not keep their key busy. Treat a message that was parked as
+    /// [`Running`](PendingState::Running) with token 0 in the same way.
     ///
     /// We recommend choosing the first message of as many keys as fit, in the order in which those messages became due,
     /// then filling the rest of the batch with later messages of the chosen keys. That way, a busy key does not delay
