@@ -77,7 +77,7 @@ fn create_helper(helper: &str, row: &mut Row) -> Result<Vec<String>> {
 /// table is distributed.
 ///
 /// A trigger works if it is enabled, fires for each INSERT, UPDATE and DELETE statement (`tgtype`), and its function
-/// has the name of a table in Citus's metadata. So several inboxes can share a helper table.
+/// has the name of a table in Citus's metadata. Several inboxes can therefore share a helper table.
 fn broken_tables(names: &Names) -> String {
     let tables = format!("ARRAY[{}, {}]::oid[]", regclass(&names.table), regclass(&names.pending));
     format!(
