@@ -56,8 +56,10 @@ impl<T> SharedGuard<T> {
     }
 }
 
-/// Marks a failure as ongoing. A task keeps its guard until the failing operation succeeds again. While any task has
-/// one, further failures log no new warning, and a reported outage does not end.
+/// Keeps the partition tasks from reporting one ongoing problem many times.
+///
+/// A task fills its guard when an operation fails, and resets it when the operation succeeds. We log a warning only if
+/// all guards were empty. A reported outage lasts until no guard refers to it.
 #[derive(Default)]
 pub(super) struct FailureGuard {
     warning: Option<Arc<()>>,

@@ -65,11 +65,12 @@ pub(crate) async fn has_other_id(log: &LogReader, partition: &str, anchor: Ancho
     }
 }
 
-/// Finds out how much of the broker's log is still the one that the checkpoint describes, by looking up its anchors
-/// (past messages whose positions and ids it stores). Cancel safe.
+/// Checks whether the broker's log was truncated or replaced since the checkpoint was written. The checkpoint stores a
+/// few sample messages (anchors), and we check that each is still at its position in the log. Cancel safe.
 ///
-/// `seen` lists further messages that this process has received or read, which are checked too. `unacked` starts at the
-/// broker's committed offset and ends after the last position that another client may have received.
+/// - `seen`: more messages to check, which this process has received or read from the log.
+/// - `unacked`: the positions that other clients may have received but not yet acked. Starts at the broker's committed
+///   offset.
 pub(crate) async fn verify_anchors(
     log: &LogReader,
     checkpoint: &Checkpoint,
@@ -82,15 +83,17 @@ pub(crate) async fn verify_anchors(
         results: BTreeMap::new(),
     };
     let mut mismatches = Vec::new();
-    // The checkpoint's newest sample message (`anchor`) must still be in the log, and so must the `seen` messages that
-    // are new to the checkpoint. A `seen` message that is already finished may be missing, because the broker may
-    // delete old messages while we replay them. The anchor vouches for those positions.
+    // The log must still have the newest message that the checkpoint remembers (`anchor`). It must also have each
+    // message that we have `seen` but that the checkpoint does not list as finished.
     let (covered, new): (Vec<_>, Vec<_>) = seen.iter().partition(|anchor| checkpoint.covers(anchor.position));
     for anchor in checkpoint.anchor.iter().chain(new) {
         mismatches.extend((probes.probe(*anchor).await? != ProbeResult::Same).then_some(anchor.position));
     }
-    // Also look up the message that identified the log at the last verification. If the log was silently replaced since
-    // then, the newest sample message may already come from the new log, and would match.
+    // Check older messages too. If the log was replaced without our noticing, `anchor` may have been taken from the new
+    // log, and then it matches. `checked_anchor` was saved at the previous check, so it still comes from the old log.
+    //
+    // For these older messages, only a different message counts as a mismatch. A missing message is normal, because the
+    // broker may delete old messages even while we replay them.
     for anchor in checkpoint.checked_anchor.iter().chain(covered) {
         mismatches.extend(probes.probe(*anchor).await?.contradicts().then_some(anchor.position));
     }
@@ -99,9 +102,9 @@ pub(crate) async fn verify_anchors(
     };
 
     let mut confirmed = None;
-    // Find the newest sample message (anchor) that still matches, but stop at the first one that a different message
-    // has replaced. A later match proves nothing: a consumer that had not yet noticed a log change may have stored
-    // anchors from both logs.
+    // Find out how far the log is unchanged. Compare the checkpoint's sample messages (anchors) with the log, oldest
+    // first, and stop at the first that differs. A match after that point would be misleading: a consumer may have
+    // stored that sample from the new log, before it noticed that the log had been replaced.
     for anchor in anchors_of(checkpoint).filter(|anchor| anchor.position < first_mismatch) {
         match probes.probe(anchor).await? {
             ProbeResult::Same => confirmed = Some(anchor),
@@ -110,8 +113,9 @@ pub(crate) async fn verify_anchors(
         }
     }
     let is_contradicted = probes.results.values().any(|(_, found)| found.contradicts());
-    // A missing message indicates a truncation only if the log now ends before it and the subscription has not passed
-    // it. Once a message is acked, the broker may simply have deleted it, and the log's end tells us nothing.
+    // The log has changed if we found a different message than we expected. A missing message is weaker evidence,
+    // because the broker may delete a message once it is acked. We conclude that the log was truncated only if it now
+    // ends before the missing message, and no other client can have received and acked that message.
     if is_contradicted || unacked.end <= last_mismatch {
         let log_end = log.end(&checkpoint.partition).await?;
         if is_contradicted
@@ -134,8 +138,8 @@ pub(crate) async fn verify_anchors(
     let mut has_older_messages = confirmed.is_some();
     if !has_older_messages && !older.is_empty() {
         has_older_messages = match log.read(&checkpoint.partition, older.clone()).await {
-            // Assume that older messages exist if the read fails. Otherwise one corrupt message could keep the
-            // checkpoint from ever being updated.
+            // If the read fails, assume that the range has messages. Returning the error would let one corrupt message
+            // block every update of the checkpoint.
             Err(Failure::Log(_)) => true,
             excerpt => excerpt.map(|excerpt| !excerpt.messages.is_empty() || excerpt.end < older.end)?,
         };
@@ -150,8 +154,10 @@ pub(crate) async fn verify_anchors(
     })
 }
 
-/// Returns whether another client may have received the message at `position`. Requests fresh progress, because a
-/// work-queue stream deletes a message as soon as anyone acks it, which may have happened since our last poll.
+/// Returns whether another client may have received the message at `position`.
+///
+/// Asks the broker instead of using our last poll. Since that poll, another client may have received and acked the
+/// message, and a work queue would then have deleted it. We must not mistake that deletion for a truncated log.
 async fn subscription_has_passed(log: &LogReader, checkpoint: &Checkpoint, position: u64) -> Result<bool, Failure> {
     let partitions = log.progress().await?;
     Ok((partitions.iter())

@@ -1,5 +1,8 @@
-//! Detects events that invalidate a checkpoint's assumptions: a replaced or truncated log, records that were restored
-//! without the checkpoints, and purged records. See `README.md` in this directory.
+//! Detects events that make a checkpoint unreliable (see `README.md` in this directory):
+//!
+//! - The broker's log was replaced or truncated, so its positions may now hold different messages.
+//! - The records of processed messages were restored from a backup, but the checkpoints were not.
+//! - Old records were purged, so a message without a record may still have been processed.
 
 mod log;
 pub(super) mod notes;

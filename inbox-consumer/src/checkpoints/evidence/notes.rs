@@ -15,23 +15,29 @@ use inbox_core::{Delivery, MessageId, Result};
 
 use crate::checkpoints::servers::ShardContext;
 
-/// This limit and the next two bound the size of `GroupNotes`, which all consumers of a group share in a single
-/// database row.
+/// This limit and the next two keep `GroupNotes` small, because it is stored in a single database row.
 const MAX_SOURCE_CHARS: usize = 300;
 const MAX_SOURCES: usize = 10;
 const MAX_DENSE_CANARIES: usize = 100;
 
-/// Returns how often to update the group's shared bookkeeping row. Each update adds at most one canary, a marker record
-/// whose deletion reveals a purge. We need several canaries per retention period, so a short retention shortens the
-/// interval.
+/// Returns how often to call [`update`]: every quarter of the `retention`, but at least one second and at most
+/// `GroupNotes::INTERVAL` apart.
+///
+/// Each call can insert only one canary, a dummy record that we look up later to see how far purges have got. With a
+/// longer interval, the canaries would be too far apart to show that.
 pub(crate) fn update_interval(retention: Option<Duration>) -> Duration {
     let quarter = retention.map_or(Duration::MAX, |retention| retention / 4);
     quarter.clamp(Duration::from_secs(1), GroupNotes::INTERVAL)
 }
 
-/// Updates the bookkeeping row that the group's consumers share. Registers the topics or queue that this consumer
-/// reads, maintains the canaries (marker records whose deletion reveals a purge), and tracks checkpoints that have
-/// stopped advancing. Returns `false` if another consumer wrote the row first.
+/// Updates the bookkeeping row that the group's consumers share. Returns `false` if another consumer wrote the row
+/// first.
+///
+/// The row lists:
+///
+/// - the topics or queues that the consumers read;
+/// - the canaries, dummy records that we look up later to see how far purges have got;
+/// - the checkpoints that have stopped advancing, and for how long.
 ///
 /// `active_for` is how long this consumer has continuously had partitions without being paused.
 pub(crate) async fn update(
@@ -50,9 +56,10 @@ pub(crate) async fn update(
     if shard.log.is_some() {
         prune_deleted_canaries(shard, &mut notes, now).await?;
         let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
-        // Space the canaries (marker records that show how far purges have got) at most a quarter of the retention
-        // apart, until there are `MAX_DENSE_CANARIES`. To reprocess lost messages after a purge, we may need a
-        // surviving canary that is half a retention older than they are. Sparse canaries would prevent that repair.
+        // A canary is a dummy record. While it exists, we know that no newer record has been purged. We rerun a lost
+        // message only with that proof, and may need it from a canary half a retention older than the message. Purges
+        // delete canaries after a full retention, so widely spaced ones could leave none that is old enough. Keep them
+        // at most a quarter of the retention apart, unless we already have `MAX_DENSE_CANARIES`.
         let is_dense = notes.canaries.len() < MAX_DENSE_CANARIES;
         let max_spacing = shard
             .retention
@@ -61,8 +68,8 @@ pub(crate) async fn update(
         let spacing = (notes.canaries.first().map_or(Duration::ZERO, age) / 4).min(max_spacing);
         let spacing = spacing.max(update_interval(shard.retention));
         if notes.canaries.last().is_none_or(|newest| age(newest) >= spacing) {
-            // Check that we can write the row that lists the marker records before inserting another one. If we lack
-            // that permission, every start would otherwise leave an untracked record behind.
+            // We are about to insert a dummy record (a canary) and save its id in `notes`. First check that we are
+            // allowed to write `notes`. Otherwise, every restart would insert a record and then fail to save its id.
             if !table.write_notes(&notes).await? {
                 return Ok(false);
             }
@@ -71,9 +78,10 @@ pub(crate) async fn update(
             notes.canaries.push(canary);
         }
         unmark_reprocessed(shard, table).await?;
-        // Purges stop waiting for a checkpoint that has been stalled too long, and only time with an active consumer
-        // counts. An inactive process must not count at all. It would reset the shared timestamp, and so discard time
-        // that the active ones should add.
+        // Track how long each checkpoint has been stuck. A stuck checkpoint delays purges, but only up to a time limit.
+        //
+        // Skip this if we are inactive. Each call adds the time since any consumer's previous call, capped at
+        // `active_for`. Our call would add zero, and the next active consumer would count only from our call on.
         if !active_for.is_zero() {
             table.count_stalls(&mut notes, active_for);
         }
@@ -115,8 +123,10 @@ async fn find_missing(shard: &ShardContext, ids: impl Iterator<Item = MessageId>
     shard.store.find_missing(&deliveries).await
 }
 
-/// Drops the canaries that no longer prove anything from `notes`. A canary is a marker record whose survival shows that
-/// no newer record was purged. Once one is deleted, that no longer holds for any older canary, so we drop those too.
+/// Removes from `notes` the newest canary that is gone from the store, and all older canaries.
+///
+/// A canary is a dummy record, and we take its survival as proof that no newer record was purged. If Tuesday's canary
+/// is gone, Monday's can no longer prove that, even if it still exists.
 async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
     let missing = find_missing(shard, notes.canaries.iter().map(Canary::id)).await?;
     let is_deleted = |canary: &Canary| missing.contains(&Delivery::new(canary.id()));
@@ -127,13 +137,10 @@ async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, no
     Ok(())
 }
 
-/// Returns whether a message that was delivered after `since` and has no record was certainly lost rather than purged.
+/// Returns whether we can rule out a purge as the reason why a message delivered after `since` has no record.
 ///
-/// The proof is a canary, a marker record that purges delete like any other, that predates `since` and still exists.
-///
-/// The message may also have been acked as a duplicate of an earlier one, whose record is older. If a purge has run
-/// after `since`, the canary must therefore predate `since` by a margin: half the retention, or the time elapsed since
-/// `since` if that is shorter.
+/// We regularly insert canaries, dummy records that purges delete like any other. Purges delete the oldest records
+/// first. If a canary from before `since` still exists, the message's record cannot have been purged.
 pub(crate) async fn rules_out_purge(
     shard: &ShardContext,
     notes: GroupNotes,
@@ -144,6 +151,9 @@ pub(crate) async fn rules_out_purge(
     let Some(margin) = kept_since(shard, &notes, now).and_then(|kept| since.duration_since(kept).ok()) else {
         return Ok(false);
     };
+    // The message may have been a duplicate. In that case it never got its own record, and the original's record may be
+    // much older than `since`. If a purge has run after `since`, it may have deleted that older record. We then require
+    // the records to be intact for some time before `since` too: half the retention, or `elapsed` if that is shorter.
     let elapsed = now.duration_since(since).unwrap_or_default();
     let needed = shard.retention.map_or(elapsed, |retention| elapsed.min(retention / 2));
     Ok(notes.canary_died_at.is_none_or(|died| died <= since) || margin >= needed)
@@ -160,12 +170,15 @@ pub(crate) async fn without_deleted_canaries(
     Ok(notes)
 }
 
-/// Returns a time since which no record has been purged or has expired. The proof is the oldest canary in `notes`, a
-/// marker record that ages like any other and still exists. Returns `None` if there is no canary.
+/// Returns a time such that no record written after it has been purged or has expired.
+///
+/// The result is based on the oldest canary in `notes`. A canary is a dummy record, and purges delete the oldest
+/// records first, so all records newer than a surviving canary are intact. Returns `None` if there is no canary.
 pub(crate) fn kept_since(shard: &ShardContext, notes: &GroupNotes, now: SystemTime) -> Option<SystemTime> {
     let oldest = notes.canaries.first()?.at;
-    // Do not rely on the oldest marker record alone. If the store's time to live was shortened, that record outlives
-    // newer ones, so also apply the current expiry.
+    // Records can also expire, and not always oldest first. If the time to live was shortened, new records expire
+    // before old ones that were written with the longer setting. Assume that anything older than the current time to
+    // live may be gone.
     let expired_until = shard.expiry.and_then(|expiry| now.checked_sub(expiry));
     Some(expired_until.map_or(oldest, |expired| oldest.max(expired)))
 }

@@ -33,10 +33,13 @@ const PURGE_WAIT: Duration = Duration::from_secs(1);
 /// consumers are updating it too.
 const MAX_ATTEMPTS: usize = 20;
 
-/// Reads and updates the seal, a marker record whose timestamp we advance before a checkpoint marks more messages as
-/// finished. A seal that is older than a checkpoint expects reveals that the records were restored from a backup.
+/// Detects that the message records were restored from a backup while the checkpoints were not.
 ///
-/// Caches the last known timestamp, so that one update of the record serves all partitions.
+/// The *seal* is a dummy record stored among the message records. Before a checkpoint marks more messages as finished,
+/// we advance the seal's timestamp and copy it into the checkpoint. A restore of the records rolls the seal back, so
+/// the seal is then older than the checkpoint's copy.
+///
+/// Caches the last known timestamp, so that one update of the seal serves all partitions.
 #[derive(Default)]
 pub(crate) struct Seal {
     state: Mutex<SealState>,
@@ -49,15 +52,16 @@ enum SealState {
     Unknown,
     /// The marker record had this timestamp when we last read it.
     Seen(SystemTime),
-    /// We set the marker record to this timestamp. The write came after every commit that we knew of when the ticket
-    /// was taken.
+    /// We wrote this timestamp to the marker record. A caller whose ticket is no higher than this one took its ticket
+    /// before the write started, so it can reuse the timestamp instead of writing again.
     Written(SystemTime, CommitTicket),
 }
 
-/// Lets several checkpoint writes share one update of the seal, the marker record that reveals restores.
+/// Marks a point in time, so that a caller can later ask for a seal update that started after that point.
 ///
-/// The seal must be updated after the commits that a checkpoint relies on, so a caller takes a ticket once it knows of
-/// those commits. Any update that starts after the ticket was taken is late enough for that caller.
+/// The seal is a dummy record that we update after messages commit. If a restored backup has the update, we know that
+/// it has those commits too. A caller takes a ticket once its messages have committed. Any update that starts later
+/// will do for that caller, so several callers can share one update.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CommitTicket(u64);
 
@@ -66,12 +70,14 @@ impl Seal {
         CommitTicket(self.updates_started.load(Ordering::SeqCst))
     }
 
-    /// Ensures that the seal, the marker record that reveals restores, was updated after `commit_ticket` was taken. A
-    /// backup that contains this update then also contains all commits from before the ticket. Returns the seal's
-    /// timestamp. Cancel safe.
+    /// Advances the timestamp of the seal, the dummy record by which we detect restores, and returns that timestamp. If
+    /// an earlier call has already done so since `commit_ticket` was taken, returns that call's timestamp instead.
+    /// Cancel safe.
     ///
-    /// A new timestamp is at least `now` (to the millisecond), and later than `required`, the newest seal time in the
-    /// stored checkpoints.
+    /// - `commit_ticket`: take it after the messages have committed. Any backup that has the returned timestamp then
+    ///   has those commits too.
+    /// - `now`: a new timestamp is at least this time, to the millisecond.
+    /// - `required`: the newest seal timestamp that any checkpoint stores. A new timestamp is later than this.
     pub(crate) async fn advance(
         &self,
         commit_ticket: CommitTicket,
@@ -84,9 +90,10 @@ impl Seal {
             match *state {
                 SealState::Written(time, ticket) if commit_ticket <= ticket => return Ok(time),
                 SealState::Written(seen, _) | SealState::Seen(seen) => {
-                    // Do not overwrite the only evidence of a restore, which is a marker record older than the
-                    // checkpoints require. By expecting at least the required time, we make the compare-and-swap fail
-                    // in that case, and handle the restore below.
+                    // The checkpoints say that this record's timestamp has already reached `required`. If it is older
+                    // now, the records were restored from a backup, and overwriting it would hide that. We therefore
+                    // never expect less than `required`. After a restore, the compare-and-swap then fails, and
+                    // `verified_table` below handles the restore.
                     let expected = required.map_or(seen, |required| required.max(seen));
                     let new =
                         from_ticks(to_ticks(now.max(expected + PRECISION), PRECISION), PRECISION).unwrap_or(expected);
@@ -106,9 +113,10 @@ impl Seal {
         Err(contention_error().into())
     }
 
-    /// Reads the checkpoint table, after emptying any checkpoint that has survived a restore of the records. Such a
-    /// checkpoint would skip messages whose effects are lost. We recognize it by the seal, a marker record whose
-    /// timestamp is then older than the checkpoint expects. Cancel safe.
+    /// Reads the checkpoint table, and first checks whether the message records were restored from an older backup.
+    ///
+    /// After such a restore, a checkpoint may list messages as finished whose effects are lost, and we would wrongly
+    /// skip them. This method clears the finished positions of those checkpoints. Cancel safe.
     pub(crate) async fn verified_table<'s>(&self, shard: &'s ShardContext) -> Result<CheckpointTable<'s>, Failure> {
         self.state.lock().await.verified_table(shard).await
     }
@@ -118,9 +126,10 @@ impl SealState {
     async fn verified_table<'s>(&mut self, shard: &'s ShardContext) -> Result<CheckpointTable<'s>, Failure> {
         let mut has_reported = false;
         for _ in 0..MAX_ATTEMPTS {
-            // Read the seal (the marker record that reveals restores) before the checkpoints. A consumer that detects a
-            // restore empties the checkpoints and then advances the seal. In the opposite order, we could see the
-            // invalid checkpoints together with the new seal, and trust them.
+            // A restore of the records shows as a checkpoint that is newer than the seal, a timestamped dummy record.
+            // Read the seal first. If we read the checkpoints first, another consumer could notice the restore, reset
+            // the checkpoints and advance the seal between our reads. We would compare the invalid checkpoints with the
+            // new seal, and see nothing wrong.
             let time = read_seal_time(shard).await?;
             let mut table = shard.table().await?;
             let mut newer = table.checkpoints()?;
@@ -130,8 +139,9 @@ impl SealState {
                 return Ok(table);
             };
             let is_restored = time.is_some() || has_older_record(shard, newest).await?;
-            // A checkpoint that is newer than the marker record suggests a restore. But another consumer may just have
-            // written both between our two reads, so start over if the marker has changed.
+            // What looks like a restore may be a race. After we read the seal record, another consumer may have
+            // advanced it and written a checkpoint with the new time. Read the seal again, and start over if it has
+            // changed.
             if read_seal_time(shard).await? != time {
                 continue;
             }
@@ -155,8 +165,11 @@ fn seal_key(shard: &ShardContext) -> Key {
     Key::new(shard.store.group().clone(), CheckpointTable::seal_id())
 }
 
-/// Returns the minimum timestamp that the seal, the marker record that reveals restores, must have for this checkpoint
-/// to be valid. Returns `None` if the checkpoint relies on no commits, because a restore cannot invalidate it then.
+/// Returns the checkpoint's copy of the seal timestamp. The seal is a dummy record stored among the message records. If
+/// the seal is older than this copy, the records were restored from a backup.
+///
+/// Returns `None` if the checkpoint does not claim that any message was processed, because a restore cannot make such a
+/// checkpoint wrong.
 fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
     let evidence = &checkpoint.evidence;
     let covers_nothing = checkpoint.finished.is_empty()
@@ -166,9 +179,8 @@ fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
     checkpoint.sealed_at.filter(|_| !covers_nothing)
 }
 
-/// Returns the minimum timestamp that the seal must have for all of `checkpoints` to be valid. The seal is a marker
-/// record stored with the message records, so an older one means that the records were restored without the
-/// checkpoints.
+/// Returns the newest seal timestamp that `checkpoints` have stored. The seal is a dummy record whose timestamp we only
+/// ever advance. If it is older than the result, the records were restored from a backup and the checkpoints were not.
 pub(crate) fn required_seal_time(checkpoints: &[Checkpoint]) -> Option<SystemTime> {
     checkpoints.iter().filter_map(sealed_at).max()
 }
@@ -192,13 +204,15 @@ async fn read_seal_time(shard: &ShardContext) -> Result<Option<SystemTime>> {
     Err(contention_error())
 }
 
-/// Returns whether a restore, rather than a purge, removed the seal (the marker record that we last updated at
-/// `sealed_at`). A purge deletes older records first. If one still exists, the records must come from a backup that
-/// predates the first checkpoint.
+/// Returns whether the store has a record that is clearly older than `sealed_at`.
+///
+/// We call this when the seal, a dummy record last updated at `sealed_at`, has disappeared. Either a purge deleted it,
+/// or someone restored a backup from before the seal existed. A purge would have deleted the older records too, so
+/// finding one means that there was a restore.
 async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result<bool> {
     let age = shard.table().await?.now().duration_since(sealed_at).unwrap_or_default();
-    // The missing marker record may simply have expired. Surviving older records prove no restore then, because they
-    // may have been written with a longer time to live.
+    // If the missing record has outlived the store's time to live, assume that it expired. Older records can still
+    // exist in that case, if they were written when the time to live was longer.
     if shard.expiry.is_some_and(|expiry| age >= expiry) {
         return Ok(false);
     }
@@ -212,8 +226,9 @@ async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result
     if !older_record_exists().await? {
         return Ok(false);
     }
-    // If the missing marker record was old enough to be purged, a running purge may have deleted it just before the
-    // older records. Wait and check again before we conclude that there was a restore.
+    // The seal record is gone while older records remain, which suggests a restore. But if the seal was past the
+    // retention, a purge may be running right now and not have reached those records yet. Give it time to finish, and
+    // check again.
     if !is_within_retention {
         sleep(PURGE_WAIT).await;
         return older_record_exists().await;
@@ -221,8 +236,9 @@ async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result
     Ok(true)
 }
 
-/// Warns and recreates the seal, the marker record by which we detect restores, when it is gone and nothing proves a
-/// restore. A purge or an expiry may have deleted it, so we keep the checkpoints.
+/// Recreates the seal, the dummy record by which we detect restores, after it has disappeared for an unknown reason.
+///
+/// It may just have been purged or have expired, so we keep the checkpoints. A restore is possible too, so we warn.
 async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
     let key = seal_key(shard);
     tracing::warn!(
@@ -232,16 +248,19 @@ async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
          reset` for this group, and rewind it to the oldest message that was unprocessed at the time of the backup"
     );
     shard.store.insert_marker(key.id()).await?;
-    // If the store's clock has gone back, the recreated marker record is older than the checkpoints expect. Move its
-    // timestamp forward, or we would mistake that for a restore.
+    // The new record gets the store's current time. If that clock has gone back, the record is older than the latest
+    // checkpoint (`newest`), and our next check would conclude that it came from a backup. Move its timestamp forward.
     if let Some(time) = read_seal_time(shard).await?.filter(|time| *time < newest) {
         shard.store.redate_record(&key, time, newest).await?;
     }
     Ok(())
 }
 
-/// Logs that the records were restored without the checkpoints, or fails under `StopAtLoss`. Call this before emptying
-/// the checkpoints, so that a crash in between cannot hide the restore.
+/// Reports that the records were restored from a backup while the checkpoints were not. Logs an error, or returns one
+/// in `StopAtLoss` mode.
+///
+/// Call this before resetting the checkpoints. The reset removes the evidence, so if we reset first and then crashed,
+/// nobody would ever report the restore.
 fn report_restore(shard: &ShardContext, newest: SystemTime) -> Result<(), Failure> {
     let (group, newest) = (shard.store.group(), humantime::format_rfc3339_seconds(newest));
     if shard.mode == Checkpointing::StopAtLoss {

@@ -1,9 +1,11 @@
 //! The [`ReplayGate`] sits between the broker and the workers. It holds a delivery back if the message may have been
 //! processed before, or if messages that the database has lost must be reprocessed first.
 //!
-//! The delivery then waits for the checkpointer, the task that maintains the checkpoints, to poll the broker and the
-//! database. That poll must happen **after** the delivery arrived, because an earlier one could miss a database restore
-//! or a recreated topic. Later deliveries from the same partition wait too, but other partitions carry on.
+//! A held delivery waits for the checkpointer, the task that maintains the checkpoints, to decide whether to skip it.
+//! The checkpointer must read the broker's and the database's state **after** the delivery arrived. Older state could
+//! predate a database restore or a recreated topic, and make us skip a message that has to run.
+//!
+//! Later deliveries from the same partition wait too, but other partitions carry on.
 
 mod partition_gates;
 mod replay;
@@ -32,8 +34,8 @@ use crate::engine::source::gate::{Gate, GateEvent};
 const MAX_REPLAY_FETCH: usize = 5_000;
 
 pub(crate) struct ReplayGate {
-    /// One entry per shard (database). `None` if the shard keeps no checkpoints, so its deliveries go straight to the
-    /// workers.
+    /// One entry per shard (database). `None` if no task maintains checkpoints for the shard, so its deliveries go
+    /// straight to the workers.
     shards: Vec<Option<ShardGate>>,
     events: mpsc::UnboundedReceiver<(usize, CheckpointerEvent)>,
     /// The number and size of all deliveries that we are holding back from the workers, across shards and partitions.
@@ -71,8 +73,11 @@ impl ReplayGate {
         self.shards.push(None);
     }
 
-    /// Adds a shard (database) that keeps checkpoints. Returns two handles for its checkpointer task: the shared state
-    /// that says which deliveries may go straight to the workers, and the channel on which we ask about all others.
+    /// Adds a shard (database) that has a checkpointer, the task that maintains its checkpoints. Returns two handles
+    /// for that task:
+    ///
+    /// - the shared state that says which deliveries may go straight to the workers;
+    /// - the channel on which we ask whether to skip each of the other deliveries.
     pub(super) fn add_shard(
         &mut self,
         log: Option<Arc<dyn Log>>,
@@ -159,9 +164,10 @@ impl ReplayGate {
         };
         self.held -= deliveries.iter().map(|(_, job)| Load::of(job)).sum();
         for (index, (position, job)) in deliveries.drain(..submitted).enumerate() {
-            // Record the position even if we skip the delivery, because we still ack it. After a database failover, the
-            // checkpointer would otherwise mistake that ack for work done on the new primary. It would then mark a
-            // message as finished whose commit the failover has lost.
+            // Record skipped positions too, because we also ack them. Suppose that we skip offset 100, and a database
+            // failover then loses the commit of that message. Without this entry, the checkpointer would assume that
+            // offset 100 was processed after the failover. It would trust our ack and mark the lost message as
+            // finished.
             shard.partitions.lock().record_admitted(&partition, position.position);
             if decisions.skipped.get(skipped.len()) == Some(&index) {
                 skipped.push(job);
@@ -195,10 +201,11 @@ impl Gate for ReplayGate {
             .any(|shard| shard.partitions.lock().is_on())
     }
 
-    /// Returns how much of the prefetch limit is used by the deliveries that we are holding back from the workers.
+    /// Returns how much the deliveries that we are holding back from the workers count against the prefetch limit.
     ///
-    /// While another partition can make progress, only their bytes count, so that one blocked partition does not starve
-    /// the others. From `MAX_REPLAY_FETCH` waiting messages on, their number counts too.
+    /// The limit caps both messages and bytes. One blocked partition could use up the message limit and stop us from
+    /// fetching for the others. While any partition can still make progress, we therefore report only the held bytes.
+    /// That exemption ends once we hold `MAX_REPLAY_FETCH` messages.
     fn load(&self) -> Load {
         let has_open_partition = |shard: &ShardGate| shard.partitions.lock().has_open(|name| !self.is_waiting(name));
         if (1..MAX_REPLAY_FETCH).contains(&self.held.messages) && self.shards.iter().flatten().any(has_open_partition) {
@@ -211,9 +218,10 @@ impl Gate for ReplayGate {
     }
 
     /// Returns how many messages the next fetch may request regardless of the prefetch limit, because we expect to skip
-    /// them as already finished. The previous batch may still be waiting for its check, so that fetching and checking
-    /// overlap.
+    /// them as already finished.
     fn replay_capacity(&self) -> usize {
+        // Allow one full batch to be waiting, so that we can fetch the next batch while deciding what to skip in that
+        // one.
         if self.held.messages > MAX_REPLAY_FETCH {
             return 0;
         }

@@ -34,13 +34,14 @@ pub(crate) type ReplayCheckBatch = (Arc<str>, Vec<ReplayCheck>);
 
 /// An event that a shard's checkpointer task sends to the consumer loop, together with the shard's index.
 pub(crate) enum CheckpointerEvent {
-    /// The consumer may start fetching, because the checkpointer task has read the subscription's position from the
-    /// broker once, or tried to. If we fetched before that read, our own deliveries would look as if another process
-    /// had received them.
+    /// The consumer may start fetching. It waits for this event at startup, until the checkpointer task has asked the
+    /// broker once how far it has delivered (even if that request fails). The task attributes all deliveries up to that
+    /// point to other processes, so none of them should be ours.
     Ready,
     Decisions(Arc<str>, ReplayDecisions),
-    /// Acked messages that the workers must reprocess, because a restore or failover has lost their commits. Each
-    /// sender fires if its message is acked again, and is dropped otherwise.
+    /// Messages that the workers must process again, because a database restore or failover has lost their commits.
+    /// Each comes with a oneshot channel that fires when the rerun ends in an ack. On any other outcome, the sender is
+    /// dropped.
     LostMessages(Vec<(Fetched<u64>, oneshot::Sender<()>)>),
     Fatal(Error),
 }
@@ -73,11 +74,13 @@ struct PartitionGate {
 enum GateState {
     #[default]
     Closed,
-    /// As with `Closed`, every delivery waits until the checkpointer task has decided whether to skip it. But here that
-    /// task can answer at once, so the partition does not count as blocked when we apply the prefetch limit.
+    /// Every delivery waits until the checkpointer task has decided whether to skip it. Unlike in `Closed`, the task
+    /// can answer promptly, so it is still worth fetching messages for this partition.
     ChecksRequired,
-    /// Deliveries that are new according to the checkpoint `row` go straight to the workers. The messages in `except`
-    /// must be checked first. They look new, but may have been finished [before the log was truncated](super::stale).
+    /// A delivery goes straight to the workers if the checkpoint `row` shows it as new, unless it is in `except`.
+    ///
+    /// `except` lists messages that were finished [before the broker's log was truncated](super::stale). `row` no
+    /// longer knows about them, so they only look new.
     Open { row: Box<Checkpoint>, except: Vec<Anchor> },
 }
 
@@ -123,8 +126,8 @@ impl PartitionGates {
     /// must keep it waiting until the checkpointer task has decided whether to skip it.
     pub(super) fn try_admit(&mut self, LogPosition { partition, position }: &LogPosition, message: &Message) -> bool {
         let Some(log) = self.log.as_deref() else { return true };
-        // The checkpoint has accounted for the acks below `next`. A delivery from there is not new: the subscription
-        // was rewound, and the checkpoint does not reflect that yet.
+        // Everything below the checkpoint's `next` position has already been acked. If the broker delivers such a
+        // position, the subscription was rewound, so the message must not pass as new.
         let is_new = |row: &Checkpoint| {
             (row.next <= *position && is_purge_protected(row, *position))
                 && ReplayStatus::of(row, log, *position, &message.subject) == ReplayStatus::New

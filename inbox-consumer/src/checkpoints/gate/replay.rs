@@ -22,9 +22,9 @@ use crate::engine::options::Checkpointing;
 #[derive(Default)]
 pub(crate) struct ReplayTracker {
     doubt: DoubtState,
-    /// Whether we have already made the shards reconcile their checkpoints for the current batch of deliveries. We do
-    /// that once if a message seems to have moved to another shard although the consumer has no `shard_version` to
-    /// announce the move.
+    /// Whether the current batch of deliveries has already triggered a merge of all shards' checkpoints. We trigger one
+    /// when a message that used to belong to another shard arrives here unannounced. The batch is then retried, and
+    /// this flag keeps the retry from triggering another merge.
     has_assumed_move: bool,
 }
 
@@ -32,12 +32,14 @@ pub(crate) struct ReplayTracker {
 enum DoubtState {
     #[default]
     None,
-    /// We have warned that the broker is replaying messages whose effects may be repeated. Holds the checkpoint's last
-    /// seen `next` position. If `next` drops below that, the subscription was rewound again and we warn again.
+    /// We have warned that the broker is replaying messages that may run a second time. Holds the position that the
+    /// replay had reached at our last check. If the position goes back, a new replay has begun, and we warn again.
     Reported(u64),
-    /// We have warned that effects may be repeated, but keep checking the replayed deliveries, because a later one may
-    /// have moved here from another shard. Holds the first position in the last batch that had no record but may have
-    /// been processed before.
+    /// We have warned that the broker is replaying messages that may run a second time. We still inspect each batch,
+    /// because a later message may have moved here from another shard. Such a message must wait until the shards have
+    /// merged their checkpoints.
+    ///
+    /// Holds the first position in the latest batch that may run a second time. Later positions cause no new warning.
     WatchingForMove(u64),
 }
 
@@ -49,8 +51,9 @@ pub(crate) struct HeldDeliveries<'w, 's> {
     pub(crate) shards: &'w Shards,
     pub(crate) poll: &'w ShardPoll<'s>,
     pub(crate) partition: &'w Arc<str>,
-    /// The partition's checkpoint. If it lists any of the deliveries as safe to skip, the caller has already verified
-    /// that the broker's log has not been truncated or replaced under it.
+    /// The partition's checkpoint. If it lists any of the deliveries as finished, the caller must first have checked
+    /// that the broker's log was not truncated or replaced. Otherwise, we could skip a new message at a reused
+    /// position.
     pub(crate) checkpoint: &'w Checkpoint,
     pub(crate) checks: &'w [ReplayCheck],
     pub(crate) has_warned_of_skips: &'w AtomicBool,
@@ -67,11 +70,11 @@ struct ReplayedDelivery<'r> {
 }
 
 impl ReplayTracker {
-    /// Returns a copy of `checkpoint` that does not trigger the same warning twice.
+    /// Adjusts an in-memory `checkpoint` so that we warn only once per replay.
     ///
-    /// Once we have warned that a replay may repeat effects, the copy treats the remaining messages that may have been
-    /// processed as new, so they go straight to the workers. That lasts until the replay is past those messages, or the
-    /// subscription is rewound again.
+    /// We normally hold back a delivery that may have been processed before, and warn if it could run a second time.
+    /// After that warning, the returned checkpoint shows the remaining such messages as new, so they go straight to the
+    /// workers. We stop adjusting once the replay is past those messages, or the subscription is rewound again.
     pub(crate) fn without_reported_doubt(&mut self, checkpoint: Checkpoint) -> Checkpoint {
         let DoubtState::Reported(next) = self.doubt else {
             return checkpoint;
@@ -87,7 +90,10 @@ impl ReplayTracker {
     }
 
     /// Decides which of the waiting deliveries to skip as already finished, and reports those that may run a second
-    /// time. Returns `None` if other shards must update their checkpoints first. The batch then waits for a later poll.
+    /// time.
+    ///
+    /// The decision can depend on other shards' checkpoints. Returns `None` if those are not up to date yet, in which
+    /// case the caller tries again later.
     pub(crate) async fn decide(&mut self, held: HeldDeliveries<'_, '_>) -> Result<Option<ReplayDecisions>, Failure> {
         let HeldDeliveries {
             shard, log, partition, ..
@@ -116,9 +122,9 @@ impl ReplayTracker {
         if !self.may_run(&held, &confirmation, &missing)? {
             return Ok(None);
         }
-        // Skip every delivery that our checkpoint lists as finished, including those that other shards could not
-        // confirm but that have a record. Leaving those to a worker is unsafe: a purge could delete the record first,
-        // and the handler would run again.
+        // Skip every delivery that our checkpoint lists as finished. For some of them, we have just found a record, so
+        // a worker would normally detect the duplicate too. But a purge could delete that record before the worker gets
+        // to it, and the handler would then run again.
         replayed.retain(|delivery| delivery.is_covered);
         if let Some(first) = replayed.first() {
             held.warn_of_skips(first.check.position());
@@ -133,12 +139,11 @@ impl ReplayTracker {
         }))
     }
 
-    /// Returns whether the `missing` deliveries may run now, and reports that effects may be repeated. They have no
-    /// record, but may have been processed before.
+    /// Returns whether the `missing` deliveries may run now. These deliveries have no record but may have been
+    /// processed before, so we report that their effects may be repeated.
     ///
-    /// Returns `false` if one of them has moved here from another shard, and the shards have not reconciled their
-    /// checkpoints yet. An old backup of this shard may list that message as finished. If we ran it now and that backup
-    /// were restored, we would skip the message although its effects are lost.
+    /// Returns `false` if one of the messages has moved here from another shard. All shards must then merge their
+    /// checkpoints first.
     fn may_run(
         &mut self,
         held: &HeldDeliveries<'_, '_>,
@@ -153,6 +158,10 @@ impl ReplayTracker {
         let has_moved = missing
             .iter()
             .any(|delivery| foreign.around(delivery.check.position()).is_some());
+        // Each shard's checkpoint also counts the other shards' messages as finished. An old backup of this shard may
+        // therefore list a message as finished that has since moved here unprocessed. If we ran the message now and
+        // that backup were restored, its effects would be lost and we would skip it. Have the shards merge their
+        // checkpoints first, which lets them recognize such a backup as outdated.
         if has_moved && !has_agreed {
             held.shards.assume_move(held.partition, checkpoint.sharding);
             self.has_assumed_move = true;
@@ -171,8 +180,8 @@ impl ReplayTracker {
 }
 
 impl<'w> HeldDeliveries<'w, '_> {
-    /// Returns the indexes of the [stale] deliveries to skip, whose messages the broker has lost since delivering them.
-    /// The current checkpoint no longer lists them as finished, but an earlier one does.
+    /// Returns the indexes of the [stale] deliveries that we can skip as finished. A delivery is stale if its message
+    /// has since disappeared from the broker's log, as in a truncation.
     async fn stale_and_finished(&self) -> Result<Vec<usize>, Failure> {
         let mut indexes = Vec::new();
         for (index, check) in self.checks.iter().enumerate() {

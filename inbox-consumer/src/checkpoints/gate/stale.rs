@@ -1,9 +1,11 @@
-//! Handles *stale* deliveries: the broker delivered a message and then lost it, for example in a log truncation, while
-//! we were still deciding whether to skip it.
+//! Handles *stale* deliveries, whose messages have disappeared from the broker's log since they were delivered.
 //!
-//! After the truncation, the checkpoint no longer lists that position as finished, so the message would run again. We
-//! can still skip it if an older checkpoint lists it as finished and stores it as an anchor. An anchor (position, id
-//! and publish time) identifies the exact message, whatever has happened to the log since.
+//! For example, the broker replays offset 100, which we finished long ago. Before we can skip the delivery, the log is
+//! truncated to offset 90. We cut the checkpoint back as well, because new messages will reuse the offsets from 90 on.
+//! The waiting delivery now looks new, and would run a second time.
+//!
+//! We keep a copy of the checkpoint from before the truncation. A checkpoint stores a few messages, its *anchors*, by
+//! position, id and publish time. If the delivery matches a finished anchor in that copy, we can still skip it.
 
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
@@ -14,11 +16,11 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader};
 use crate::checkpoints::shards::Shards;
 
-/// Returns messages that look new to the `current` checkpoint, but that one of the `stored` checkpoints lists as
-/// finished. A delivery of such a message may be a replay from before the log was truncated, so it must be checked
-/// before it goes to a worker.
+/// Returns the messages that look new to the `current` checkpoint, although a `stored` checkpoint lists them as
+/// finished. This happens when the broker's log is truncated: we cut the checkpoint back, but also store a copy of the
+/// old one. A delivery of such a message may still be on its way, and must not go straight to a worker.
 ///
-/// Only anchors qualify: the few messages that a checkpoint stores by position, id and publish time.
+/// Finds only anchors, the few messages whose ids a checkpoint stores.
 pub(crate) fn anchors_ahead(stored: &[Checkpoint], current: &Checkpoint) -> Vec<Anchor> {
     let mut ahead = Vec::new();
     for row in stored {
@@ -27,8 +29,11 @@ pub(crate) fn anchors_ahead(stored: &[Checkpoint], current: &Checkpoint) -> Vec<
     ahead
 }
 
-/// Returns whether to skip a delivery whose message the broker has lost since delivering it. We do if a stored
-/// checkpoint lists that exact message (position, id and publish time) as finished. Cancel safe.
+/// Returns whether a delivery can be skipped as finished, in the special case that its message has since disappeared
+/// from the broker's log. Cancel safe.
+///
+/// Another message may reuse the position, so a stored checkpoint must list this exact message as finished: the same
+/// position, id and publish time.
 pub(super) async fn is_finished(
     log: &LogReader,
     shards: &Shards,
@@ -40,10 +45,11 @@ pub(super) async fn is_finished(
     if !poll.stored(partition).iter().any(proves_finished) {
         return Ok(false);
     }
-    // If the broker still has the message, leave the decision to the current checkpoint. Finding this one message in a
-    // stored checkpoint is not enough to skip it then, because a checkpoint can mix messages from before and after the
-    // log was replaced.
+    // This function is only for messages that the log has lost. If the message is still there, the normal replay check
+    // decides whether to skip it.
     if log.anchor_at(partition, anchor.position).await? == Some(*anchor) {
+        // The one match above is too little proof here. A consumer that had not yet noticed a replaced log may have
+        // stored this message in a checkpoint whose finished positions refer to the old log.
         return Ok(false);
     }
     if poll.forgotten().await?.contains(&anchor.id()) {

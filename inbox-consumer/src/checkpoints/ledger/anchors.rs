@@ -14,29 +14,30 @@ use super::replay_status::end_of;
 use super::report::{Report, Warning};
 use super::row::Ledger;
 
-/// How many of the newest anchors (sample messages by which we recognize the log) we always keep, however close
-/// together they are. If compaction deletes the last few messages, one of these may survive, so that we can still trust
-/// most of the checkpoint.
+/// How many of a checkpoint's newest anchors we always keep. An anchor is a sample message that we look up later to
+/// check that the log is unchanged, and we trust the checkpoint only up to the newest one that we find. Keeping several
+/// means that we lose little if compaction deletes the very newest.
 const RECENT_ANCHORS: usize = 4;
 
 /// Whether the broker's log is still the one that a checkpoint describes. We find out by looking up the checkpoint's
 /// anchors, a few past messages whose positions and ids it stores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogMatch {
-    /// The log looks unchanged. We recognize a log by its anchors, a few past messages whose positions and ids the
-    /// checkpoint stores. The newest anchor is still there and no older one that we compared has a different message,
-    /// or there are no anchors to compare.
+    /// The log looks unchanged: it still has the newest message that the checkpoint remembers, and we found no
+    /// unexpected message elsewhere. Also used if there was nothing to compare.
     Same,
-    /// The broker has deleted the newest of the sample messages (anchors) by which we recognize the log, as compaction
-    /// or a work queue does. We found no different message in the place of any anchor.
+    /// A recent message that we looked up is gone, but we found no sign that the log was replaced or truncated. The
+    /// broker has probably just deleted the message, as compaction or a work queue does.
     AnchorsDeleted {
-        /// The newest of the checkpoint's sample messages that the log still has.
+        /// The newest message that the checkpoint remembers and the log still has, before the first missing one that we
+        /// noticed.
         confirmed: Option<Anchor>,
         /// Whether the log may still have any message that the group has finished.
         has_older_messages: bool,
     },
-    /// The log is empty, although the subscription has moved past the messages that the checkpoint remembers. Either
-    /// all messages were deleted, or the server started without its data files and the old log may come back.
+    /// The log has none of the messages that the group has finished, and ends before a message that we expected to
+    /// find. Either all messages were deleted, or the broker started without its data files. If those files are put
+    /// back, the old messages reappear.
     Empty,
     /// The log has different messages where the checkpoint expects its sample messages (anchors), or ends before them.
     /// Either the log was recreated or truncated, or the consumer now derives message ids differently.
@@ -50,8 +51,8 @@ pub(crate) enum LogMatch {
 }
 
 impl LogMatch {
-    /// Returns the position from which the log may hold different messages than the checkpoint describes. That is just
-    /// after the newest of the checkpoint's sample messages (anchors) that we found in the log.
+    /// Returns the position below which we know that the log is unchanged. The checkpoint stores a few sample messages,
+    /// and this is the position just after the newest one that we have confirmed in the log.
     pub(crate) fn recognized_until(self, checkpoint: &Checkpoint) -> u64 {
         position_after(self.confirmed_anchor(checkpoint))
     }
@@ -105,16 +106,21 @@ impl Ledger {
         });
     }
 
-    /// Stores `seen` messages as anchors, the samples by which we recognize the log later. The caller must know that
-    /// they come from the log that the checkpoint describes, for example by verifying the existing anchors after
-    /// reading `seen`.
+    /// Stores the `seen` messages in the checkpoint as anchors. We look anchors up later to detect that the broker's
+    /// log was replaced.
+    ///
+    /// The caller must be sure that the log was not already replaced when it read `seen`. One way is to read `seen`
+    /// first, and then verify the existing anchors.
     pub(crate) fn on_anchors_seen(&mut self, seen: &[Anchor]) {
         self.event("anchored", |this| this.add_anchors(seen));
     }
 
-    /// Handles a log that has no message just below the broker's committed offset (`floor`). The log may have been
-    /// truncated and may reuse those positions, so their acks no longer prove that the messages there are finished. A
-    /// background scan must look up the records instead.
+    /// Handles the case that the last acked message, just below the broker's committed offset (`floor`), is missing
+    /// from the log.
+    ///
+    /// The log may have been truncated, and new messages may then reuse positions that are already acked. We therefore
+    /// do not mark the newly acked positions as finished. We leave them to a background scan, which checks that each
+    /// message has a record.
     pub(crate) fn on_floor_not_found(&mut self, observation: &PartitionObservation<'_>) {
         self.event("floor not found", |this| {
             let (row, floor) = (&mut this.row, observation.progress.floor);
@@ -123,8 +129,8 @@ impl Ledger {
         });
     }
 
-    /// Stops counting positions as finished above `confirmed`, the newest of the checkpoint's sample messages that the
-    /// log still has. Later positions may hold different messages now.
+    /// Cuts the checkpoint back so that no position after the message `confirmed` counts as finished. The caller has
+    /// verified the log only up to that message, so later positions may hold different messages now.
     pub(crate) fn truncate_to_anchor(&mut self, confirmed: Option<Anchor>) {
         self.event("narrowed", |this| drop(this.uncover_after(confirmed)));
     }
@@ -151,9 +157,9 @@ impl Ledger {
             .max(self.row.accountable_from);
         let uncovered = self.uncover_after(confirmed);
         let first = uncovered.iter().next().map(|first| first.start);
-        // Have the background scan recheck the positions that we no longer count as finished. If the log has no older
-        // messages, as in a work queue that deletes each message on ack, there is nothing to scan below the committed
-        // offset.
+        // We no longer count the `uncovered` positions as finished. Queue them for the background scan, which reads
+        // each message and marks it as finished again if it has a record. If the broker has deleted all finished
+        // messages, as a work queue does, there is nothing to read there, so start at the committed offset (`floor`).
         let start = if has_older_messages {
             first.unwrap_or(u64::MAX).min(self.row.next)
         } else {
@@ -168,11 +174,12 @@ impl Ledger {
         }
     }
 
-    /// Restarts the checkpoint at the broker's committed offset after the log was replaced or truncated. Positions stay
-    /// finished only up to `confirmed`, the newest sample message that the log still has.
+    /// Restarts the checkpoint at the broker's committed offset, after the log was replaced or truncated. The log is
+    /// unchanged up to the message `confirmed`, so the checkpoint keeps its finished positions up to there.
     ///
-    /// We do not know who acked the later positions in the new log. A background scan looks up their records, but they
-    /// are never reprocessed.
+    /// Later positions may already be acked, but we cannot tell whether our consumers processed the messages that are
+    /// there now. A background scan marks such a message as finished if it has a record. If it has none, we do not
+    /// rerun it.
     pub(super) fn restart_in_new_log(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -196,13 +203,14 @@ impl Ledger {
         }
         row.add_unsurveyed(row.next.min(cut)..log_end.max(exclusive_from), row.complete_at);
         let mut unexplained = row.next.min(cut).max(observation.progress.since.unwrap_or(0));
-        // Keep the range that the background scan had yet to check for lost records before the log changed. The new log
-        // may still have those messages, and dropping the range would leave their loss unreported.
+        // `unexplained` is where a background scan starts looking for acked messages whose records were lost. If an
+        // earlier scan is unfinished, include its range. The new log may still have those messages, and their loss
+        // would otherwise go unreported.
         if let Some(previous) = &row.evidence.unexplained {
             unexplained = unexplained.min(previous.positions.start);
         }
-        // Restart `next` at the broker's committed offset, not beyond it. Other processes may still commit the messages
-        // from there on. If a restore loses those commits, we notice only if `next` is behind the acks.
+        // After a database restore, we look for lost commits only from `next` on. Other processes may still commit any
+        // message from the broker's committed offset (`floor`) on, so `next` must not start any higher.
         row.next = observation.progress.floor;
         row.reread_from = exclusive_from;
         row.since = observation.progress.since;
@@ -213,9 +221,11 @@ impl Ledger {
         self.limit_doubt_to(log_end.max(observation.held_until));
     }
 
-    /// Cuts the checkpoint back to `confirmed`, the newest of its sample messages (anchors) that we still trust.
-    /// Returns the later positions that were finished. They now count as possibly processed rather than new, because
-    /// the log may still have the same messages there.
+    /// Cuts the checkpoint back so that no position after the message `confirmed` counts as finished. Returns the
+    /// positions that were removed.
+    ///
+    /// We do not know whether the log still has the same messages at those positions. We therefore mark them as
+    /// "possibly processed", rather than treating them as new.
     pub(super) fn uncover_after(&mut self, confirmed: Option<Anchor>) -> Ranges {
         let (row, cut) = (&mut self.row, position_after(confirmed));
         let mut uncovered = row.finished.clone();
