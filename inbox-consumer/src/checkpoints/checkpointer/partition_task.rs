@@ -26,18 +26,21 @@ use crate::checkpoints::servers::{Failure, LogReader};
 /// to the checkpoint.
 const SURVEY_TIME_SLICE: Duration = Duration::from_millis(500);
 
-/// How long more urgent work may postpone the survey, the background scan that adds older processed messages to the
-/// checkpoint. Purges wait for that scan only for a limited time, so if it starved, they would delete records that it
-/// has not checked yet.
+/// How long other work may postpone the survey, a background scan that looks up the records of older messages.
+///
+/// Purges keep those records for the survey, but only for a limited time. If the survey starved, a purge would
+/// eventually delete records that the survey has not looked up yet.
 const MAX_SURVEY_WAIT: Duration = Duration::from_secs(5);
 
 /// The delay before retrying a failed survey (the background scan of older messages). The delay is long because each
 /// failing request can itself take a long time.
 const SURVEY_BACKOFF: Duration = Duration::from_secs(30);
 
-/// How many times in a row we attempt a checkpoint write that loses its compare-and-swap. After that, we wait for the
-/// next periodic poll. The first retries are immediate because this may be the write that makes purges keep the records
-/// of new deliveries.
+/// How many times in a row we attempt a checkpoint write that loses its compare-and-swap, before we wait for the next
+/// periodic poll.
+///
+/// Retrying at once matters because the write may be the one that tells purges to keep the records of new deliveries.
+/// Those deliveries cannot be processed until it succeeds.
 const MAX_IMMEDIATE_ATTEMPTS: u32 = 4;
 
 /// After this many consecutive compare-and-swap failures, we report an outage. Ordinary contention with other consumers
@@ -90,8 +93,8 @@ struct PartitionTask<'c, 's> {
     min_poll_seq: PollSeq,
     /// The number of consecutive updates whose write lost the compare-and-swap.
     write_conflicts: u32,
-    /// Whether the partition has archived copies of its checkpoint. If so, its log was replaced or its message ids
-    /// changed at some point, and the old log or ids may come back.
+    /// Whether the partition has archived copies of its checkpoint. We archive a copy when the broker's log is
+    /// replaced, or when a deployment changes how message ids are derived.
     has_archives: bool,
     survey_due: Instant,
     /// When the survey (the background scan of older messages) last had a full turn, or had nothing to do. Used to
@@ -223,11 +226,11 @@ impl<'s> PartitionTask<'_, 's> {
         Ok(NextUpdate::OnNextPoll)
     }
 
-    /// Decides which of the waiting deliveries (`checks`) to skip as replays, and lets later new messages go straight
-    /// to the workers.
+    /// Decides which of the waiting deliveries (`checks`) to skip as replays, and sends the others to the workers. Also
+    /// publishes `checkpoint` to the consumer loop, so that the loop can recognize new messages without asking this
+    /// task.
     ///
-    /// The deliveries wait for a later update if `checkpoint` would not yet keep purges from deleting their records, or
-    /// if other shards must update their checkpoints first.
+    /// May leave the deliveries waiting for a later checkpoint update.
     async fn release_deliveries(
         &mut self,
         poll: &ShardPoll<'s>,
@@ -239,6 +242,8 @@ impl<'s> PartitionTask<'_, 's> {
             self.open_gate(poll, checkpoint);
             return Ok(());
         };
+        // Purges keep a new record only if the stored checkpoint tells them to. If it does not do so yet for every
+        // delivery, wait for a later write. Otherwise a crash followed by a purge could let a message run twice.
         if !checks
             .iter()
             .all(|check| is_purge_protected(&checkpoint, check.position()))
@@ -255,6 +260,7 @@ impl<'s> PartitionTask<'_, 's> {
             checks,
             has_warned_of_skips: &ctx.has_warned_of_skips,
         };
+        // There are no decisions yet if other shards must update their checkpoints first.
         if let Some(decisions) = self.replay.decide(held).await? {
             self.open_gate(poll, checkpoint);
             self.send_decisions(decisions);
@@ -267,9 +273,11 @@ impl<'s> PartitionTask<'_, 's> {
         let kind = poll.progress.get(&self.name).map(PartitionKind::of);
         let needs_anchor = kind.is_some_and(|kind| needs_first_anchor(kind, &checkpoint));
         let mut gates = self.ctx.gate.partitions.lock();
-        // Keep sending every delivery through this task while the checkpoint must still get its first anchor, a message
-        // by which we recognize the log. Do so too if it has no anchor and the log was replaced before. The old log may
-        // have come back, and its replayed messages would look new.
+        // An anchor is a message that the checkpoint remembers in order to recognize the log. Without one, every
+        // delivery must still be checked by this task in two cases:
+        // - We still have to store the first anchor, and may use the next delivery for that.
+        // - The log may have been replaced before (`has_archives`). If the broker went back to the old log, we would
+        //   not notice, and would process its replayed messages as new.
         if needs_anchor || (checkpoint.anchor.is_none() && self.has_archives) {
             gates.require_checks(&self.name);
         } else {
@@ -285,8 +293,10 @@ impl<'s> PartitionTask<'_, 's> {
     }
 
     async fn handle_failure(&mut self, failure: Failure) -> Result<NextUpdate, Failure> {
-        // This partition's log has been replaced before, and the unreachable broker may come back with the old one.
-        // Replayed messages from that log would look new, so hold all deliveries until we have checked the log again.
+        // `has_archives` suggests that the broker has replaced this partition's log before. If the broker is now
+        // unreachable, it may come back with the old log, and replay messages that we have already processed. The
+        // current checkpoint describes the new log, so it would show them as new. Hold all deliveries until we have
+        // checked which log the broker has.
         if self.has_archives && matches!(failure, Failure::Log(_)) {
             self.ctx.gate.partitions.lock().close(&self.name);
         }
@@ -302,19 +312,18 @@ impl<'s> PartitionTask<'_, 's> {
         Ok(NextUpdate::OnNextPoll)
     }
 
-    /// Returns whether the waiting deliveries may be processed although we cannot read the log to see if it was
-    /// replaced. That is safe if all of the partition's checkpoints, including those archived for former logs, show
-    /// their positions as new. It then does not matter which log they come from.
+    /// Returns whether the waiting deliveries may be processed while we cannot read the broker's log.
     ///
-    /// Before returning `true`, marks the positions in the checkpoint as still to be scanned (`unsurveyed`). That makes
-    /// purges keep the new records even if the checkpoint is marked as closed.
+    /// We need the log to confirm that a delivery is a replay. We can do without it if every checkpoint of the
+    /// partition shows all of the deliveries as new.
     async fn try_admit_without_log(&self, checks: &[ReplayCheck]) -> Result<bool> {
         let mut table = self.ctx.shard.table().await?;
         let mut stored = table.checkpoints()?;
         stored.retain(|checkpoint| checkpoint.partition == *self.name);
         let is_new = |checkpoint: &Checkpoint| {
-            // `is_released` means that purges have stopped waiting for this checkpoint to catch up. A message that it
-            // shows as new may then have been processed already, and its record purged.
+            // Purges normally keep the records of messages that a checkpoint has not caught up with. They ignore a
+            // checkpoint that `is_released`, so a message that looks new may have been processed and its record purged.
+            // Archived copies of a checkpoint are always released, so a partition that has one never passes this test.
             !checkpoint.is_released
                 && checks
                     .iter()
@@ -326,6 +335,8 @@ impl<'s> PartitionTask<'_, 's> {
         let Some(own) = stored.into_iter().find(|row| row.subscription == self.log.subscription) else {
             return Ok(true);
         };
+        // The deliveries are about to get records. Mark their positions in the checkpoint, so that purges keep those
+        // records even if the checkpoint says that no consumer is running.
         let mut ledger = Ledger::new(own);
         ledger.on_admitted_without_log(checks.iter().map(ReplayCheck::position), table.now());
         table.write(ledger.row()).await

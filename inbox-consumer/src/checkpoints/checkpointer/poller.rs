@@ -16,11 +16,8 @@ use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::checkpoints::shards::Shards;
 use crate::engine::acks::outcomes::{DeliveryOutcome, DeliveryOutcomes};
 
-/// How many times we try to write the group's metadata row (its notes) or the database name when other consumers are
-/// writing them too.
-///
-/// The first write of the notes needs these retries. It adds a marker record by which we detect purges (a canary), and
-/// that marker must exist before the first checkpoint.
+/// How many times we try to write the group's metadata row (its notes) or the database name, when other consumers are
+/// writing the same row.
 const MAX_NOTES_ATTEMPTS: usize = 5;
 
 /// After updating the group's metadata row (its notes), we wait this many times as long as the update took, within
@@ -36,10 +33,12 @@ impl PollSeq {
     pub(super) const ANY: Self = Self(0);
 }
 
-/// Whether a poll also checks that the records were not restored from a backup while newer checkpoints stayed in place.
-/// Such checkpoints would skip messages whose effects are gone, so the check is required before any skip.
+/// Whether a poll also checks for a partial restore, which rolls back the records and effects but not the checkpoints.
+/// The checkpoints would then make us skip messages whose effects are gone, so we must `Verify` before skipping any
+/// delivery.
 ///
-/// The check compares the checkpoints with the timestamp of the seal, a marker record that a restore rolls back.
+/// The seal is a timestamp that we store both among the records and in each checkpoint. After a partial restore, the
+/// copy among the records is the older one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SealCheck {
     Skip,
@@ -61,9 +60,11 @@ pub(super) struct ShardPoller<'s> {
 
 struct PollerState {
     notes_due: Instant,
-    /// Since when this process has been consuming without interruption: every poll found an assigned partition, and the
-    /// group was not paused. Purges wait only a limited time for a checkpoint that is not advancing, and only time
-    /// spent consuming counts toward that limit.
+    /// When this process's current period of uninterrupted consuming began. `None` if it has no partition, the group is
+    /// paused, or the broker or database is not responding.
+    ///
+    /// A checkpoint that is stuck blocks purges of old records until a timeout. Only time spent consuming counts toward
+    /// that timeout.
     active_since: Option<Instant>,
     broker_timeouts: u64,
     /// The database name that we last told the broker client to tag its acks with (`Log::work_for`).
@@ -111,22 +112,26 @@ impl<'s> ShardPoller<'s> {
         PollSeq(self.polls_started.load(Ordering::SeqCst))
     }
 
-    /// Returns whether any poll has completed its first step, the update of the group's metadata row. That shows that
-    /// the store supports checkpoints.
+    /// Returns whether any poll has got past its first database access, the update of the group's metadata row. If so,
+    /// we know that the store supports checkpoints.
     pub(super) fn has_succeeded(&self) -> bool {
         self.has_succeeded.load(Ordering::Relaxed)
     }
 
-    /// Returns the last poll's result if that poll is at least as recent as `min_seq`. If `seal_check` asks for the
-    /// check for restored records, a successful poll must also have included it.
+    /// Returns the last poll's result, or `None` if the caller needs a new poll. That is the case if:
+    ///
+    /// - The last poll is older than `min_seq`.
+    /// - The caller asks for [`SealCheck::Verify`], and the last poll succeeded without running that check.
     pub(super) fn cached(&self, min_seq: PollSeq, seal_check: SealCheck) -> Option<PollResult<'s>> {
         let last = self.last.lock();
         let (seq, last_seal_check, result) = last.poll.as_ref()?;
         (min_seq <= *seq && (seal_check <= *last_seal_check || result.is_err())).then(|| result.clone())
     }
 
-    /// Takes a partition's buffered acks and nacks. Call this immediately after getting a poll, so that all of them
-    /// predate that poll.
+    /// Takes the acks and nacks that this process made in `partition` before the latest poll.
+    ///
+    /// Call this immediately after getting a poll. Otherwise another poll could complete first, and add acks that are
+    /// newer than the caller's poll.
     pub(super) fn outcomes(&self, partition: &str) -> Vec<DeliveryOutcome> {
         self.last.lock().outcomes.remove(partition).unwrap_or_default().take()
     }
@@ -153,8 +158,10 @@ impl<'s> ShardPoller<'s> {
         result
     }
 
-    /// Records that this process is not consuming, as on a standby. Idle time must not count toward the limit after
-    /// which purges stop waiting for a checkpoint that is not advancing.
+    /// Records that this process is not consuming, as on a standby.
+    ///
+    /// A checkpoint that is stuck blocks purges of old records until a timeout. Idle time must not count toward that
+    /// timeout, because the checkpoint has no chance to advance.
     pub(super) async fn mark_idle(&self) {
         self.state.lock().await.active_since = None;
     }
@@ -172,8 +179,9 @@ impl<'s> ShardPoller<'s> {
         let mut table = read().await?;
         let mut progress = Vec::new();
         if let Some(log) = &shard.log {
-            // A restore has removed the canaries, the marker records that show how far purges have got. Recreate them
-            // now. Without them, after another restore, we could not tell lost records from purged ones.
+            // Canaries are dummy records that purges delete like any other. While a canary exists, we know that no
+            // newer record was purged, so a missing record must have been lost. If a restore has removed all canaries,
+            // write a new one now. We will need it to recover from the next restore.
             if table.notes()?.canaries.is_empty() {
                 self.update_notes(state).await?;
                 table = read().await?;
@@ -198,9 +206,11 @@ impl<'s> ShardPoller<'s> {
 
     async fn update_notes(&self, state: &mut PollerState) -> Result<(), Failure> {
         let (shard, started_at) = (self.shard, Instant::now());
-        // Purges wait only a limited time for a checkpoint that is not advancing, and a broker outage must not use up
-        // that time. A successful poll does not prove that the broker is up, because a Kafka client reports its
-        // partitions from memory. Ask the broker directly.
+        // A checkpoint that is stuck blocks purges of old records until a timeout, and `active_since` is the clock for
+        // that timeout. Stop the clock during a broker outage, when no checkpoint can advance.
+        //
+        // We have to ask the broker whether it is up. A successful poll does not prove that, because a Kafka client
+        // reports its partitions from memory.
         if let (Some(log), Some(_)) = (&shard.log, state.active_since) {
             if !log.answers_for_all(shard.table().await?.stalled_partitions()).await {
                 state.active_since = None;
@@ -212,34 +222,38 @@ impl<'s> ShardPoller<'s> {
             let is_first = !self.has_succeeded() || table.notes()?.canaries.is_empty();
             let is_written = notes::update(shard, &mut table, active_for).await?;
             // If another consumer wrote the group's metadata row first, our update can usually wait until next time.
-            // But retry on our first update, or if the marker records that detect purges (canaries) are missing. Also
-            // retry if the broker has no log, because recording which topics or queue we read is then this task's only
-            // job.
+            // Retry now in two cases:
+            // - `is_first`: the update may have to create the first canary, a dummy record whose deletion reveals a
+            //   purge. A canary must exist before the first checkpoint does.
+            // - The broker has no log, so there are no checkpoints. This task's only job is then to list our topics or
+            //   queue in that row.
             if is_written || (!is_first && shard.log.is_some()) {
                 break;
             }
         }
         if shard.log.is_some() {
-            // Refresh the timestamp of the seal, the marker record by which we detect restores. Otherwise a purge would
-            // delete it as an old record while the group is idle.
+            // The seal is a dummy record whose timestamp we use to detect restores. Purges delete it like any other
+            // record once it is old, so refresh the timestamp even while the group is idle.
             let table = shard.table().await?;
             let required = required_seal_time(&table.checkpoints()?);
             self.seal
                 .advance(self.seal.ticket(), shard, table.now(), required)
                 .await?;
         }
-        // This function blocks checkpoint updates, so run it less often if the database is slow. Limit the backoff,
-        // because it also adds the marker records that show how far purges have got. With too few markers, we could not
-        // tell lost records from purged ones, and could only report lost messages instead of rerunning them.
+        // This function blocks checkpoint updates, so run it less often if the database is slow.
+        //
+        // Limit that backoff, because this function also writes canaries: dummy records whose survival proves that no
+        // newer record was purged. We rerun a message that a restore has lost only if we have that proof.
         let interval = notes::update_interval(shard.retention);
         let delay = (NOTES_DELAY_FACTOR * started_at.elapsed()).clamp(interval, 2 * interval);
         state.notes_due = Instant::now() + delay.min(GroupNotes::INTERVAL);
         Ok(())
     }
 
-    /// Gives the broker client this database's name to tag its acks with, so that we can tell them from acks by another
-    /// database's consumers. Stores a name first if the database has none. If a failover has lost the stored name, we
-    /// write back the one that we know.
+    /// Tells the broker client to tag its acks with this database's name, a random id that is stored in the database.
+    /// The tag lets us tell our acks from those of a consumer that uses another database.
+    ///
+    /// Generates the name on first use. If a failover has lost the stored name, writes it back.
     async fn sync_database_name(&self, log: &LogReader, state: &mut PollerState) -> Result<(), Failure> {
         for _ in 0..MAX_NOTES_ATTEMPTS {
             let table = self.shard.table().await?;

@@ -1,5 +1,5 @@
-//! [`ReadLimiter`]: a weighted semaphore that limits background reads of the broker's log. Reads that a delivery is
-//! waiting for bypass it, and the limit keeps them from queuing behind background work.
+//! [`ReadLimiter`]: a weighted semaphore that limits background reads of the broker's log. The limit leaves capacity
+//! for urgent reads, which a delivery is waiting for. Urgent reads need no permit.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 

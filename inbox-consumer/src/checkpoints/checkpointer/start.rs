@@ -14,8 +14,10 @@ use crate::checkpoints::ledger::{
 use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 
-/// Creates a checkpoint for a partition that has none. If `has_had_checkpoint` is set, this process was already using
-/// one, so an operator's reset or a restore has just removed it.
+/// Creates a checkpoint for a partition that has none.
+///
+/// `has_had_checkpoint` means that this process was already using a checkpoint for the partition, which an operator's
+/// reset or a database restore has since removed.
 pub(super) async fn first_checkpoint(
     log: &LogReader,
     TaskContext { shard, shards, .. }: &TaskContext<'_>,
@@ -32,8 +34,8 @@ pub(super) async fn first_checkpoint(
     ) {
         (Some(_), _) if has_had_checkpoint => AbsenceReason::ResetWhileRunning,
         (Some(position), _) => AbsenceReason::Reset(position),
-        // The broker says that consumers of this database have acked messages. We never process a delivery before its
-        // partition has a checkpoint, so a checkpoint must have existed, and a restore has lost it.
+        // The broker says that consumers of this database have acked messages. A consumer normally writes a checkpoint
+        // before it processes its first delivery, so we assume that one existed and a restore has lost it.
         (None, Some((position, name))) if shards.has_never_been_sharded(sharding) => {
             let first = log
                 .read(partition, position..progress.floor)
@@ -55,10 +57,12 @@ pub(super) async fn first_checkpoint(
     let others = poll.stored(partition);
     let mut ledger = Ledger::initial(&log.subscription, observation, sharding, absence, others);
     if others.is_empty() && has_old_records(shard, poll) {
-        // This partition is new to us, but the group has old records. The log may be a mirror of one that the group has
-        // already consumed, so its existing messages may have been processed and their records purged. If we cannot get
-        // the log's end, assume that for all positions rather than block deliveries.
+        // This partition is new to us, but the group is old, so it may have just switched to a mirror of its old log.
+        // The mirrored messages would be acked as duplicates, and get no new records. Once a purge deleted their
+        // original records, we would take those messages for lost and run them again. To prevent that, mark all
+        // messages up to the log's current end as possible duplicates.
         let end = match log.end(partition).await {
+            // Mark every position, rather than block deliveries until the broker responds.
             Err(Failure::Log(_)) => u64::MAX,
             end => end?,
         };
@@ -74,13 +78,14 @@ fn has_old_records(shard: &ShardContext, poll: &ShardPoll<'_>) -> bool {
     poll.notes.canary_died_at.is_some() || poll.notes.canaries.iter().any(is_old)
 }
 
-/// The archived copies of a subscription's checkpoint for one partition. We save a copy when the broker's log is
-/// replaced, or when the consumer starts deriving message ids differently. If the old log or the old ids come back, we
-/// resume from the copy.
+/// The saved copies of one partition's checkpoint, for one subscription.
+///
+/// A checkpoint has to start over when the broker's log is replaced, or when a deployment changes how message ids are
+/// derived. We save a copy first. If the change is later undone, we resume from that copy.
 pub(super) struct ArchivedCheckpoints<'f> {
     all: Vec<&'f Checkpoint>,
-    /// The archived checkpoint that we resumed from, which `clean_up` deletes because the current checkpoint now
-    /// replaces it. Left unset if the log contradicts part of that archive, so that the archive is kept.
+    /// The archived copy that we resumed from, for `clean_up` to delete. `None` if we resumed from no copy, or if the
+    /// copy must be kept because the broker's log matches only part of it.
     returned: Option<&'f Checkpoint>,
 }
 
@@ -96,12 +101,15 @@ impl<'f> ArchivedCheckpoints<'f> {
         self.all.is_empty()
     }
 
-    /// Adapts the checkpoint in `ledger` to the log that the broker has now. If an archived checkpoint matches the log
-    /// up to a higher position, we continue from that one instead. `own` is the result of comparing the current
-    /// checkpoint with the log.
+    /// Brings the checkpoint in `ledger` in line with the broker's log, which may have been truncated or replaced.
+    /// `own` says how well that checkpoint matches the log.
     ///
-    /// The current checkpoint is archived first if it may be needed again. Returns `false` if that write loses its
-    /// compare-and-swap.
+    /// 1. Looks for an archived copy that matches more of the log, as when the broker has gone back to an earlier log.
+    /// 2. Archives the current checkpoint, if it may be needed again.
+    /// 3. Switches `ledger` to the better copy, if there is one, and drops the positions that the log no longer
+    ///    matches.
+    ///
+    /// Returns `false` if the write in step 2 loses its compare-and-swap.
     pub(super) async fn follow_log(
         &mut self,
         log: &LogReader,
@@ -185,11 +193,12 @@ impl<'f> ArchivedCheckpoints<'f> {
     }
 }
 
-/// Returns whether to save a copy of a checkpoint before adapting it to a changed log. We need the copy in two cases:
+/// Returns whether to save a copy of a checkpoint before we drop the positions that no longer match the broker's log.
+/// We need the copy in two cases:
 ///
-/// - The old log may come back.
-/// - The log was truncated during a replay. Processes may already have received some of the removed messages, and need
-///   the old checkpoint to know that those are finished.
+/// - The log was replaced or is empty, and the broker may go back to the old one.
+/// - The broker replayed some finished messages, and then lost them in a truncation. A process may still hold those
+///   deliveries. Only the copy can then tell that process to skip them.
 pub(super) async fn needs_archive(
     log: &LogReader,
     observation: &PartitionObservation<'_>,
@@ -198,9 +207,10 @@ pub(super) async fn needs_archive(
 ) -> Result<bool, Failure> {
     match log_match {
         LogMatch::Diverged { .. } | LogMatch::Empty => Ok(true),
-        // The newest messages that the checkpoint remembers are gone, either by an ordinary deletion or by a
-        // truncation. The subscription's position does not tell us which: when processes share a partition (JetStream),
-        // it stays beyond the end of a truncated log. Ask the broker where the log ends.
+        // The newest messages that the checkpoint remembers are gone from the log. That is harmless if they were simply
+        // deleted, but not if the log was truncated. To tell which, ask the broker whether the log now ends before
+        // those messages. The subscription's position is no help, because JetStream does not move it back after a
+        // truncation.
         LogMatch::AnchorsDeleted {
             has_older_messages: true,
             ..
@@ -213,19 +223,22 @@ pub(super) async fn needs_archive(
     }
 }
 
-/// Returns whether deliveries must wait until the checkpoint has an anchor, the position and id of one message. A
-/// process that derives ids differently would not find our records, and would rerun our messages as lost. Comparing the
-/// anchor's id with its own lets it notice the difference.
+/// Returns whether deliveries must wait until the checkpoint stores an anchor, the position and id of one message.
 ///
-/// When processes share a partition (JetStream), we wait only for the very first anchor. A work queue deletes each
-/// message on ack, so its checkpoint keeps losing its anchors.
+/// Suppose that we process messages, and a new deployment then derives message ids differently. It would not find our
+/// records, so it would take the messages for lost and run them again. The anchor prevents that: the new deployment
+/// rereads the anchor's message, gets a different id, and so notices the change.
 pub(super) fn needs_first_anchor(kind: PartitionKind, row: &Checkpoint) -> bool {
+    // A nonzero `unrecognized_until` means that the broker has deleted messages that could have served as anchors. A
+    // JetStream work queue deletes every message on ack, so on JetStream we do not wait for an anchor again.
     row.anchor.is_none() && (kind == PartitionKind::Owned || row.evidence.unrecognized_until == 0)
 }
 
-/// Reads the first message that the checkpoint has not passed yet, to serve as its first anchor (a message by which we
-/// recognize the log later). Otherwise, after restoring a backup from before the first ack, we could not tell which log
-/// the checkpoint belongs to.
+/// Reads the next message to be processed, for use as the checkpoint's first anchor. An anchor is a message that the
+/// checkpoint remembers, so that we can tell later whether the broker still has the same log.
+///
+/// We do not wait for the first ack to provide an anchor, because a database backup may be taken before then. After
+/// restoring that backup, we could not tell which log the checkpoint describes.
 pub(super) async fn first_anchor(log: &LogReader, checkpoint: &Checkpoint) -> Result<Option<Anchor>, Failure> {
     match log.anchor_at(&checkpoint.partition, checkpoint.next).await {
         // Ignore a temporary broker failure. The first acked message can identify the log just as well.

@@ -24,8 +24,8 @@ impl<'s> PartitionUpdater<'_, 's> {
     /// Starts a new observation window, a period in which we watch the partition with no rebalance, failover or other
     /// interruption.
     ///
-    /// Also stores the checkpoint as open, which makes purges keep the records of messages that it does not list as
-    /// finished yet.
+    /// Also sets `is_open` in the stored checkpoint. That flag tells purges to keep the records of messages that the
+    /// checkpoint does not list as finished yet.
     pub(super) async fn start_window(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -44,9 +44,10 @@ impl<'s> PartitionUpdater<'_, 's> {
             Some(stored) => Ledger::new(stored.clone()),
             None => first_checkpoint(log, self.ctx, poll, observation, sharding, self.has_had_checkpoint).await?,
         };
-        // Fast path: if the waiting deliveries are all new and no acked messages need checking, let them through now,
-        // and check later that the log has not been replaced. That check reads from the broker, which takes a long time
-        // after a rebalance of hundreds of partitions.
+        // Before letting deliveries through, we normally read from the broker to check that its log was not replaced.
+        // After a rebalance of hundreds of partitions, those reads take a long time. The fast path postpones the check
+        // if no decision depends on it: no waiting delivery is a replay, and the checkpoint is not behind the broker's
+        // committed offset.
         if update.can_use_fast_path(log) && !self.has_other_ids(ledger.row()).await {
             let start = self.window_start(update, ledger.row()).await?;
             let mut fast_path = ledger.clone();
@@ -63,12 +64,12 @@ impl<'s> PartitionUpdater<'_, 's> {
         self.start_verified_window(update, ledger, log_match).await
     }
 
-    /// Returns whether this process derives message ids differently from the process that wrote the checkpoint. If so,
-    /// the checkpoint must record the change before we process anything. Otherwise the partition's next owner could
-    /// look for our records under the wrong ids, and rerun the messages as lost.
+    /// Returns whether this process derives message ids differently from the process that wrote the checkpoint. To find
+    /// out, we reread a message whose id the checkpoint stores (the anchor), and compare the two ids. The first
+    /// successful comparison decides for all partitions. Returns `false` if the check fails or times out.
     ///
-    /// We reread the anchor, a message whose id the checkpoint stores, and compare the ids. The first comparison
-    /// decides for all partitions. Returns `false` if the check fails or times out.
+    /// If the ids differ, we must write that to the checkpoint before processing anything. Otherwise the partition's
+    /// next owner could look for our records under the old ids, find none, and run the messages again.
     async fn has_other_ids(&self, row: &Checkpoint) -> bool {
         let Some(anchor) = row.anchor else { return false };
         let probe = || async { has_other_id(self.log, &self.name, anchor).await.ok_or(()) };
@@ -101,9 +102,11 @@ impl<'s> PartitionUpdater<'_, 's> {
         let window = ledger.start_window(observation, start);
         if ledger.row().anchor.is_none() && observation.progress.floor <= ledger.row().next {
             ledger.on_anchors_seen(first_anchor(log, ledger.row()).await?.as_slice());
-            // A waiting delivery can serve as the anchor (the message by which we recognize the log later), but only if
-            // the log is unchanged. If we have just found it replaced, the delivery may come from the old log.
-            // `anchor_first_delivery` cannot tell, because its poll predates our archiving the old checkpoint.
+            // The checkpoint needs a sample message from the current log (an anchor), and a waiting delivery will do.
+            // But if we have just found the log replaced, that delivery may still come from the old log.
+            //
+            // We must check this here. `anchor_first_delivery` only knows of replacements that were stored before this
+            // poll.
             if is_same_log {
                 update.anchor_first_delivery(log, &mut ledger).await;
             }
@@ -133,9 +136,9 @@ impl<'s> PartitionUpdater<'_, 's> {
         anchors_verified_at: Option<Instant>,
     ) -> Result<UpdateOutcome, Failure> {
         let before = ledger.row().clone();
-        // Include the acks that this process has already sent, because other shards may have started before this one.
-        // This checkpoint lists their positions as finished too, and needs one of those messages as an anchor, by which
-        // it can later recognize the log.
+        // With several shards, this process may already have acked messages for a shard that started earlier. Each
+        // shard's checkpoint lists the finished messages of all shards, so include those acks. They also supply the
+        // sample message (anchor) that the checkpoint needs to recognize the log later.
         window.observe(&update.observation, &before, mem::take(&mut self.outcomes));
         ledger.follow_acks(&update.observation, &mut window, update.poll.kept_since().await?);
         let is_written = self

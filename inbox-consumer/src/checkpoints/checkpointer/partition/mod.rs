@@ -39,17 +39,16 @@ const UNPROCESSED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 /// We assume that a client that was expelled from its consumer group finds out within this time.
 const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A consumer that is rerunning messages that the database has lost writes its checkpoint at least this often. After a
-/// longer silence, other group members stop waiting for it to finish.
+/// We assume that a consumer writes the checkpoint at least this often while it reruns messages that the database has
+/// lost. Another group member that is waiting for those reruns takes over after a longer silence.
 const REPAIR_WRITE_INTERVAL: Duration = Duration::from_secs(20);
 
 pub(super) enum UpdateOutcome {
-    /// The checkpoint is stored. A delivery may go to the workers if this checkpoint does not show it as finished, and
-    /// would keep purges from deleting its record.
+    /// The update succeeded. Contains the stored checkpoint, which the caller uses to decide which deliveries to skip
+    /// and which to process.
     Ready(Box<Checkpoint>),
-    /// The write lost its compare-and-swap. Contains the checkpoint as we read it, if that is still good enough to
-    /// decide which deliveries to skip. For that, we must have been watching the partition without interruption, and no
-    /// acked messages may be left to check for lost records.
+    /// The write lost its compare-and-swap. Contains the checkpoint as we read it, if the caller may still use that
+    /// version to decide which deliveries to skip. With `None`, the deliveries must wait for a later update.
     WriteConflict(Option<Box<Checkpoint>>),
     /// The update is incomplete, and the next one should start immediately.
     MoreWork,
@@ -77,19 +76,20 @@ pub(super) struct PartitionUpdater<'c, 's> {
     window_state: Option<WindowState>,
     /// This process's acks and nacks from before the current poll.
     outcomes: Vec<DeliveryOutcome>,
-    /// Set when another consumer has taken over the checkpoint although the broker client still reports the partition
-    /// as ours. Contains the broker's progress at the moment when we noticed, and that moment.
+    /// Set when another consumer has taken over the checkpoint, although our broker client still reports the partition
+    /// as ours. Contains what the client reported when we noticed the takeover, and the time when we noticed.
     taken_over: Option<(LogProgress, Instant)>,
-    /// Set when another consumer took over the checkpoint while we still had acked messages to check for lost records.
-    /// Contains the end of that range of positions, and the time of the takeover.
+    /// Set if another consumer took over the checkpoint while we were scanning a range of acked messages for lost
+    /// records. Contains the position at which that scan would have ended, and the time when we noticed the takeover.
     yielded_gap: Option<(u64, Instant)>,
     has_had_checkpoint: bool,
-    /// What we had observed of the partition before a database failover, kept until we start watching it again. It
-    /// tells us whether we may have made commits that the new primary's checkpoint does not account for.
+    /// Our state for the partition from just before a database failover. `has_unprotected_commits` uses it to tell
+    /// whether we processed messages after our last checkpoint write. Cleared once we have written the checkpoint on
+    /// the new primary.
     failed_over_window: Option<ObservationWindow>,
-    /// The `written_at` of a checkpoint that the partition's previous owner did not close, as after a crash. Cleared
-    /// once we have written the checkpoint ourselves. If the stored value still matches at shutdown, no later owner has
-    /// taken over, so we may close the checkpoint.
+    /// Set if the partition's previous owner left the checkpoint marked as in use (`is_open`), as after a crash.
+    /// Contains the checkpoint's `written_at`, so that we can tell later whether anyone has written it since. Cleared
+    /// once we have written the checkpoint ourselves.
     found_open_written_at: Option<SystemTime>,
     /// The reports of possibly lost messages that we have logged since the last successful checkpoint write. A retry
     /// after a failed write produces the same reports, and must not log them twice.
@@ -131,9 +131,13 @@ impl UpdateContext<'_, '_> {
         }
     }
 
-    /// Returns whether we may try to let deliveries through before checking that the log is still the one that the
-    /// checkpoint describes. Deliveries must be waiting, and only this process may be reading the partition. There must
-    /// also be no archived checkpoint, because that would mean that a former log could have come back.
+    /// Returns whether we may try to let deliveries through first, and check afterward that the broker's log was not
+    /// replaced. All of these must hold:
+    ///
+    /// - Deliveries are waiting.
+    /// - The partition has one owner at a time, as on Kafka.
+    /// - The partition has no archived checkpoint. We archive one when the log is replaced, and a broker that has
+    ///   switched logs once may switch back.
     fn can_use_fast_path(&self, log: &LogReader) -> bool {
         let archives = ArchivedCheckpoints::of(
             &log.subscription,
@@ -142,17 +146,20 @@ impl UpdateContext<'_, '_> {
         !self.checks().is_empty() && self.observation.kind == PartitionKind::Owned && archives.is_empty()
     }
 
-    /// Stores the first waiting delivery as the checkpoint's anchor, the message by which we later recognize the log
-    /// and the way its ids were derived. Does nothing unless the checkpoint [needs one](needs_first_anchor) and has
-    /// caught up with the broker's committed offset.
+    /// Uses the first waiting delivery as the checkpoint's anchor. An anchor is a message whose position and id the
+    /// checkpoint stores, so that we can detect a replaced log or a change in how ids are derived.
+    ///
+    /// Does nothing if the checkpoint [needs no anchor](needs_first_anchor), or is behind the broker's committed
+    /// offset.
     async fn anchor_first_delivery(&self, log: &LogReader, ledger: &mut Ledger) {
         let row = ledger.row();
         let is_needed = needs_first_anchor(self.observation.kind, row) && self.observation.progress.floor <= row.next;
         let Some(first) = self.checks().first().filter(|_| is_needed) else {
             return;
         };
-        // An archived checkpoint means that the log may have been replaced before, so the delivery could come from the
-        // old log. In that case, use the message that the current log has at the same position.
+        // The anchor must be a message from the broker's current log. We archive a checkpoint when the log is replaced,
+        // so if an archive exists, the delivery could still come from the old log. In that case, read the message that
+        // the current log has at the delivery's position.
         let anchor = if ArchivedCheckpoints::of(&log.subscription, self.poll.stored(&row.partition)).is_empty() {
             Some(first.anchor)
         } else {
@@ -221,8 +228,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         self.window_state.as_mut()?.survey.as_mut()
     }
 
-    /// Returns whether this shard's `stored` checkpoints are enough to tell if a delivery is new. They are not while
-    /// another shard may have processed messages of this partition that they do not show.
+    /// Returns whether this shard's checkpoints (`stored`) are enough to tell that a delivery is new. Returns `false`
+    /// if the message could have been processed in another shard, and we have not yet compared checkpoints with the
+    /// other shards.
     pub(super) fn has_checked_other_shards(&self, stored: &[Checkpoint]) -> bool {
         let TaskContext { shard, shards, .. } = self.ctx;
         shards
@@ -231,8 +239,10 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             && (self.window_state.is_some() || !shards.needs_peer_check())
     }
 
-    /// Updates the partition's checkpoint from `poll`. Call this immediately after getting the poll, so that the
-    /// buffered acks and nacks all predate it.
+    /// Updates the partition's checkpoint from `poll`.
+    ///
+    /// Call this immediately after getting the poll. Otherwise the update could pick up acks and nacks that are newer
+    /// than the poll.
     pub(super) async fn update(
         &mut self,
         poll: &ShardPoll<'s>,
@@ -272,9 +282,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
 
         let sharding = ctx.shards.ready_sharding(ctx.shard, all, &self.name, self.sharding);
         self.sharding = sharding.or(self.sharding);
-        // After losing the partition, keep updating the checkpoint only if it still has our `tenure`, the broker's
-        // epoch for our assignment. Otherwise the next owner may already be using it. Our final write would close the
-        // checkpoint, and purges would stop protecting that owner's records.
+        // When we lose the partition (`is_over`), our last write marks the checkpoint as no longer in use, which lets
+        // purges delete records freely. That would be wrong if the next owner is already using the checkpoint. Each
+        // assignment of the partition has its own `tenure`, so write only if the checkpoint still has ours.
         let is_own = |row: &&Checkpoint| sharding.is_some() && (!progress.is_over || row.tenure == progress.tenure);
         match (stored.filter(is_own), &mut self.window_state) {
             (Some(row), Some(state)) if state.window.is_taken_over(&update.observation, row) => {
@@ -310,22 +320,23 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             .take()
             .filter(|takeover| is_unchanged(takeover) && !has_work);
         let is_unprotected = self.has_unprotected_commits(stored, &update.observation);
-        // If the previous owner crashed and left the checkpoint open, we must close it even if we are stopping before
-        // we ever wrote it. Otherwise purges would keep waiting for it. A changed `written_at` means that a later owner
-        // has taken over that duty.
+        // The previous owner may have crashed and left the checkpoint marked as in use (`is_open`), which blocks purges
+        // of old records. We must clear that mark even if we are already stopping. If `written_at` has changed, a later
+        // owner has written the checkpoint and will clear the mark instead.
         let is_orphaned = stored.is_some_and(|row| self.found_open_written_at == Some(row.written_at));
-        // After a change in how message ids are derived, the other processes wait for our next checkpoint write, which
-        // shows which ids we use. Until then, they rerun no lost messages, since we may have recorded those under the
-        // old ids.
+        // Another process may have noticed that a deployment changed how message ids are derived. It cannot tell
+        // whether we still write records under the old ids, so it stops rerunning messages that seem to have no record.
+        // Write the checkpoint even if we are stopping, to tell that process that we have seen the change.
         let is_awaited =
             (update.id_change.zip(stored)).is_some_and(|(change, row)| change.is_waiting_for(row, ctx.process_id));
         match sharding {
             Some(sharding) if is_unprotected || is_orphaned || is_awaited => self.start_window(&update, sharding).await,
             _ if progress.is_over => Ok(UpdateOutcome::Revoked),
             _ if self.taken_over.is_some() => {
-                // Another consumer wrote the checkpoint, but we may still be the partition's real owner. Mark the
-                // partition as able to make progress. Otherwise deliveries waiting in another partition's replay could
-                // use up the prefetch, and we would fetch nothing for this one.
+                // Another consumer wrote the checkpoint, but we may still be the partition's real owner, so we must
+                // keep fetching. Fetching stops if all partitions are blocked and their waiting deliveries fill the
+                // prefetch buffer, as during a replay in another partition. `require_checks` makes this partition count
+                // as not blocked.
                 ctx.gate.partitions.lock().require_checks(&self.name);
                 Ok(UpdateOutcome::Revoked)
             }
@@ -340,9 +351,13 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         }
     }
 
-    /// Returns whether we must update the checkpoint after a database failover, even if this process is giving up the
-    /// partition. Our last commits may have gone to the new primary, whose copy of the checkpoint can be out of date.
-    /// That copy may let purges delete their records too early, and may not show how we derived their message ids.
+    /// Returns whether we must write the checkpoint after a database failover, even if we are giving up the partition.
+    ///
+    /// Our workers may have committed messages on the new primary before we noticed the failover. The checkpoint there
+    /// can be out of date, which has two risks:
+    ///
+    /// - It may let purges delete the records of those messages too early.
+    /// - It may not show how we derive message ids, so the next owner could look for the records under different ids.
     fn has_unprotected_commits(&self, stored: Option<&Checkpoint>, observation: &PartitionObservation<'_>) -> bool {
         let Some(window) = &self.failed_over_window else {
             return false;
@@ -352,9 +367,11 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         })
     }
 
-    /// Returns whether to wait for another group member that took over the checkpoint while we were recovering lost
-    /// messages. Neither member fetches during that recovery, so neither learns who owns the partition now. Unless one
-    /// waits, they would keep interrupting each other.
+    /// Returns whether to pause our recovery of lost messages, because another group member has taken it over.
+    ///
+    /// After a rebalance, two members can both believe that they own the partition. A member learns the truth only when
+    /// it fetches, and it does not fetch during a recovery. Unless one member waits, each would keep taking the
+    /// checkpoint from the other.
     fn yields_to(&self, row: &Checkpoint, observation: &PartitionObservation<'_>) -> bool {
         let is_other_active = row.is_open && observation.now < row.written_at + REPAIR_WRITE_INTERVAL;
         let remains = |(end, since): (u64, Instant)| row.next < end && since.elapsed() < TAKEOVER_TIMEOUT;
@@ -378,9 +395,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             return Ok(UpdateOutcome::MoreWork);
         };
         let has_gap = ledger.gap(observation, &state.window).is_some();
-        // Check that the log is unchanged before every scan of a gap (acked messages whose records may be lost). A
-        // partition's owner learns only late that its log was replaced. Scanning the new log would leave the checkpoint
-        // remembering messages from two different logs.
+        // A gap is a range of acked messages that we reread from the log, to check that their records still exist.
+        // Before each such read, verify that the log was not replaced, because the broker client may tell us only much
+        // later. Otherwise we would add messages from the new log to a checkpoint that describes the old one.
         let needs_verification =
             has_gap || update.has_replays(self.log, stored) || state.needs_verification(observation, stored);
         let permit = if needs_verification {
@@ -415,9 +432,10 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         let mut watched_from = state.window.watched_from();
         if let Some(change) = update.id_change {
             ledger.on_ids_confirmed(observation, change);
-            // From `watched_from` on, an acked message without a record is blamed on a consumer of another database.
-            // But the way ids are derived has changed, so below `reread_from`, the record may exist under the old id.
-            // Exclude those positions.
+            // The database has lost no commits from `watched_from` on. If an acked message there has no record, we
+            // conclude that a consumer of another database processed it. But a deployment has changed how ids are
+            // derived, so messages below `reread_from` may have records under their old ids. Draw that conclusion only
+            // for later messages.
             watched_from = watched_from.max(ledger.row().reread_from);
         }
         let verified = ledger.row().clone();
@@ -458,10 +476,12 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
 
         let is_written = self.write(update, &mut ledger, &verified, commit_ticket).await?;
         if !is_written {
-            // Plan the survey (the background scan of older messages) even though the write lost. On a slow database,
-            // most writes lose to other processes, so the rare successful one must have scan results to store.
-            // Otherwise purges could give up waiting for the scan.
+            // Keep the survey (the background scan of older messages) going, although this write lost its
+            // compare-and-swap. On a slow database, most writes lose to other processes. If we scanned only after a
+            // successful write, the scan could take so long that purges would delete the records that it needs.
             self.plan_survey(observation, &verified);
+            // Deliveries must keep waiting if we may have to rerun lost messages first (`has_gap`), or if the
+            // checkpoint must first store a sample message that identifies the log (an anchor).
             let may_admit = !has_gap && !needs_first_anchor(observation.kind, &verified);
             return Ok(UpdateOutcome::WriteConflict(may_admit.then(|| Box::new(verified))));
         }
@@ -471,11 +491,11 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         Ok(self.finish_update(update, ledger, resume))
     }
 
-    /// Writes the checkpoint if it has changed, and logs the warnings and errors that the update produced. Returns
-    /// `false` if the write loses its compare-and-swap.
+    /// Writes the checkpoint in `ledger` if necessary, and logs the warnings and errors that the update produced.
+    /// Returns `false` if the write loses its compare-and-swap.
     ///
-    /// If the checkpoint relies on more commits than `before` did, first updates the seal, a marker record whose
-    /// timestamp reveals a later restore that loses those commits. `commit_ticket` identifies them.
+    /// - `before` is the checkpoint as it was before this update added any acks or scan results.
+    /// - `commit_ticket` must have been taken after all messages that the checkpoint lists as finished were committed.
     async fn write(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -499,12 +519,16 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
                 shard.report(loss, ledger.row());
             }
         }
+        // Before the checkpoint lists more messages as processed, write a new timestamp (the seal) both among the
+        // records and in the checkpoint. If someone later restores only the records, the two timestamps disagree, and
+        // we stop trusting the checkpoint.
         if ledger.has_more_commits_than(before) {
             ledger.set_sealed_at(update.poll.advance_seal(commit_ticket).await?);
         }
         let heartbeat = heartbeat(update.poll.partitions().count());
-        // When we start watching a partition (no `window_state` yet), write even an unchanged checkpoint. A successful
-        // compare-and-swap proves that the database has not failed over since we read it.
+        // When we start watching a partition (no `window_state` yet), write even an unchanged checkpoint. The database
+        // may have failed over since we read the checkpoint. The compare-and-swap then fails, which keeps us from
+        // starting with the old primary's version.
         if self.window_state.is_none()
             || update
                 .stored
@@ -564,9 +588,10 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
     }
 }
 
-/// Returns whether `new` differs enough from `stored` to be written. If only the `complete_at` timestamp has advanced,
-/// we write once per `heartbeat`. Purges measure the retention back from that timestamp, so it must keep advancing even
-/// on an idle partition.
+/// Returns whether `new` differs enough from `stored` to be written.
+///
+/// On an idle partition, only the `complete_at` timestamp changes, and we write it once per `heartbeat`. We cannot skip
+/// those writes: purges delete only records older than `complete_at` minus the retention, so they would stall.
 fn is_worth_writing(stored: &Checkpoint, new: &Checkpoint, heartbeat: Duration) -> bool {
     let mut same_but_later = stored.clone();
     same_but_later.complete_at = new.complete_at;

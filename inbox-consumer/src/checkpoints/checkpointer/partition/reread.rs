@@ -1,5 +1,7 @@
-//! Finds acked messages whose records a restore or failover has lost, and hands them to the workers again. Each call
-//! checks the next part of the gap, the acked positions whose commits no running consumer has watched.
+//! Finds acked messages whose records a database restore or failover has lost, and hands them to the workers again.
+//!
+//! We look for such messages in the *gap*, one batch at a time. For example, if a restore sets the checkpoint back to
+//! 100 while the broker's committed offset is 300, the gap is 100..300.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -38,11 +40,14 @@ impl<'s> PartitionUpdater<'_, 's> {
         scan.check_next(positions).await
     }
 
-    /// Hands messages whose commits the database has lost to the workers, and waits for their acks. `lost` is one batch
-    /// from a range of acked positions that ends at `end`.
+    /// Reruns acked messages whose commits the database has lost: hands them to the workers, and waits until they are
+    /// acked again.
     ///
-    /// Returns when to check the rest of that range, or `None` if the checkpoint write lost its compare-and-swap and
-    /// nothing was run.
+    /// We check a range of acked positions batch by batch. `lost` is what the current batch found, and `end` is the end
+    /// of the whole range.
+    ///
+    /// Returns when to check the next batch. Returns `None`, and runs nothing, if the checkpoint write loses its
+    /// compare-and-swap.
     pub(super) async fn reprocess(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -63,9 +68,10 @@ impl<'s> PartitionUpdater<'_, 's> {
             );
             return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
         }
-        // Make sure that the checkpoint stores the id of one message (an anchor), which shows how we derive ids. These
-        // messages are about to get records under our ids, and after a failover some may already have them. Without an
-        // anchor, a process that derives ids differently would miss those records and rerun the messages.
+        // These messages are about to get records under the ids that we derive. After a failover, some may have them
+        // already. A process that derives ids differently would not find those records, and would run the messages yet
+        // again. Store one message with its id in the checkpoint (an anchor), so that such a process can see that its
+        // ids differ from ours.
         if ledger.row().anchor.is_none() {
             ledger.on_anchors_seen(lost.seen.first().copied().as_slice());
         }
@@ -74,8 +80,9 @@ impl<'s> PartitionUpdater<'_, 's> {
             return Ok(Some(GapResume::OnNextPoll));
         }
         let is_suspect = ledger.on_reread_started();
-        // Write the checkpoint before rerunning anything. An operator may have just reset the checkpoints so that these
-        // messages do not run again. The compare-and-swap then fails, and we run nothing.
+        // An operator who does not want lost messages to run again can delete the checkpoints, and may have done so
+        // since we read ours. Write the checkpoint before rerunning anything. If it was deleted, the compare-and-swap
+        // fails and we run nothing.
         let is_written = self.write(update, ledger, before, ctx.seal.ticket()).await?;
         if !is_written {
             return Ok(None);

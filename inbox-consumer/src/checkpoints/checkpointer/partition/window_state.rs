@@ -15,19 +15,20 @@ use crate::checkpoints::servers::{Failure, LogReader};
 /// How often to check that the broker's log has not been replaced or truncated, if nothing triggers that check sooner.
 const VERIFY_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// How often to check the log while purges are waiting for the group to consume messages that have not been delivered
-/// yet. If the log loses those messages, only asking for its end reveals that. Until we do, purges wait in vain.
+/// How often to ask for the end of the log while purges are blocked until the group reaches a position that has not
+/// been delivered yet.
+///
+/// Say that purges are blocked until position 500, and the log is then truncated to 400. Position 500 may never be
+/// delivered, so purges stay blocked until we see the log's new end.
 const VERIFY_INTERVAL_WHILE_PURGES_WAIT: Duration = Duration::from_secs(60);
 
 pub(super) struct WindowState {
     pub(super) window: ObservationWindow,
-    /// When we last checked that the log still has the checkpoint's anchors, the past messages by which we recognize
-    /// it. `None` if we put off the first check to let deliveries through sooner. The checkpoint then does not advance
-    /// until the check is done.
+    /// When we last checked that the broker's log has not been replaced or truncated. `None` if we postponed the first
+    /// check in order to let deliveries through sooner. While this is `None`, the checkpoint does not advance.
     pub(super) anchors_verified_at: Option<Instant>,
-    /// Whether the checkpoint had an anchor (the position and id of a past message) after our last update. If one
-    /// appears later, we compare it with the log, because it may come from a process that derives message ids
-    /// differently.
+    /// Whether the checkpoint had an anchor (the position and id of a past message) after our last update. Used to
+    /// notice that another process has added the first anchor.
     pub(super) has_had_anchor: bool,
     pub(super) gap_scan: GapScanState,
     pub(super) survey: Option<Survey>,
@@ -65,6 +66,9 @@ impl WindowState {
     pub(super) fn needs_verification(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let has_new_acks = !self.window.anchors_to_check().is_empty() || row.next < observation.progress.floor;
         let has_surveyed = self.survey.as_ref().is_some_and(Survey::has_covered);
+        // An anchor is the position and id of one message. If the checkpoint has gained its first anchor since our last
+        // update, another process wrote it. We then reread that message, to see whether that process derives the same
+        // ids as we do.
         let has_first_anchor = row.anchor.is_some() && !self.has_had_anchor;
         self.anchors_verified_at.is_none()
             || (self.window.is_shared(observation) && has_new_acks)
@@ -81,9 +85,10 @@ impl WindowState {
         let mut seen = Vec::new();
         let mut before_floor = BeforeFloor::NotRead;
         if self.window.is_shared(observation) {
-            // To detect a later truncation, the checkpoint needs to remember a message at the end of the acked range.
-            // We may not have received that message: the broker's committed offset (`floor`) also moves past messages
-            // that the filter excluded or that went to another process. In that case, read it from the log.
+            // We detect a truncation by remembering the last acked message, and checking later that the log still has
+            // it. This process may never have received that message, because it went to another process or the
+            // subscription's filter excluded it. In that case, read it from the log. It lies just below the broker's
+            // committed offset (`floor`).
             let floor = observation.progress.floor;
             if row.next.max(row.recognized_until()).max(self.window.seen_until()) < floor {
                 let anchor = log.anchor_at(&row.partition, floor - 1).await?;
@@ -115,9 +120,10 @@ impl WindowState {
         ledger.on_anchors_verified(observation, log_state.log_match);
         match log_state.before_floor {
             _ if log_state.log_match != LogMatch::Same => self.survey = None,
-            // Do not store the message that we just read as an anchor while acked messages remain to be checked for
-            // lost records. That check reruns messages, and takes a matching anchor as proof that the log is the same
-            // as before. An anchor that we have just read would match even a replaced log.
+            // A gap is a range of acked messages that we may have to rerun, because the database may have lost them.
+            // Before a rerun, we make sure that the log was not replaced, by looking up a message that the checkpoint
+            // remembers (an anchor). A message that we have only just read would pass that test even in a replaced log,
+            // so store no new anchor while there is a gap.
             _ if ledger.gap(observation, &self.window).is_some() => {}
             BeforeFloor::Message(anchor) => ledger.on_anchors_seen(&[anchor]),
             BeforeFloor::Missing => ledger.on_floor_not_found(observation),
@@ -126,17 +132,19 @@ impl WindowState {
         if let Some(end) = log_state.end {
             ledger.on_log_end_seen(end);
         }
-        // The broker may have deleted messages that the checkpoint remembers. Warn about that only on the first check
-        // after we start watching the partition. A stream that keeps just the last message per subject would otherwise
-        // cause a warning on every poll.
+        // The ledger queues a warning if the broker has deleted a message that we use to recognize the log. Keep that
+        // warning only on our first check of the log. A stream that retains just the last message per subject deletes
+        // messages all the time, and would cause a warning on every poll.
         if self.anchors_verified_at.is_some() {
             ledger.take_reports();
         }
     }
 }
 
-/// Returns whether purges are waiting for messages that have not been delivered to us yet. Purges wait until all
-/// `unsurveyed` positions are accounted for. After a crash or a rewind, that range can reach beyond the deliveries.
+/// Returns whether purges are blocked by messages that have not been delivered to us yet.
+///
+/// After a crash or a rewind, messages ahead of us may already have been processed. The checkpoint lists their
+/// positions as `unsurveyed`, which makes purges keep their records until the group has passed those positions.
 fn awaits_deliveries(observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
     row.unsurveyed
         .iter()
