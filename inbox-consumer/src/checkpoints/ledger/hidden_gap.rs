@@ -2,7 +2,7 @@
 //! that the broker considers unacked because of a crash or a rewind.
 //!
 //! The broker will deliver these messages again, and only their records prevent a second run. We therefore add their
-//! positions to the checkpoint's `unsurveyed` range, which makes purges wait.
+//! positions to the checkpoint's `unsurveyed` range. Purges keep the records that this range may need.
 
 use std::time::SystemTime;
 
@@ -13,28 +13,31 @@ use super::row::Ledger;
 
 /// How many positions a consumer may run ahead of its last stored checkpoint.
 ///
-/// After a crash, purges wait until the group has passed every position that the crashed process may have reached.
-/// Without this bound, that would be the end of the log, and a lagging group that restarts often would block purges
-/// forever.
+/// After a crash, we do not know how far the process got. Purges must keep its records until the group has consumed
+/// everything that it could have reached. Without this limit, that would be the whole log, and a group that lags and
+/// restarts often could never purge.
 const MAX_LEAD: u64 = 1_000_000;
 
 /// Returns whether the stored checkpoint would keep purges from deleting the record for `position` if we crashed now.
-/// If not, the delivery must wait for the next checkpoint write. Otherwise, a crash followed by a purge could repeat
-/// its effects.
+///
+/// A delivery must not be processed until this is true. We could commit the message and crash before the ack, a purge
+/// could delete its record, and the redelivery would then run the message a second time.
 pub(crate) fn is_purge_protected(checkpoint: &Checkpoint, position: u64) -> bool {
     checkpoint.is_open && !checkpoint.is_released && position < lead_limit(checkpoint)
 }
 
-/// Returns a lower bound on when the messages from the checkpoint's `next` on were first delivered. To check those
-/// messages, we need all records written since that time.
+/// Returns the earliest time at which a message at or above the checkpoint's `next` position can have been processed.
+/// If a purge has deleted records written since then, such a message may lack a record although it was processed.
 pub(crate) fn records_needed_since(checkpoint: &Checkpoint) -> SystemTime {
     let ahead = (checkpoint.unsurveyed.iter()).filter(|unsurveyed| checkpoint.next < unsurveyed.positions.end);
     ahead.fold(checkpoint.complete_at, |time, unsurveyed| time.min(unsurveyed.since))
 }
 
-/// Returns whether we must ask the broker where the log ends, so that the checkpoint does not keep waiting for messages
-/// that do not exist. We must if the checkpoint refers to positions above the broker's committed offset, or is about to
-/// because of a crash or an offset reset.
+/// Returns whether we must ask the broker where the log ends.
+///
+/// A checkpoint can make purges wait until the group has consumed a range of positions. If that range extends past the
+/// end of the log, purges would wait for messages that do not exist. We need the end whenever the checkpoint has a
+/// range beyond the committed offset, or is about to get one after a crash or an offset reset.
 pub(crate) fn needs_log_end(observation: &PartitionObservation<'_>, checkpoint: &Checkpoint) -> bool {
     let unsurveyed_end = checkpoint.unsurveyed.iter().map(|unsurveyed| unsurveyed.positions.end);
     may_have_hidden_gap(observation, checkpoint)
@@ -57,15 +60,18 @@ fn has_later_deliveries(observation: &PartitionObservation<'_>, checkpoint: &Che
 }
 
 impl Ledger {
-    /// Records that the log currently ends at `end`, so that purges stop waiting for positions that have no message.
+    /// Records that the log currently ends at `end`. If purges are waiting for the group to consume up to some later
+    /// position, they now wait only until it reaches `end`.
     pub(crate) fn on_log_end_seen(&mut self, end: u64) {
         self.event("log ends", |this| this.limit_unsurveyed(end));
     }
 
-    /// Makes purges keep the records of messages that may be processed but unacked after a crash or a rewind. Marks
-    /// their positions as `unsurveyed`, so that purges wait until the subscription has passed them.
+    /// After a crash or a rewind, the broker redelivers messages that may already have been processed. Only their
+    /// records prevent a second run, so this makes purges keep those records until the group has consumed the messages
+    /// again.
     ///
-    /// `kept_since` is a time since which no record has been purged.
+    /// - `log_end`: the end of the log, if known.
+    /// - `kept_since`: all records written since this time still exist. `None` if unknown.
     pub(super) fn protect_hidden_gap(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -74,9 +80,9 @@ impl Ledger {
     ) {
         let row = &mut self.row;
         if may_have_hidden_gap(observation, row) {
-            // Protect only the records that still exist. After a clean shutdown, purges do not wait for the checkpoint,
-            // and may have deleted records newer than its `complete_at`. That is harmless, because the checkpoint
-            // needed none of them.
+            // Choose the time from which purges must keep records. That is normally `complete_at`, the time up to which
+            // the checkpoint is current. But after a clean shutdown (`!is_open`), the checkpoint needs no records, and
+            // purges are free to delete newer ones. In that case, start at the oldest record that is known to remain.
             let deleted_until = kept_since.unwrap_or(observation.now);
             let since = match row.complete_at {
                 complete_at if row.is_open => complete_at,
@@ -85,8 +91,9 @@ impl Ledger {
             if has_later_deliveries(observation, row) && row.complete_at < deleted_until {
                 row.passed.end = row.passed.end.max(observation.other_clients_until());
             }
-            // What looks like an offset reset may be the work of a consumer that keeps no checkpoints. That consumer
-            // could have processed messages arbitrarily far ahead, so protect the whole rest of the log.
+            // Estimate how far messages may already have been processed. Our consumers stay within `MAX_LEAD` of the
+            // checkpoint. But if something else has moved the subscription's offset, it may have been a consumer that
+            // keeps no checkpoints and has no such limit. We then assume the whole rest of the log.
             let end = if observation.has_moved(row) {
                 u64::MAX
             } else {
@@ -99,9 +106,11 @@ impl Ledger {
         self.extend_doubt_if_purged(kept_since);
     }
 
-    /// Handles a purge that may have deleted records that we still had to look up (the `unsurveyed` range). Marks those
-    /// positions as possibly processed, so that a delivery there without a record is reported instead of treated as
-    /// new.
+    /// Handles a purge that may have deleted records too early, before we had looked them up for the `unsurveyed`
+    /// positions.
+    ///
+    /// A message at such a position may now have no record although it was processed. We mark the positions as
+    /// "possibly processed", so that the operator is warned if such a message is delivered again.
     pub(super) fn extend_doubt_if_purged(&mut self, kept_since: Option<SystemTime>) {
         let row = &mut self.row;
         if let Some(unsurveyed) =

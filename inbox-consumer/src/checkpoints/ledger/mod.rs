@@ -14,15 +14,16 @@
 //! Debug builds check the [invariants](inbox_core::Checkpoint::broken_invariant) after each event.
 //! [`Checkpoint`](inbox_core::Checkpoint) has a diagram of the positions.
 //!
-//! A checkpoint makes two separate claims:
+//! Processing a message commits its effects together with a *record* of its id. A checkpoint makes two separate claims
+//! about a partition's positions (offsets):
 //!
-//! - Below `next`, every commit that the database lost has been repaired or reported. We know this from watching the
-//!   database without interruption, or from scanning the positions that we did not watch.
-//! - Every message at a `finished` position has had a record. Only acks by this database's consumers, or the records
-//!   themselves, can prove this.
+//! - The acked messages below `next` need no recovery. If a restore or failover lost any of their commits, we have
+//!   already reprocessed or reported those messages.
+//! - The messages at the `finished` positions were processed, even if their records have since been purged. We add a
+//!   position only if a consumer of this database acked the message, or if we found its record.
 //!
-//! A position below `next` that is not yet proven finished is `unsurveyed` until a background scan has looked for its
-//! record.
+//! A position can be below `next` without being `finished`, for example if we do not know who acked it. We list it as
+//! `unsurveyed` until a background scan has looked for its record.
 
 mod anchors;
 mod hidden_gap;

@@ -11,14 +11,15 @@ use crate::broker::LogProgress;
 /// How the broker distributes a partition's deliveries among clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PartitionKind {
-    /// One client at a time owns the partition, as on Kafka. An ack must be ours if no other client has received the
-    /// message.
+    /// One client at a time owns the partition, as on Kafka.
     ///
-    /// We also use this for a broker that shares a partition but has no delivery sequence numbers. Such a broker
-    /// reports that other clients may have received every message.
+    /// Also the fallback for any other broker that does not number its deliveries.
     Owned,
-    /// All clients share the partition, as on JetStream, and the server gives each delivery a sequence number. If our
-    /// processes together have received every number, no delivery went to a consumer that uses another database.
+    /// All clients read the partition at once, as on JetStream, and the broker numbers its deliveries 1, 2, 3 and so
+    /// on. `last_number` is the highest number so far.
+    ///
+    /// If this database's consumers have received every number between them, we know that no consumer of another
+    /// database took a message.
     Shared { last_number: u64 },
 }
 
@@ -26,6 +27,9 @@ impl PartitionKind {
     pub(crate) const fn of(progress: &LogProgress) -> Self {
         match progress.last_number {
             Some(last_number) => Self::Shared { last_number },
+            // If clients share a partition without delivery numbers, `Owned` is still safe. We take an ack for our own
+            // only if no other client has received the message, and such a broker reports that other clients may have
+            // received every message.
             None => Self::Owned,
         }
     }
@@ -46,8 +50,8 @@ pub(crate) struct PartitionObservation<'l> {
     /// When the database was read, by the store's clock.
     pub(crate) now: SystemTime,
     pub(crate) polled_at: Instant,
-    /// How many requests for the broker's progress have failed so far, or were so slow that the broker could have
-    /// restarted in the meantime.
+    /// How many of our requests for the subscription's progress have failed or been slow so far. If this count rises
+    /// between two polls, the broker may have crashed and restarted in between.
     pub(crate) broker_timeouts: u64,
     /// A random id that distinguishes this process from others that share the partition.
     pub(crate) process_id: u64,
@@ -67,8 +71,7 @@ impl PartitionObservation<'_> {
         self.progress.shared_until
     }
 
-    /// Returns the first position from which messages can have been delivered only to this process. Earlier ones are
-    /// acked or may have gone to another client.
+    /// Returns the position from which no message has been acked yet or delivered to another client.
     pub(crate) fn exclusive_from(&self) -> u64 {
         self.progress.floor.max(self.other_clients_until())
     }

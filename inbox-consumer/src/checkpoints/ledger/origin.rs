@@ -16,8 +16,8 @@ const MAX_ARCHIVES: usize = 3;
 
 const ARCHIVE_MARKER: &str = " (former log ";
 
-/// Why we saved a copy of a checkpoint before restarting it. The reason is stored as a suffix of the copy's
-/// subscription name.
+/// Why we archived a copy of a checkpoint. The copy is stored under a modified subscription name, whose suffix encodes
+/// this reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ArchiveReason {
     LogChanged,
@@ -45,22 +45,24 @@ pub(crate) enum AbsenceReason {
     /// Either this is the first start with checkpoints enabled, or the database was restored from a backup that
     /// predates the first checkpoint. We cannot tell which.
     Unknown,
-    /// An operator reset the checkpoints when the group had reached at most this position. The background scan must not
-    /// add earlier messages to the new checkpoint.
+    /// An operator deleted the checkpoints with a reset command. The group had reached at most this position by then.
+    /// The new checkpoint ignores earlier messages, instead of scanning them to find out which were processed.
     Reset(u64),
-    /// An operator reset the checkpoints while this process was using one. The new checkpoint starts at the broker's
-    /// committed offset, and earlier messages are not added to it.
+    /// An operator deleted the checkpoints with a reset command while this process was using one. The new checkpoint
+    /// ignores all messages below the broker's committed offset.
     ResetWhileRunning,
-    /// A restore has lost the checkpoint. We know because the broker's acks from `position` on are tagged with this
-    /// database's identifier, and our consumers make such acks only once they have a checkpoint.
+    /// A checkpoint existed, but a database restore has lost it.
+    ///
+    /// Consumers tag their acks with their database's id, and never ack before they have a checkpoint. The broker has
+    /// acks with our tag from `position` on, so there must have been a checkpoint.
     Lost { position: u64, delivered_after: SystemTime },
 }
 
 /// Returns the subscription name under which we store the copy of a superseded checkpoint, such as
 /// `billing (former log 1)`.
 ///
-/// The copy is an ordinary checkpoint row. Version 0.1.3, which knows nothing of these copies, therefore sees it as
-/// another subscription's checkpoint, and a reset deletes it along with the others.
+/// Storing the copy as an ordinary checkpoint row keeps version 0.1.3 of this library compatible. That version takes
+/// the copy for another subscription's checkpoint, and deletes it too when an operator resets the checkpoints.
 fn archive_name(subscription: &str, number: usize, reason: ArchiveReason) -> String {
     format!("{subscription}{ARCHIVE_MARKER}{number}{}", reason.suffix())
 }
@@ -69,16 +71,20 @@ pub(crate) fn is_archive_of(subscription: &str, row: &Checkpoint) -> bool {
     (row.subscription.strip_prefix(subscription)).is_some_and(|rest| rest.starts_with(ARCHIVE_MARKER))
 }
 
-/// Returns the position below which every commit that the database lost has been repaired or reported. This is `next`,
-/// unless the background scan has yet to check earlier positions for lost records.
+/// Returns the position up to which acked messages have been checked for commits that the database lost.
+///
+/// This is normally the checkpoint's `next`. It is lower while the messages that were acked before the checkpoint
+/// existed (`unexplained`) are still waiting for that check.
 pub(super) fn explained_until(row: &Checkpoint) -> u64 {
     let unexplained = row.evidence.unexplained.as_ref();
     unexplained.map_or(row.next, |unexplained| row.next.min(unexplained.positions.start))
 }
 
 impl Ledger {
-    /// Creates a subscription's first checkpoint for a partition. `others` are the partition's existing checkpoints.
-    /// The new one inherits finished positions from them, so that a renamed subscription still skips a replay.
+    /// Creates a subscription's first checkpoint for a partition.
+    ///
+    /// `others` are the partition's existing checkpoints. We copy the list of finished messages from one of them, so
+    /// that a subscription that was merely renamed does not process those messages again.
     pub(crate) fn initial(
         subscription: &str,
         observation: &PartitionObservation<'_>,
@@ -90,9 +96,11 @@ impl Ledger {
         let current = others
             .iter()
             .filter(|other| !other.subscription.contains(ARCHIVE_MARKER));
-        // Inherit from just one other subscription's checkpoint. Each stores its own sample messages to verify the log,
-        // and those vouch only for its own finished positions. Prefer the same filter, and then the most recently
-        // written checkpoint.
+        // Choose one other subscription's checkpoint to copy finished positions from. Prefer one with our message
+        // filter, and then the most recently written.
+        //
+        // We cannot merge several. They may describe different logs, as when the topic was recreated, and we can check
+        // only one checkpoint's sample messages against the current log.
         let predecessor = current
             .clone()
             .max_by_key(|other| (other.filter == progress.filter, other.written_at));
@@ -129,14 +137,17 @@ impl Ledger {
             }
             let subscription_start = progress.since.max(progress.first_delivery).unwrap_or(0);
             let own_from = start.max(subscription_start);
-            // If we inherit from another subscription, also look for lost records from where its checkpoint ends. A
-            // restore may have lost that subscription's last commits and rolled its checkpoint back with them.
+            // Choose where to start checking acked messages for lost records. Suppose that the subscription that we
+            // replace had reached 300, and a restore then took its records and its checkpoint back to 100. We start
+            // consuming at 300, but must check from 100 to notice that loss.
             let from = predecessor.map_or(own_from, |predecessor| own_from.min(explained_until(predecessor)));
             row.add_unsurveyed(start.min(from)..row.next, observation.now);
             let end = row.next.min(observation.exclusive_from());
-            // A purge can explain missing records only if the group used this database before it kept checkpoints. Acks
-            // tagged with an unknown database's identifier rule that out, because only consumers with checkpoints tag
-            // their acks.
+            // If the group ran without checkpoints until now, it may have processed these messages and purged their
+            // records. Missing records are then no proof of a loss. That excuse does not apply if the group already
+            // used checkpoints, which shows in either of two ways:
+            // - The partition has another checkpoint.
+            // - The broker has acks tagged with another database's id. Only consumers with checkpoints tag their acks.
             let may_be_purged = others.is_empty() && progress.foreign_until == 0;
             this.set_unexplained(from..end, may_be_purged);
             if let Some(predecessor) = predecessor {
@@ -158,8 +169,9 @@ impl Ledger {
         row.anchor = inherited.anchor;
         row.checked_anchor = inherited.checked_anchor;
         row.evidence.earlier_anchors = inherited.evidence.earlier_anchors;
-        // Inherit nothing above the newest anchor, the last message by which we recognize the log. We could not detect
-        // a truncation there, and would skip new messages that reuse those positions.
+        // The anchor is a message that we reread later to check that the log has not been truncated. A truncation above
+        // the anchor would pass that check, and we would skip the new messages that reuse those positions. Keep
+        // finished positions only up to the anchor.
         row.finished.truncate(row.recognized_until());
         row.left_out = inherited.left_out;
         row.accountable_from = inherited.accountable_from;
@@ -172,15 +184,22 @@ impl Ledger {
         }
     }
 
-    /// Records that the messages below `end` may be mirrored from another log that the group has already consumed. They
-    /// may be acked as duplicates of arbitrarily old records, so a missing record does not prove a lost commit.
+    /// Records that the messages below `end` may be copies from another log that the group has already consumed.
+    ///
+    /// We ack such a copy as a duplicate, because the original's old record exists. A purge may then delete that
+    /// record, which leaves an acked message without one. This mark keeps us from mistaking that for a lost commit and
+    /// running the message again.
     pub(crate) fn mark_possible_mirror(&mut self, end: u64) {
         self.event("may be a mirror", |this| this.row.evidence.replayed_until = end);
     }
 
-    /// Returns a copy of this checkpoint to store under another name, in case a replaced log comes back or a change of
-    /// message ids is rolled back. If all names are taken, the copy replaces the oldest of `archives`, but never
-    /// `in_use`.
+    /// Returns a copy of this checkpoint to archive, in case a replaced log comes back or a change of message ids is
+    /// rolled back.
+    ///
+    /// There are [`MAX_ARCHIVES`] slots for each `reason`. If all are full, the copy overwrites the oldest.
+    ///
+    /// - `archives`: the copies that are already stored.
+    /// - `in_use`: a stored copy that we are about to resume from, which must not be overwritten.
     pub(crate) fn to_archive(
         &self,
         observation: &PartitionObservation<'_>,

@@ -1,9 +1,13 @@
 //! Handles a deployment that changes the *id source*, the rule by which the consumer derives message ids.
 //!
-//! A process cannot find records that were written under different ids, so their messages look lost and would run
-//! again. To detect the change, we look up a sample message that the checkpoint stores (an anchor), and find the same
-//! position and publish time with a different id. That is enough to forbid reprocessing. It never justifies skipping a
-//! message, because a different log can have the same timestamps.
+//! Records are looked up by message id. After the change, we cannot find the older records, so their messages look lost
+//! and would run again.
+//!
+//! To detect the change, the checkpoint stores the position, publish time and id of a few messages (*anchors*). We
+//! reread one from the log. If only its id differs, we assume that the id source has changed, and do not reprocess the
+//! older messages.
+//!
+//! We never skip a delivery on this evidence, because a different log could have the same publish times.
 
 use std::time::{Duration, SystemTime};
 
@@ -46,15 +50,19 @@ impl IdChange {
         })
     }
 
-    /// Returns whether the given process may still derive message ids the old way. That is the case if it shares the
-    /// partition, and its last heartbeat in the checkpoint predates the change.
+    /// Returns whether the given process may still derive message ids the old way.
+    ///
+    /// Processes that share a partition write heartbeats to its checkpoint (`sharers`). A process whose last heartbeat
+    /// predates the change of ids may not have noticed the change yet.
     pub(crate) fn is_waiting_for(self, row: &Checkpoint, process_id: u64) -> bool {
         (row.evidence.sharers.get(&process_id)).is_some_and(|time| *time < self.noticed_at)
     }
 
-    /// Rewrites a report of missing records to blame this change in how message ids are derived. Applies only if the
-    /// messages are close to the change, and the report has no better explanation than an offset reset or a missing
-    /// checkpoint.
+    /// Edits an error report about acked messages without a record, so that it names the change of message ids as the
+    /// likely cause. Both of these must hold:
+    ///
+    /// - The messages may have been delivered before the change or shortly after it.
+    /// - The report currently blames an offset reset or a missing checkpoint. Any other reason is kept.
     pub(crate) fn set_report_reason(self, report: &mut Report) {
         let Report::Unchecked(unchecked) = report else { return };
         let is_near_change =
@@ -68,16 +76,12 @@ impl IdChange {
     }
 }
 
-/// Returns the time until which a process that derives message ids differently may have received messages that the
-/// checkpoint does not show. We cannot find their records, so they look lost, but we must not reprocess them.
+/// Returns the time until which a process may have kept using the old rule for deriving message ids, or `None` if no
+/// change of that rule matters here.
 ///
-/// Such a process keeps accepting deliveries until its next poll. A recent change of ids always counts, until the
-/// process has had time to update the checkpoint. We cannot rely on the checkpoint's list of running processes, which a
-/// failover may have rolled back.
-///
-/// An older change counts only on a Kafka-style partition whose previous owner had not stopped cleanly. That owner may
-/// have finished messages above the committed offset. When processes share a partition, `reread_from` already excludes
-/// such messages.
+/// A process notices such a change only at its next poll. Until that poll, it writes records under the old ids, where
+/// we cannot find them. Messages delivered before the returned time may therefore look lost, but must not be
+/// reprocessed.
 pub(crate) fn mixed_ids_until(
     observation: &PartitionObservation<'_>,
     subscription: &str,
@@ -86,6 +90,13 @@ pub(crate) fn mixed_ids_until(
     stored
         .iter()
         .filter(|row| is_archive_of(subscription, row) && is_id_change_archive(row))
+        // A recent change always matters, because a process with the old ids may not have updated the checkpoint yet.
+        // The checkpoint's list of running processes cannot rule that out, since a failover may have rolled the list
+        // back.
+        //
+        // An older change matters only if the partition has one owner at a time (Kafka), and the owner had not stopped
+        // cleanly. That owner may have processed messages beyond the committed offset. On a shared partition, we have
+        // already forbidden reprocessing such messages by raising `reread_from`.
         .filter(|row| {
             observation.now < row.written_at + LIVENESS_INTERVAL
                 || (observation.kind == PartitionKind::Owned && row.is_open)
@@ -94,16 +105,17 @@ pub(crate) fn mixed_ids_until(
         .max()
 }
 
-/// What a process finds in the log when it derives message ids differently from the process that wrote the checkpoint.
+/// The evidence that this process derives message ids differently from the process that wrote the checkpoint.
 #[derive(Clone, Copy)]
 pub(crate) struct OtherIds<'c> {
-    /// One of the checkpoint's sample messages, with the id that this process derives for it.
+    /// The message that revealed the change: the checkpoint stores one id for it, and we derive another. This value
+    /// holds our id.
     pub(crate) anchor: Anchor,
-    /// A saved copy of an earlier checkpoint that matches more of the log than the current one, as after rolling back
-    /// to the previous way of deriving ids.
+    /// An archived checkpoint to resume from, if one fits the log better than the current checkpoint. For example,
+    /// after a deployment is rolled back, the checkpoint from before that deployment has the right message ids again.
     pub(crate) archive: Option<&'c Checkpoint>,
-    /// The newest sample message that matches the log, including its id. It comes from `archive` if that is set, and
-    /// otherwise from the current checkpoint.
+    /// The newest message that the checkpoint remembers and that we found unchanged in the log, with the same id. If
+    /// `archive` is set, this refers to that checkpoint instead of the current one.
     pub(crate) confirmed: Option<Anchor>,
     pub(crate) log_end: u64,
 }
@@ -122,19 +134,20 @@ impl Ledger {
             }
             this.restart_in_new_log(observation, found.confirmed, found.log_end);
             this.set_unexplained(explained_until..observation.exclusive_from(), false);
-            // Store a sample message under the id that we derive. Processes that still derive the old ids then see a
-            // mismatch when they verify the log, and notice the change too.
+            // Store one message's position in the checkpoint, with the id that we derive for it. A process that still
+            // uses the old rule will reread that message, derive a different id, and notice the change too.
             this.add_anchors(&[found.anchor]);
             this.rejoin_sharers(observation);
             this.reports.push(Report::Warning(Warning::IdsChanged));
         });
     }
 
-    /// After a change in how message ids are derived, records that this process uses the same ids as the checkpoint.
+    /// Handles the period after a change in how message ids are derived. Call this once this process is known to use
+    /// the new ids.
     ///
-    /// A process with the old ids keeps acking until its next poll or until it crashes, and its messages would look
-    /// lost to us. We therefore forbid reprocessing until every process that shares the partition has written a new
-    /// heartbeat or timed out.
+    /// Other processes on the partition may still be writing records under the old ids. We cannot find those records,
+    /// so their messages would look lost. We therefore forbid reprocessing until each process has either timed out, or
+    /// shown with a new heartbeat that it has seen the change.
     pub(crate) fn on_ids_confirmed(&mut self, observation: &PartitionObservation<'_>, change: IdChange) {
         self.event("ids confirmed", |this| {
             if change.is_waiting_for(&this.row, observation.process_id) {
@@ -147,8 +160,10 @@ impl Ledger {
         });
     }
 
-    /// Forces a new heartbeat, which shows the other processes that we have seen the change of message ids. We remove
-    /// our entry here, and `follow_acks` adds it back with the current time.
+    /// Tells the other processes that we have seen the change of message ids, by renewing our heartbeat.
+    ///
+    /// `sharers` maps each process to the time of its last heartbeat. Removing our entry makes `follow_acks` insert it
+    /// again with the current time.
     fn rejoin_sharers(&mut self, observation: &PartitionObservation<'_>) {
         self.row.evidence.sharers.remove(&observation.process_id);
     }

@@ -5,15 +5,17 @@ use inbox_core::operators::{Anchor, FormerFilter};
 
 use crate::broker::{Fetched, Log};
 
-/// Whether a checkpoint shows a message as processed. A recreated or truncated log reuses positions, so trust this only
-/// after checking that the log still has the sample message stored in the checkpoint's `anchor`.
+/// Whether a checkpoint shows a message as processed, judging by the message's position.
+///
+/// A recreated or truncated log reuses positions. Before trusting this status, check that the log still has the message
+/// that the checkpoint remembers as its `anchor`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReplayStatus {
     /// The message is safe to hand to a worker. If it was processed before, its record still exists and deduplicates
     /// it.
     New,
-    /// The message may have been processed before, but we cannot tell. The subscription may already have moved past it
-    /// once, and its record may have been purged since.
+    /// We cannot tell whether the message was processed. The group may have consumed this position before, as in a
+    /// replay, and the record that would prove it may have been purged since.
     InDoubt,
     Finished,
 }
@@ -62,17 +64,18 @@ pub(crate) fn anchors_of(checkpoint: &Checkpoint) -> impl Iterator<Item = Anchor
         .chain(checkpoint.anchor)
 }
 
-/// Returns whether a message is finished and is itself one of the checkpoint's anchors, the sample messages stored with
-/// their ids and publish times. That identifies the exact message, so the result holds even if the log has since been
-/// truncated or replaced.
+/// Returns whether the checkpoint shows this exact message as finished, rather than just its position.
+///
+/// This can be true only for the few messages whose id and publish time the checkpoint stores (its anchors). The result
+/// holds even if the log has since been truncated or replaced.
 pub(crate) fn has_finished_anchor(checkpoint: &Checkpoint, log: &dyn Log, anchor: Anchor, subject: &str) -> bool {
     // The finished ranges also span messages that the subscription's filter excluded, which were never processed.
     let is_selected = || checkpoint.filter.is_empty() || log.selects(&checkpoint.filter, subject) == Some(true);
     checkpoint.covers(anchor.position) && anchors_of(checkpoint).any(|own| own == anchor) && is_selected()
 }
 
-/// Returns the end of the positions for which the checkpoint may be unable to tell whether a message was processed.
-/// From there on, every message is either [new](ReplayStatus::New) or finished.
+/// Returns the position from which the checkpoint has a definite answer for every message: either
+/// [new](ReplayStatus::New) or finished. For an earlier message, it may be unable to tell.
 pub(crate) fn in_doubt_until(checkpoint: &Checkpoint) -> u64 {
     let former = checkpoint.former.iter().map(|former| end_of(&former.finished));
     former.fold(checkpoint.passed.end, u64::max)

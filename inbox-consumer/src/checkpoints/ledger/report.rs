@@ -9,9 +9,10 @@ pub(crate) enum Report {
 }
 
 impl Report {
-    /// Returns whether this report means that effects may be missing. We log these reports before writing the
-    /// checkpoint, so that a crash in between cannot hide them. All others are logged after a successful write, and
-    /// therefore only once.
+    /// Returns whether this report means that the effects of some acked messages may be missing from the database.
+    ///
+    /// We log such a report before writing the checkpoint, so that a crash right after the write cannot hide it. Other
+    /// reports are logged after the write succeeds, so that a retry does not repeat them.
     pub(crate) const fn is_possible_loss(self) -> bool {
         matches!(
             self,
@@ -30,8 +31,8 @@ pub(crate) enum Warning {
     FormerLogReturned,
     AnchorsDeleted,
     FilterChanged,
-    /// The sharding changed before a shard had checked all acked messages for lost commits. Any that it lost cannot be
-    /// reprocessed automatically.
+    /// The shard configuration changed before this shard had checked all acked messages for lost commits. If the shard
+    /// did lose some, we can no longer reprocess those messages automatically.
     ShardsChanged,
     /// The subscription jumped ahead by `positions` from `position`, for example in an offset reset. No consumer that
     /// keeps checkpoints acked those messages.
@@ -39,12 +40,14 @@ pub(crate) enum Warning {
         position: u64,
         positions: u64,
     },
-    /// The subscription has passed messages that have no record and did not go to another database, starting at
-    /// `position`. Either their records were purged, or a truncated log reused their positions.
+    /// Messages from `position` on count as acked but have no record, and we know that no other database received them.
+    /// Either their records were purged, or the log was truncated and new messages took positions that were already
+    /// acked.
     Unprocessed {
         position: u64,
     },
-    /// Consumers that write to another database have acked messages of this subscription, at this position or later.
+    /// Consumers that write to another database appear to have acked messages of this subscription, at this position or
+    /// later.
     OtherDatabase {
         position: u64,
     },

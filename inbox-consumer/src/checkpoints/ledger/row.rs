@@ -50,8 +50,10 @@ impl Ledger {
         result
     }
 
-    /// Stores the timestamp of the seal, a marker record that we update after the commits that this checkpoint relies
-    /// on. Finding an older seal later means that the records were restored from a backup without the checkpoint.
+    /// Stores the current timestamp of the *seal*, a marker row among the deduplication records.
+    ///
+    /// Restoring only the records from a backup takes the seal back in time, but not the checkpoint. We detect such a
+    /// restore by finding the seal older than the timestamp stored here.
     pub(crate) fn set_sealed_at(&mut self, time: SystemTime) {
         self.event("sealed", |this| this.row.sealed_at = Some(time));
     }
@@ -61,8 +63,10 @@ impl Ledger {
         self.event("stamped", |this| this.row.written_at = now);
     }
 
-    /// Discards everything that the checkpoint lists as finished, because the records were restored from an older
-    /// backup. A background scan later adds back the messages whose records still exist.
+    /// Stops listing any message as finished. Used when the deduplication records were restored from a backup but the
+    /// checkpoint was not, so it may list messages whose effects are gone.
+    ///
+    /// A background scan later adds back the messages whose records still exist.
     pub(crate) fn discard_coverage(&mut self, now: SystemTime) {
         self.event("disowned", |this| {
             this.uncover_after(None);
@@ -72,8 +76,10 @@ impl Ledger {
         });
     }
 
-    /// Stops this checkpoint from delaying purges, and cancels its pending background scan. Used when the consumer can
-    /// no longer read the log, so purges would wait for it in vain.
+    /// Gives up on the checkpoint, because the consumer can no longer read the broker's log to advance it.
+    ///
+    /// Purges normally keep old records until the checkpoint has caught up with them. That will not happen now, so we
+    /// tell purges to stop waiting, and cancel the pending scan of older messages.
     pub(crate) fn abandon(&mut self) {
         self.event("abandoned", |this| {
             this.row.is_open = false;
@@ -81,8 +87,10 @@ impl Ledger {
         });
     }
 
-    /// Protects the records of deliveries that we hand to the workers while we cannot read the broker's log. Marking
-    /// their positions as `unsurveyed` makes purges keep those records until the broker has the acks.
+    /// Makes purges keep the records of the messages at `positions` until the broker has their acks.
+    ///
+    /// Used when we process deliveries although reading the broker's log fails. The regular checkpoint update would
+    /// protect those records, but it cannot run without the log.
     pub(crate) fn on_admitted_without_log(&mut self, positions: impl Iterator<Item = u64>, now: SystemTime) {
         self.event("passed unseen", |this| {
             for position in positions {
@@ -92,9 +100,11 @@ impl Ledger {
         });
     }
 
-    /// Treats the remaining "possibly processed" positions of a replay as new, because we have already warned that the
-    /// replay may repeat effects. Use this only on the in-memory copy that screens deliveries, never on a checkpoint
-    /// that will be stored.
+    /// Avoids warning twice about the same replay.
+    ///
+    /// We warn when a replayed message may have been processed before. After the first warning, this relabels the
+    /// replay's remaining "possibly processed" messages as new. Call it only on an in-memory copy of the checkpoint,
+    /// and never store the result.
     pub(crate) fn clear_reported_doubt(&mut self) {
         self.event("doubt reported", |this| {
             let row = &mut this.row;
@@ -105,16 +115,18 @@ impl Ledger {
         });
     }
 
-    /// Returns whether the checkpoint relies on database commits that `previous` did not. If so, the caller must first
-    /// update the seal, the marker record whose timestamp reveals restores. Otherwise a restore of the records could
-    /// lose those commits unnoticed.
+    /// Returns whether the checkpoint may count more messages as committed to the database than `previous` did.
+    ///
+    /// If so, the caller must refresh the *seal* before writing the checkpoint. The seal is a timestamped row among the
+    /// records, and we detect a restore by its timestamp going back. Without the refresh, a restore could undo the new
+    /// commits and leave that timestamp unchanged.
     pub(crate) fn has_more_commits_than(&self, previous: &Checkpoint) -> bool {
         let (new, old) = (&self.row.evidence, &previous.evidence);
         self.row.finished != previous.finished || new.acked != old.acked || new.numbers.last() > old.numbers.last()
     }
 
-    /// Clears what consumers have stored in the checkpoint about their own acks: the positions, and the broker's
-    /// delivery sequence numbers.
+    /// Forgets which deliveries this database's consumers have acked. The checkpoint stores that in two forms: as log
+    /// positions, and as the sequence numbers that some brokers give to deliveries.
     pub(super) fn clear_ack_evidence(&mut self) {
         self.row.evidence.acked = Ranges::default();
         self.row.evidence.numbers = Numbers::default();

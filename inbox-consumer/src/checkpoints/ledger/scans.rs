@@ -12,8 +12,9 @@ use super::report::{Reason, Report, Warning};
 use super::row::Ledger;
 use super::window::ObservationWindow;
 
-/// For this long after we last saw a consumer of another database on the subscription, acked messages without a record
-/// may have been processed there. We then report them instead of rerunning them.
+/// How long we assume that consumers of another database share the subscription after we last saw a sign of them.
+/// During that time, we report an acked message without a record instead of rerunning it, because the other database
+/// may have processed it.
 const OTHER_DATABASE_TTL: Duration = Duration::from_secs(10 * 60);
 
 /// After this many unfinished attempts to reprocess the same lost messages, we suspect that one of them crashes the
@@ -40,8 +41,7 @@ pub(crate) struct SurveyFindings {
 /// The result of looking up the record of an acked message during a background scan of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordStatus {
-    /// The message needs no report. It has a record, or another shard's checkpoint confirms that it is finished.
-    /// `refine_status` also returns this for an `Expired` message if a purge can explain the missing record.
+    /// The message needs no report, usually because it has a record or another shard confirms that it was processed.
     AccountedFor,
     /// The message has no record, and is older than the retention.
     Expired,
@@ -52,8 +52,10 @@ pub(crate) enum RecordStatus {
 }
 
 impl Ledger {
-    /// Returns the *gap*: the positions from `next` on that were acked while no running consumer was watching the
-    /// database. A restore or failover may have lost their commits.
+    /// Returns the *gap*: the acked positions that we must check for lost commits.
+    ///
+    /// While a consumer runs, it polls the database and would notice a restore or failover. The gap runs from the
+    /// checkpoint's `next` to where that polling began, or to the broker's committed offset if that is lower.
     pub(crate) fn gap(&self, observation: &PartitionObservation<'_>, window: &ObservationWindow) -> Option<Range<u64>> {
         Some(self.row.next..observation.progress.floor.min(window.watched_from)).filter(|gap| !gap.is_empty())
     }
@@ -64,30 +66,31 @@ impl Ledger {
         shared_at.is_some_and(|time| self.row.complete_at < time + OTHER_DATABASE_TTL)
     }
 
-    /// Advances the checkpoint to `end`, once a scan for lost commits has left no message below `end` without a record.
-    /// Marks positions as finished only up to the last message in `seen`. The log may end there, and later put new
-    /// messages at the remaining positions.
+    /// Advances the checkpoint to `end`, after a scan for lost commits has found or reprocessed every message up to
+    /// there. `seen` identifies the scanned messages, in log order.
     pub(crate) fn on_gap_finished(&mut self, end: u64, seen: &[Anchor]) {
         self.event("gap finished", |this| {
+            // Mark positions as finished only up to the last message that we saw. If the log ends there, new messages
+            // will arrive at the remaining positions, and we must not skip them.
             this.cover(this.row.next..seen.last().map_or(0, |last| last.position + 1));
             this.advance_to(end);
             this.add_anchors(seen);
         });
     }
 
-    /// Reports that we cannot check `positions` acked messages from `next` on for lost commits, because the broker has
-    /// deleted them.
+    /// Reports that the broker deleted some acked messages before we could check whether the database lost their
+    /// commits. `positions` is the length of the deleted range, which starts at the checkpoint's `next`.
     pub(crate) fn on_gap_deleted(&mut self, positions: u64) {
         self.event("gap deleted", |this| {
             this.report_unchecked(this.row.next, positions, Reason::Deleted);
         });
     }
 
-    /// Advances the checkpoint to `end` without reprocessing anything. A background scan (the survey) looks up the
-    /// records of those positions later.
+    /// Advances the checkpoint to `end` without reprocessing any message on the way. A background scan (the survey)
+    /// later looks up the records of those messages.
     ///
-    /// `first` is the first message without a record, and the reason not to reprocess it. If it is set, we report that
-    /// effects may be missing from there on.
+    /// If we already know that one of the messages may be lost, `first` holds its position and our reason for not
+    /// reprocessing it. We then report that effects may be missing from that position to `end`.
     pub(crate) fn defer_gap_to_survey(&mut self, end: u64, first: Option<(u64, Reason)>) {
         self.event("gap left", |this| {
             if let Some((first, reason)) = first {
@@ -100,12 +103,11 @@ impl Ledger {
 
     /// Counts an attempt to reprocess lost messages. Returns whether so many attempts were left unfinished that one of
     /// the messages may be crashing the process.
-    ///
-    /// Also changes the checkpoint's `generation`, which tells other consumers to discard what they have concluded from
-    /// it.
     pub(crate) fn on_reread_started(&mut self) -> bool {
         self.event("reread began", |this| {
             this.row.rereads = this.row.rereads.saturating_add(1);
+            // The database has lost commits, so other processes' view of the partition may be outdated. A new
+            // `generation` token makes them check the partition again.
             this.row.renew_generation();
             this.row.rereads > MAX_TRUSTED_REREADS
         })
@@ -114,8 +116,11 @@ impl Ledger {
     /// Merges the findings of the survey, the background scan that looks up the records of acked messages, into the
     /// checkpoint. Reports acked messages that have no record.
     ///
-    /// The database has lost no commit from `watched_from` on, so a missing record there suggests that a consumer of
-    /// another database acked the message. The `exclusive` positions are known not to have gone to another database.
+    /// Two parameters help to explain a missing record:
+    ///
+    /// - `watched_from`: the database has lost no commit from this position on. If a record is missing there, a
+    ///   consumer of another database probably acked the message.
+    /// - `exclusive`: positions whose messages are known not to have gone to another database.
     pub(crate) fn on_surveyed(
         &mut self,
         findings: &SurveyFindings,
@@ -135,9 +140,10 @@ impl Ledger {
             }
             row.trim_unsurveyed();
             this.add_anchors(&findings.anchors);
-            // Do not blame another database for missing records at positions that our own consumers acked. We rescan
-            // such positions after the log has lost the messages by which we recognized it. By then a record may have
-            // been purged, or a truncation may have put a new message at its position.
+            // An acked message without a record usually went to another database. The exception is `revisited`:
+            // positions that our own consumers acked, and that we are rescanning because the log may have changed
+            // since. There, the record may have been purged by now, or a truncation may have put a new message at the
+            // same position.
             let revisited = exclusive.start..exclusive.end.min(this.row.evidence.unrecognized_until);
             let (own, foreign): (Vec<_>, Vec<_>) = (findings.statuses.iter().copied())
                 .filter(|(position, status)| {
@@ -160,9 +166,10 @@ impl Ledger {
         });
     }
 
-    /// Reports the acked positions that the background scan has yet to check for lost records, unless a purge could
-    /// explain missing records there. Called when the scan is stuck. A corrupt message can block it forever, and a loss
-    /// would then never be reported.
+    /// Reports the acked messages that the background scan has not checked for lost records yet. Called when the scan
+    /// is stuck: a corrupt message can block it forever, and a loss would then go unreported.
+    ///
+    /// Reports nothing if the messages' records may simply have been purged.
     fn report_unexplained(&mut self) {
         if let Some(unexplained) = self
             .row
@@ -175,12 +182,12 @@ impl Ledger {
         }
     }
 
-    /// Decides whether a scanned message without a record counts as lost, given what we know of the group's history.
-    /// Returns:
+    /// Decides whether a scanned message counts as lost. `status` is the result of looking up its record.
+    /// `may_be_purged` says whether the group may have purged records for this part of the log. Returns:
     ///
-    /// - `Missing` if only a lost commit explains it.
-    /// - `MaybePurged` if it counts as lost unless a later message turns out to have a record.
-    /// - `AccountedFor` if there is nothing to report.
+    /// - `Missing` if the message counts as lost.
+    /// - `MaybePurged` if the message counts as lost only if no later message has a record either.
+    /// - `AccountedFor` if the message has a record, or is old enough for a purge to explain why it has none.
     fn refine_status(&self, position: u64, status: RecordStatus, may_be_purged: bool) -> RecordStatus {
         let first_finished = self.row.finished.iter().next().map(|first| first.start);
         let may_predate_subscription = self.row.since.is_none() && first_finished.is_none_or(|first| position < first);
@@ -196,8 +203,9 @@ impl Ledger {
     /// Checks the positions that were acked before the checkpoint existed, and reports those whose records a restore
     /// may have lost.
     ///
-    /// Purges delete the oldest records, while a restore loses the newest. If a missing record may have been purged, we
-    /// therefore stop suspecting a restore as soon as a later message turns out to have a record.
+    /// A record may also be missing because it was purged. The order tells the two apart: a purge deletes the oldest
+    /// records, while a restore loses the newest. If message 10 has no record but message 20 has one, we assume a
+    /// purge, provided that a purge is possible for message 10.
     fn resolve_unexplained(&mut self, statuses: &[(u64, RecordStatus)]) {
         let Some(mut unexplained) = self.row.evidence.unexplained.take() else {
             return;

@@ -10,16 +10,19 @@ use inbox_core::operators::{Ranges, Sharding};
 use super::replay_status::end_of;
 use super::row::Ledger;
 
-/// What the checkpoints of all shards agree on for one partition. It holds whichever shard each message belonged to, so
-/// it is safe to keep when resharding moves messages between shards.
+/// What the checkpoints of all shards agree on for one partition. Resharding rolls every checkpoint back to this state,
+/// which stays correct no matter which shard a message moves to.
 pub(crate) struct AgreedState {
     /// Positions that some shards list as finished, but not all. They stop counting as finished until a background scan
     /// finds their records.
     pub(crate) disputed: Ranges,
-    /// A range enclosing all positions that the shards have disagreed on in any resharding, and the epoch of the last
-    /// such resharding. Stored as [`Checkpoint::disputed`] and [`Checkpoint::disputed_epoch`].
+    /// The history of disagreements between shards about which positions are finished:
+    ///
+    /// - One range that spans all such positions, from this and earlier reshardings ([`Checkpoint::disputed`]).
+    /// - The sequence number of the last resharding that found any ([`Checkpoint::disputed_epoch`]).
     pub(crate) ever_disputed: (Range<u64>, u64),
-    /// The position from which the shard that is furthest behind still has to check acked messages.
+    /// The position from which the shards must check acked messages for lost commits. This is usually the `next` of the
+    /// shard that is furthest behind.
     pub(crate) next: u64,
     pub(crate) passed: Option<Range<u64>>,
     pub(crate) unsurveyed: Option<Range<u64>>,
@@ -29,8 +32,11 @@ pub(crate) struct AgreedState {
 }
 
 impl Ledger {
-    /// Creates a new shard's checkpoint from that of the shard that is furthest ahead. Before writing it, the caller
-    /// must update the new shard's seal (the marker record that reveals restores) and pass its time to `set_sealed_at`.
+    /// Creates a new shard's checkpoint from that of the shard that is furthest ahead.
+    ///
+    /// Before writing the checkpoint, the caller must write the shard's *seal* and pass its timestamp to
+    /// `set_sealed_at`. The seal is a marker row among the records. If its timestamp ever goes back, we know that the
+    /// records were restored from a backup.
     pub(crate) fn for_new_shard(
         furthest: &Checkpoint,
         agreed: &AgreedState,
@@ -40,9 +46,9 @@ impl Ledger {
         let mut this = Self::new(furthest.clone());
         this.event("new shard", |this| {
             let row = &mut this.row;
-            // After a clean shutdown, no old records are needed, so date the checkpoint from now. With an earlier time,
-            // we could not tell lost records from purged ones, because the new shard's marker records for detecting
-            // purges are new too.
+            // We rerun a lost message only if we can prove that no record written since `complete_at` has been purged.
+            // A new shard can prove that only from now on. Use `now` if possible, which is when all shards stopped
+            // cleanly and no older records are needed.
             row.complete_at = if agreed.is_open { since } else { now };
             row.written_at = now;
             row.unsurveyed = None;
@@ -53,9 +59,11 @@ impl Ledger {
         this
     }
 
-    /// Rolls the checkpoint back to what all shards agree on, as a step of resharding. Makes purges keep the records
-    /// from `since` on, which we need to recheck the rolled-back positions. This is idempotent, so processes that race
-    /// to apply it converge.
+    /// Rolls the checkpoint back to what all shards agree on, as a step of resharding. This is idempotent, so several
+    /// processes may do it at once.
+    ///
+    /// The rolled-back positions must have their records looked up again. For that, purges will keep all records
+    /// written after `since`.
     pub(crate) fn apply_agreement(&mut self, agreed: &AgreedState, since: SystemTime) {
         self.event("agreed", |this| {
             this.clear_ack_evidence();
@@ -69,8 +77,9 @@ impl Ledger {
                 row.next = agreed.next;
                 row.complete_at = since;
             }
-            // Record which shards are new only once. On a later attempt, they already have checkpoints and look like
-            // the existing shards.
+            // `shards_since` stores the position from which each shard has been receiving messages. Do not overwrite it
+            // if an interrupted resharding is retried. We recognize a new shard by its lack of a checkpoint, and the
+            // first attempt may already have created one.
             if row.shards_since.len() != agreed.added.len() {
                 let since = |is_new: &bool| if *is_new { agreed.next } else { 0 };
                 row.shards_since = agreed.added.iter().map(since).collect();
@@ -82,8 +91,10 @@ impl Ledger {
         });
     }
 
-    /// Downgrades all finished positions to "possibly processed". Used during resharding if this checkpoint describes a
-    /// different log than the other shards' checkpoints, which therefore cannot confirm those positions.
+    /// Downgrades all finished positions to "possibly processed".
+    ///
+    /// Resharding keeps a position finished only if all shards agree on it. They cannot if this checkpoint describes a
+    /// log that has since been replaced, as when the topic was recreated.
     pub(crate) fn uncover_all(&mut self) {
         self.event("uncovered", |this| {
             let row = &mut this.row;
@@ -93,9 +104,11 @@ impl Ledger {
         });
     }
 
-    /// Switches the checkpoint to a new sharding, once all shards have [rolled back to a common
-    /// state](Self::apply_agreement). Forbids reprocessing earlier messages, because one that has no record here may
-    /// have been processed in its previous shard.
+    /// Switches the checkpoint to a new shard configuration. Call this once all shards have [rolled back to a common
+    /// state](Self::apply_agreement).
+    ///
+    /// Also forbids reprocessing the messages acked so far. Such a message may have been processed in the shard that it
+    /// belonged to before, so the lack of a record in this shard does not mean that it was lost.
     pub(crate) fn adopt_sharding(&mut self, sharding: Sharding) {
         self.event("resharded", |this| {
             this.row.sharding = sharding;
@@ -105,7 +118,9 @@ impl Ledger {
     }
 
     /// Stops counting `positions` as finished, because the shard that owns those messages has no record of them.
-    /// Otherwise we would skip them unprocessed if they later moved to this shard.
+    ///
+    /// Our checkpoint also lists other shards' messages as finished, assuming that those shards processed them. Without
+    /// this correction, we would skip the unprocessed messages if a resharding moved them to us.
     pub(crate) fn on_left_out_elsewhere(&mut self, positions: &Ranges) {
         self.event("left out elsewhere", |this| {
             this.row.uncover(positions);
