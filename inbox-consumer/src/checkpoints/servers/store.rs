@@ -67,14 +67,15 @@ impl RecordStore {
                 (Some(_), _) => {}
             }
         }
-        // A message that reused another message's id is dead-lettered under a derived id, so look for its record there.
+        // The `reused` messages share their id with a different message. A worker dead-letters such a message and
+        // records it under a new id (`collision_id`), so look for a record with that id too.
         let claims = self.look_up(reused.iter().map(|(_, id)| *id).collect()).await?;
         reused.retain(|(_, id)| claims.get(id).and_then(finished_record).is_none());
         missing.extend(reused.into_iter().map(|(delivery, _)| delivery));
         Ok(missing)
     }
 
-    /// Looks up the record for `id` by claiming the id and rolling back, so that no new record is left behind.
+    /// Looks up the record for `id`, without creating one. Returns `Claim::New` if there is none.
     pub(crate) async fn peek(&self, id: MessageId) -> Result<Claim> {
         Ok(self.look_up([id].into()).await?.remove(&id).unwrap_or(Claim::New))
     }
@@ -88,8 +89,8 @@ impl RecordStore {
         }
     }
 
-    /// Commits a marker, a record that belongs to no message. We use markers to detect restores and purges later. Does
-    /// nothing if the record exists.
+    /// Inserts and commits a marker record, unless it already exists. A marker belongs to no message. We read it back
+    /// later to learn whether records have been purged or restored from a backup.
     pub(crate) async fn insert_marker(&self, id: MessageId) -> Result<()> {
         let (tx, _) = self.claim(&[id.into()]).await?;
         with_store_timeout(&self.inbox, self.inbox.store().commit(tx)).await
@@ -100,8 +101,8 @@ impl RecordStore {
         self.inbox.store().checkpoints().ok_or_else(unsupported)
     }
 
-    /// Looks up records by claiming their ids, as a worker would, and rolling the transaction back. That is the only
-    /// batch lookup that every store supports.
+    /// Looks up the records for `ids`. Not every store has a batch read, so we try to insert the records (a *claim*),
+    /// note which ones already exist, and roll the transaction back.
     async fn look_up(&self, ids: BTreeSet<MessageId>) -> Result<BTreeMap<MessageId, Claim>> {
         let sorted: Vec<Delivery> = ids.into_iter().map(Delivery::new).collect();
         let mut claims = BTreeMap::new();
@@ -113,8 +114,8 @@ impl RecordStore {
         Ok(claims)
     }
 
-    /// Claims the ids in a new transaction, calling the store directly. Going through `Inbox` would count these claims
-    /// as messages in the metrics.
+    /// Begins a transaction and tries to insert a record for each delivery. Calls the store directly, because going
+    /// through `Inbox` would count these attempts as messages in the metrics.
     async fn claim(&self, deliveries: &[Delivery]) -> Result<(AnyTx, Vec<Claim>)> {
         let inbox = &self.inbox;
         let mut tx = begin_own(inbox).await?;
@@ -144,9 +145,10 @@ impl Checkpoints for RecordStore {
     }
 }
 
-/// Returns the existing record that a claim found, unless it is marked as unfinished. That mark means that a handler
-/// committed the record itself and its effects may be incomplete. A restore may have lost the message's dead letter, so
-/// such a record does not prove that the message was dealt with.
+/// Returns the existing record that `claim` found, if that record proves that the message was dealt with.
+///
+/// A record marked `is_unfinished` proves nothing. The handler ran its own `COMMIT`, so only some of its effects may
+/// have been saved. Such a message is normally dead-lettered, but a database restore may have lost the dead letter.
 fn finished_record(claim: &Claim) -> Option<&Processed> {
     match claim {
         Claim::Duplicate(record) if !record.is_unfinished => Some(record),

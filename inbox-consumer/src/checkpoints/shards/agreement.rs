@@ -19,8 +19,8 @@ pub(super) struct VerifiedCheckpoint {
 }
 
 impl VerifiedCheckpoint {
-    /// Returns how far back this shard still needs records. It uses them to check acked messages for lost commits, and
-    /// to add older processed messages to its checkpoint.
+    /// Returns how far into the past this shard still needs deduplication records, to check whether acked messages were
+    /// processed.
     fn age(&self) -> Duration {
         let surveyed_since = self.checkpoint.unsurveyed.iter().map(|unsurveyed| unsurveyed.since);
         let oldest = surveyed_since.fold(self.checkpoint.complete_at, SystemTime::min);
@@ -39,8 +39,8 @@ impl<'v> Agreement<'v> {
     /// Merges the shards' `checkpoints`, keeping as finished only what all of them list as finished. Returns `None` if
     /// there are no checkpoints.
     ///
-    /// If `is_complete` is false, some shard's checkpoint is missing. That shard may have lost any message, so no
-    /// position stays finished.
+    /// Pass `is_complete = false` if some shard's checkpoint is missing. We then cannot tell which messages that shard
+    /// has finished, so no position stays finished.
     pub(super) fn of(
         checkpoints: &'v [VerifiedCheckpoint],
         is_complete: bool,
@@ -56,9 +56,9 @@ impl<'v> Agreement<'v> {
                 for (_, mut confirmed) in
                     finished_by_filter(other).filter(|(other_filter, _)| is_complete && *other_filter == filter)
                 {
-                    // Each checkpoint can verify the log only up to its own `recognized_until()`. If another shard can
-                    // verify more, ignore what `other` lists as finished in between. A truncation may have replaced
-                    // those messages without `other` noticing.
+                    // A checkpoint can detect a truncated log only below its `recognized_until()`. Say that is 100 for
+                    // `other` and 150 for another shard. The messages at 100..150 may have been replaced without
+                    // `other` noticing, so `other` cannot confirm that they are finished.
                     confirmed.remove(Some(other.recognized_until()..recognized_until));
                     unconfirmed.remove(confirmed.iter());
                 }
@@ -93,8 +93,8 @@ impl<'v> Agreement<'v> {
         ledger.into_row()
     }
 
-    /// Returns the first checkpoint for a newly added shard. Before writing it, the caller must call `set_sealed_at`
-    /// with the time of that shard's seal, the marker record by which we detect a restore of the records.
+    /// Returns the first checkpoint for a newly added shard. The caller must complete it with `set_sealed_at` before
+    /// writing it.
     pub(super) fn first_checkpoint(&self, now: SystemTime) -> Ledger {
         Ledger::for_new_shard(self.furthest, &self.agreed, self.since(now), now)
     }
@@ -105,9 +105,13 @@ impl<'v> Agreement<'v> {
     }
 }
 
-/// Returns one range that spans every position on which the shards have ever disagreed about whether it is finished.
-/// Also returns the epoch (sequence number) of the last resharding that found a disagreement. Includes both earlier
-/// reshardings and the current one, `epoch`.
+/// Adds the current resharding to the history of disputes that the `checkpoints` store. A position is *disputed* if the
+/// shards disagree on whether it is finished. `epoch` is the sequence number of the current resharding.
+///
+/// Returns:
+///
+/// - one range that spans all positions that have ever been disputed;
+/// - the sequence number of the last resharding that found a dispute.
 fn ever_disputed(checkpoints: &[VerifiedCheckpoint], disputed: &Ranges, epoch: u64) -> (Range<u64>, u64) {
     let all = || checkpoints.iter().map(|verified| &verified.checkpoint);
     let new = span(disputed.iter().chain(all().flat_map(|row| row.left_out.iter())));
@@ -120,9 +124,11 @@ fn ever_disputed(checkpoints: &[VerifiedCheckpoint], disputed: &Ranges, epoch: u
     )
 }
 
-/// Returns whether `stale` has missed a resharding that `other` completed, and that found the shards disagreeing on
-/// which positions are finished. If so, `stale` may come from an old backup and wrongly list those positions as
-/// finished.
+/// Returns whether `stale` has missed a resharding that found the shards disagreeing on which positions are finished.
+/// `other` is another shard's checkpoint, from which we learn of that resharding.
+///
+/// For example, a resharding finds that only shard A lists position 7 as finished, and marks 7 as unfinished. Shard A
+/// is then restored from an older backup. Its checkpoint lists 7 as finished again, and we must not trust that.
 fn has_missed_dispute(stale: &Checkpoint, other: &Checkpoint) -> bool {
     stale.sharding.epoch.max(stale.disputed_epoch) < other.disputed_epoch
         && other.disputed_epoch <= other.sharding.epoch

@@ -14,9 +14,10 @@ use crate::checkpoints::evidence::{Seal, notes, required_seal_time, verify_ancho
 use crate::checkpoints::ledger::{Ledger, LogMatch};
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 
-/// Returns `checkpoint` without the positions that the broker's log may have lost or reused. To find those, we compare
-/// the log with the anchors, a few past messages that the checkpoint stores. Returns `None` if the checkpoint describes
-/// an entirely different log.
+/// Checks `checkpoint` against the broker's log, by rereading a few sample messages that the checkpoint remembers.
+///
+/// If the log was truncated, returns the checkpoint cut back to the newest sample that still matches. Returns `None` if
+/// the checkpoint describes an entirely different log.
 pub(super) async fn verified_checkpoint(
     log: &LogReader,
     checkpoint: &Checkpoint,
@@ -45,9 +46,11 @@ pub(super) fn latest_sharding(stored: &[Checkpoint], partition: &str) -> Option<
         .max_by_key(|sharding| sharding.epoch)
 }
 
-/// Logs that a shard has missed the last resharding, probably because it was restored from an older backup. It may lack
-/// the data that was moved to it, yet a replay still skips those messages. We cannot repair that, because checkpoints
-/// do not record which messages were moved.
+/// Logs that a shard has missed the last resharding, probably because it was restored from an older backup.
+///
+/// The restore loses any data that was moved into the shard during the resharding. Replaying the messages does not
+/// rebuild that data, because the checkpoints list them as finished and we skip them. We cannot repair this
+/// automatically, because checkpoints do not record which messages were moved.
 pub(super) fn report_missed_move(shard: &ShardContext, partition: &str) {
     tracing::error!(
         group = %shard.store.group(), partition, shard = shard.index,
@@ -64,8 +67,8 @@ struct Migration<'m> {
     /// rest only need to catch up.
     from: Sharding,
     to: Sharding,
-    /// How many shards may have processed messages. Unless we have a checkpoint from that many, no position stays
-    /// finished.
+    /// The number of shards that may have processed messages before the migration. If we find fewer checkpoints than
+    /// this, some shard cannot confirm what it has finished, so we mark every position as unfinished.
     required_shards: usize,
 }
 
@@ -73,7 +76,7 @@ struct Migration<'m> {
 pub(super) struct AllShards<'s> {
     shards: &'s ShardSet,
     pub(super) tables: Vec<(&'s ShardContext, CheckpointTable<'s>)>,
-    /// The checkpoints of all shards as first read, without the changes since written through `tables`.
+    /// The checkpoints of all shards at the time of `read`. Later writes do not update this list.
     pub(super) stored: Vec<Checkpoint>,
 }
 
@@ -100,9 +103,9 @@ impl<'s> AllShards<'s> {
         let from = latest_sharding(&self.stored, partition).unwrap_or_default();
         let mut to = self.shards.sharding_after(from);
         to.epoch = to.epoch.max(min_epoch);
-        // If shards were removed but `shard_version` is unchanged, we do not need their checkpoints. The unchanged
-        // version is the application's promise that no message has moved, so those shards have had no messages since
-        // the last resharding.
+        // Normally, we need a checkpoint from every shard of the old configuration. Removed shards are exempt if
+        // `shard_version` is unchanged. By keeping the version, the application promises that every message still
+        // routes to the same shard, so the removed shards cannot have been receiving any.
         let required_shards = if self.shards.has_same_version(from) {
             from.shards.min(to.shards)
         } else {
@@ -116,8 +119,9 @@ impl<'s> AllShards<'s> {
             );
         }
         self.report_undone_moves(partition, from)?;
-        // Migrate the checkpoints of all subscriptions, not just ours. A renamed subscription inherits finished
-        // positions from the others' checkpoints, so those must be correct too.
+        // Migrate the checkpoints of all subscriptions, not just ours. When a subscription is renamed, its first
+        // checkpoint copies the finished positions from another subscription's checkpoint, so every checkpoint must be
+        // correct.
         let earlier = of_partition(&self.stored, partition).filter(|row| row.sharding.epoch < to.epoch);
         let subscriptions: BTreeSet<_> = earlier.map(|row| row.subscription.clone()).collect();
         let migrations: Vec<_> = subscriptions
@@ -140,7 +144,7 @@ impl<'s> AllShards<'s> {
         Ok(has_succeeded.then_some(to))
     }
 
-    /// Logs an error for each shard whose checkpoint predates the last resharding. That happens when a shard is
+    /// Logs an error for each shard whose checkpoint predates the last resharding. Such a shard has probably been
     /// restored from an older backup.
     fn report_undone_moves(&self, partition: &str, latest_of_all: Sharding) -> Result<(), Failure> {
         let layout = |sharding: Sharding| (sharding.version, sharding.shards);
@@ -179,9 +183,9 @@ impl<'s> AllShards<'s> {
                 continue;
             }
             is_complete = false;
-            // This checkpoint describes a log that has since been replaced, so no other shard can confirm it. Clear its
-            // finished positions. Otherwise, if the old log came back, we would trust them although messages may have
-            // moved between shards.
+            // This checkpoint describes a log that the broker no longer has, so we cannot check its finished positions
+            // against the other shards. Clear those positions. Otherwise, if the old log were restored, we could skip a
+            // message that has moved to this shard and was never processed.
             if stored.sharding.epoch < to.epoch {
                 let mut ledger = Ledger::new(stored);
                 ledger.uncover_all();
@@ -202,8 +206,9 @@ impl<'s> AllShards<'s> {
                 return Ok(false);
             }
         }
-        // Write the new shards' checkpoints last. If we wrote them first and crashed, the next attempt would count them
-        // toward `required_shards`, and could overlook that an old shard's checkpoint is missing.
+        // Write the new shards' checkpoints last. We detect that an old shard's checkpoint is missing by counting the
+        // checkpoints. If we wrote the new ones first and crashed, the next attempt would count them too, and could
+        // wrongly conclude that none is missing.
         for (shard, table) in new_shards {
             if !shard_request(shard, write_initial(shard, table, &agreement)).await? {
                 return Ok(false);
@@ -229,8 +234,12 @@ impl<'s> AllShards<'s> {
     }
 }
 
-/// Writes a new shard's first checkpoint, after creating the two marker records that it depends on. The canary reveals
-/// whether records have been purged, and the seal reveals whether they have been restored from a backup.
+/// Writes a new shard's first checkpoint. Returns `false` if a write conflicts with another writer.
+///
+/// First creates two marker records that the checkpoint relies on:
+///
+/// - The *canary*. As long as it exists, no newer record has been purged.
+/// - The *seal*. If its timestamp ever goes back, the records have been restored from a backup.
 async fn write_initial(
     shard: &ShardContext,
     table: &mut CheckpointTable<'_>,

@@ -1,15 +1,17 @@
 //! [`Shards`]: coordinates checkpoints across the consumer's databases (shards). With a single database, most methods
 //! return a constant.
 //!
-//! Each shard's checkpoint also lists the other shards' messages as finished, assuming that those shards have processed
-//! them. If that is wrong and a message later moves to this shard, we would skip it unprocessed. There are three
-//! safeguards:
+//! Each message is routed to one shard, but every shard's checkpoint describes the whole partition. Shard A thus lists
+//! shard B's messages as finished too, assuming that B has processed them. Suppose that B has lost one of them, and the
+//! routing then changes so that the message *moves* to A. In a replay, A would wrongly skip the message.
 //!
-//! - When a shard's background scan finds one of its own messages without a record, it removes that position from the
-//!   checkpoints of the [`other_shards`].
+//! There are three safeguards:
+//!
+//! - When B's background scan finds that the message has no record, B marks it as unfinished in A's checkpoint. See
+//!   [`other_shards`].
 //! - After a [`resharding`], a position stays finished only if all shards had listed it as finished.
-//! - Without a `shard_version`, messages can move unannounced. Such [`unversioned`] shards check with each other before
-//!   they skip or reprocess a message.
+//! - If the application sets no `shard_version`, we are not told when the routing changes. Such [`unversioned`] shards
+//!   check with each other before they skip or reprocess a message.
 
 mod agreement;
 mod all_shards;
@@ -84,9 +86,9 @@ impl Shards {
         if self.mode == ShardingMode::Single {
             let last = stored.first().map(|first| first.sharding);
             let own = previous.unwrap_or_else(|| self.shard_set.sharding_after(last.unwrap_or_default()));
-            // Once this process has settled on a shard configuration, it accepts checkpoints written under a newer one.
-            // Otherwise, two processes with different shard settings would keep migrating the checkpoints back and
-            // forth.
+            // If this process is already using a shard configuration (`previous`), also accept checkpoints that another
+            // process has since migrated to a newer one. Otherwise, two processes with different shard settings would
+            // keep migrating the checkpoints back and forth.
             let is_current =
                 |row: &Checkpoint| row.sharding == own || (previous.is_some() && own.epoch < row.sharding.epoch);
             if stored.iter().all(is_current) {
@@ -109,7 +111,7 @@ impl Shards {
         self.resharding.migrate_checkpoints(shard, log, partition, others).await
     }
 
-    /// Logs an error if `shard` has no checkpoint for the partition although it has been resharded. A resharding gives
+    /// Logs an error if the partition has been resharded, but `shard` has no checkpoint for it. A resharding gives
     /// every shard a checkpoint, so this shard was probably restored from an older backup. Cancel safe.
     pub(super) async fn check_missing_checkpoint(&self, shard: &ShardContext, partition: &str) -> Result<(), Failure> {
         self.resharding.check_missing_checkpoint(shard, partition).await
@@ -121,15 +123,18 @@ impl Shards {
         self.mode == ShardingMode::Single && sharding.epoch == 0
     }
 
-    /// Returns whether we must consult the other shards before trusting this shard's checkpoint. Without a
-    /// `shard_version`, a message that routes here now may have been processed in any of them.
+    /// Returns whether we must consult the other shards before trusting this shard's checkpoint. We must if the
+    /// application sets no `shard_version`. We are then not told when the routing changes, so any shard may have
+    /// processed a message that routes here now.
     pub(super) fn needs_peer_check(&self) -> bool {
         self.mode == ShardingMode::Unversioned
     }
 
-    /// Returns the name with which we tag acks at the broker, to tell them from the acks of a consumer that uses
-    /// another database. All shards share one name, while a single database keeps its `own`. Returns `None` if the name
-    /// cannot be determined yet.
+    /// Returns the name that identifies this consumer's database to the broker, or `None` if it cannot be determined
+    /// yet. We attach the name to our offset commits, so that we can recognize commits by a consumer of another
+    /// database.
+    ///
+    /// A single database just uses `own`. Several shards all share one name.
     pub(super) async fn resolve_database_name(&self, own: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
         match self.mode {
             ShardingMode::Single => Ok(Some(own)),
@@ -149,8 +154,10 @@ impl Shards {
         messages.into_iter().map(route).collect()
     }
 
-    /// Looks up each message's record in the shard that the message routes to. Pass only messages that no worker is
-    /// processing, because the lookup claims each message as a worker would, and then rolls back.
+    /// Looks up each message's record in the shard that the message routes to.
+    ///
+    /// Pass only messages that no worker is processing. The lookup tries to insert each record and then rolls back, so
+    /// it would conflict with the worker's insert.
     pub(super) async fn look_up_records(&self, messages: Vec<RoutedMessage>) -> Result<RecordLookup> {
         self.shard_set.look_up_records(messages).await
     }
@@ -167,7 +174,8 @@ impl Shards {
     }
 
     /// Creates the handle through which `shard` asks the other shards whether they may have processed its messages. The
-    /// handle caches their checkpoints, so use it for only one poll of the database and the broker.
+    /// handle caches their checkpoints and never refreshes them, so create a new one for each round of checkpoint
+    /// updates.
     pub(super) fn peer_check<'s>(&'s self, shard: &'s ShardContext) -> PeerCheck<'s> {
         PeerCheck(
             self.needs_peer_check()
@@ -175,9 +183,12 @@ impl Shards {
         )
     }
 
-    /// Collects what we need from the other shards before skipping a partition's replayed deliveries. Without a
-    /// `shard_version`, that is all their checkpoints, and otherwise nothing. Returns `None` if the deliveries must
-    /// wait for a shard to create or migrate its checkpoint. Cancel safe.
+    /// Fetches the evidence that we need before skipping a partition's replayed deliveries. Cancel safe.
+    ///
+    /// If there are several shards and no `shard_version`, all shards must agree that a message is finished, so this
+    /// reads every shard's checkpoint. Otherwise, it returns `NotNeeded`.
+    ///
+    /// Returns `None` if the deliveries must wait, because a shard has yet to create or migrate its checkpoint.
     pub(super) async fn confirm_replay(
         &self,
         log: &LogReader,
@@ -193,11 +204,11 @@ impl Shards {
         Ok(checkpoints.map(|checkpoints| Confirmation::Required { checkpoints, shards }))
     }
 
-    /// Returns whether every shard has a checkpoint for the partition that satisfies `proves`. Archived checkpoints
-    /// count too, such as those from before the log was replaced.
+    /// Returns whether every shard has a checkpoint for the partition that satisfies `proves`. Besides the current
+    /// checkpoints, this considers the old copies that we keep when a topic or stream is recreated. Cancel safe.
     ///
-    /// Shards need each other's confirmation only if there are several and no `shard_version` is set. In all other
-    /// cases, this returns `true`. Cancel safe.
+    /// Shards must confirm each other's decisions only if there are several and no `shard_version` is set. In all other
+    /// cases, this returns `true` without checking.
     pub(super) async fn confirm_by_any_checkpoint(
         &self,
         partition: &str,
@@ -214,15 +225,17 @@ impl Shards {
         Ok(confirmations == self.shard_set.count())
     }
 
-    /// Treats the partition as resharded since the shard configuration `last`, as if the application had raised
-    /// `shard_version`. All shards must then reconcile their checkpoints before they continue.
+    /// Forces a resharding of the partition, as if the application had raised `shard_version`. Call this on finding
+    /// that a message has moved between shards. `last` is the shard configuration stored in the partition's checkpoint.
     pub(super) fn assume_move(&self, partition: &Arc<str>, last: Sharding) {
         self.resharding.assume_move(partition, last);
     }
 }
 
-/// Asks the other shards whether they may have processed a message that now routes to this one. Does nothing unless the
-/// shards are [unversioned]: without a `shard_version`, messages can move between them unannounced.
+/// Asks the other shards whether they may have processed a message that now routes to this shard.
+///
+/// Does nothing unless the shards are [unversioned], meaning that the application sets no `shard_version`. Only then
+/// can the routing change without us being told.
 pub(super) struct PeerCheck<'s>(Option<Mutex<PeerCheckpoints<'s>>>);
 
 impl PeerCheck<'_> {
@@ -239,12 +252,13 @@ impl PeerCheck<'_> {
         }
     }
 
-    /// Returns whether the other shards rule out that any message in a batch has moved between shards. The batch comes
-    /// from a gap, a range of acked messages that we are checking for lost commits. A moved message could look lost
-    /// here although another shard processed it.
+    /// Returns whether the other shards rule out that the routing has changed for a batch of acked messages.
     ///
-    /// `foreign` are the batch's messages that route to other shards. `lost` are those that route here but have no
-    /// record.
+    /// The caller wants to reprocess the acked messages that have no record in this shard. If the routing has changed,
+    /// another shard may already have processed them, and their effects would be repeated.
+    ///
+    /// - `foreign`: the batch's messages that route to other shards.
+    /// - `lost`: the batch's messages that route to this shard, but have no record here.
     pub(super) async fn explains_gap(
         &self,
         log: &LogReader,

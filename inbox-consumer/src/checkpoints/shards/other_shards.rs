@@ -1,8 +1,10 @@
 //! Lets a survey, the background scan for older processed messages, read and correct the other shards' checkpoints.
 //!
-//! Each shard's checkpoint also lists the other shards' messages as finished, assuming that those shards have processed
-//! them. If that is wrong and a resharding moves such a message, a replay would skip it unprocessed. A shard that finds
-//! one of its own messages unprocessed therefore removes that position from all other checkpoints.
+//! Each message is routed to one shard, but every shard's checkpoint describes the whole partition. Shard A thus lists
+//! shard B's messages as finished too, assuming that B has processed them. Suppose that B never processed one of them,
+//! and a resharding then routes that message to A. In a replay, A would wrongly skip it.
+//!
+//! To prevent that, when B's survey finds the unprocessed message, B marks it as unfinished in all other checkpoints.
 
 use std::collections::HashMap;
 use std::mem;
@@ -21,13 +23,15 @@ use crate::checkpoints::evidence::verify_anchors;
 use crate::checkpoints::ledger::{Ledger, LogMatch, is_finished};
 use crate::checkpoints::servers::ShardContext;
 
-/// How long two shards' checkpoints may differ in shard configuration or tenure (the broker's epoch, which changes in a
-/// rebalance or rewind) before we treat them as in sync anyway. Every shard notices a real change within this time. A
-/// longer difference is assumed to mean that two processes merely name the same tenure differently.
+/// How long we wait for two shards' checkpoints to show the same shard configuration and the same tenure. A tenure is
+/// an id from the broker that changes with each rebalance or rewind.
+///
+/// Every shard notices a real change within this time. If the checkpoints still differ, we assume that two processes
+/// wrote different ids for the same tenure, and we treat the shards as in sync.
 const MAX_TENURE_LAG: Duration = Duration::from_secs(30);
 
-/// We periodically check that the other shards do not list our unprocessed messages as finished. The delay between
-/// checks is this multiple of the last check's duration, up to [`MAX_RECHECK_DELAY`].
+/// Limits the time spent on periodically rechecking the other shards' checkpoints. After each check, we wait this many
+/// times as long as the check took, up to [`MAX_RECHECK_DELAY`].
 const RECHECK_DELAY_FACTOR: u32 = 50;
 const MAX_RECHECK_DELAY: Duration = Duration::from_secs(60);
 
@@ -41,7 +45,7 @@ struct OtherShard {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum SyncState {
     /// The other shard has seen the same rebalances, rewinds and reshardings as this one, so positions in the two
-    /// checkpoints are comparable.
+    /// checkpoints are comparable. We also assume this once the checkpoints have differed for [`MAX_TENURE_LAG`].
     InSync,
     /// One of the two shards has seen a change, such as a rewind of the subscription, that the other has not noticed
     /// yet. Positions in their checkpoints are not comparable.
@@ -51,9 +55,11 @@ enum SyncState {
 }
 
 impl OtherShard {
-    /// Marks the other shard as out of sync if its checkpoint describes a different log: a message that it stores is no
-    /// longer the one at that position. Comparing the broker's epoch (`tenure`) is not enough, because a shard can
-    /// store a new epoch before it has checked the log.
+    /// Marks the other shard as out of sync if the broker's log no longer matches that shard's checkpoint, as after a
+    /// truncation. To find out, we reread the sample messages that the checkpoint remembers.
+    ///
+    /// We cannot rely on the other shard for this check. It may update its checkpoint after a change at the broker
+    /// before it has looked at the log.
     async fn compare_with_log(&mut self, shard: &ShardContext) {
         let Some(log) = shard.log.as_ref().filter(|_| self.state == SyncState::InSync) else {
             return;
@@ -63,8 +69,8 @@ impl OtherShard {
         }
     }
 
-    /// Returns the position at which our scan for processed messages must pause until this other shard's checkpoint has
-    /// caught up.
+    /// Returns how far our background scan may read before it must wait for this other shard. The scan uses and
+    /// corrects the other shard's checkpoint, so it must not overtake that checkpoint.
     const fn survey_limit(&self) -> u64 {
         match self.state {
             SyncState::InSync => self.checkpoint.next,
@@ -73,17 +79,21 @@ impl OtherShard {
         }
     }
 
-    /// Returns whether this other shard's checkpoint proves that `message` is finished. A checkpoint also lists
-    /// messages that it merely assumes were processed elsewhere. We therefore trust it only for its own shard's
-    /// messages, and for messages that predate the shard they now route to.
+    /// Returns whether this other shard's checkpoint proves that `message` is finished.
+    ///
+    /// Being listed as finished is not enough, because a shard merely assumes that the other shards have processed
+    /// their messages. We trust the checkpoint in two cases:
+    ///
+    /// - The message routes to the shard that wrote the checkpoint.
+    /// - The message now routes to a newly added shard, but was consumed before that shard existed.
     fn confirms_finished(&self, message: &RoutedMessage, log: &dyn Log) -> bool {
         let since = self.checkpoint.shards_since.get(message.shard);
         let knows = message.shard == self.shard || since.is_some_and(|since| message.position() < *since);
         knows && self.state == SyncState::InSync && is_finished(&self.checkpoint, log, &message.fetched)
     }
 
-    /// Returns whether this other shard's checkpoint lists `message` as finished, or may do so later without checking
-    /// its record.
+    /// Returns whether this other shard's checkpoint lists `message` as finished, or may come to list it just because
+    /// the message was acked.
     fn may_cover(&self, message: &RoutedMessage, log: &dyn Log) -> bool {
         let (row, position) = (&self.checkpoint, message.position());
         let is_unsurveyed = row
@@ -96,21 +106,25 @@ impl OtherShard {
     }
 }
 
-/// The other shards' checkpoints for one partition. The survey, the background scan for older processed messages, uses
-/// them as proof that a message is finished, and corrects them where they are wrong.
+/// The other shards' checkpoints for one partition, as used by our background scan for older processed messages.
+///
+/// The scan can learn from these checkpoints that a message is finished. It also corrects them if they list a message
+/// as finished that this shard should have processed but did not.
 pub(crate) struct OtherShards {
     shards: Arc<ShardSet>,
-    /// Whether the consumer has a `shard_version`. Without one, a message may have belonged to any shard, so no single
-    /// shard's checkpoint proves that it is finished.
+    /// Whether the application has set a `shard_version`. If not, the routing may have changed without us being told.
+    /// We then do not know which shard was responsible for a message, so we take no single shard's word that it is
+    /// finished.
     are_versioned: bool,
     /// The other shards' checkpoints. We read them at most once between two updates of our own checkpoint.
     cache: Option<Vec<OtherShard>>,
     differs_since: HashMap<usize, Instant>,
-    /// The positions of messages that this shard never processed, but that other shards may still list as finished. Our
-    /// checkpoint does not count them as scanned until we have removed them from those shards' checkpoints.
+    /// The positions that we still have to mark as unfinished in the other shards' checkpoints. Their messages route to
+    /// this shard, but this shard never processed them. We do not save our scan's progress beyond the first of these
+    /// positions.
     pending_corrections: Ranges,
-    /// When to check again that no other shard lists our unprocessed messages as finished. We repeat this periodically,
-    /// because restoring a shard from a backup brings back the positions that we removed from its checkpoint.
+    /// When to next reapply our corrections to the other shards' checkpoints. We do that periodically, because
+    /// restoring a shard from a backup undoes the corrections.
     recheck_at: Instant,
 }
 
@@ -131,8 +145,8 @@ impl OtherShards {
         self.cache = None;
     }
 
-    /// Returns the position at which our scan for processed messages must pause until the other shards' checkpoints
-    /// have caught up. Cancel safe.
+    /// Returns how far our background scan may read before it must wait for the slowest other shard. The scan uses and
+    /// corrects the other shards' checkpoints, so it must not overtake them. Cancel safe.
     pub(crate) async fn survey_limit(&mut self, shard: &ShardContext, own: &Checkpoint) -> Result<u64> {
         if self.cache.is_none() {
             let (shards, mut others) = (Arc::clone(&self.shards), Vec::new());
@@ -157,9 +171,11 @@ impl OtherShards {
         self.are_versioned && self.all().any(|other| other.confirms_finished(message, log))
     }
 
-    /// Notes which of the `missing` messages, which have no record, belong to this shard but may be listed as finished
-    /// by another. [`apply_corrections`](Self::apply_corrections) later removes them from the other shards'
-    /// checkpoints.
+    /// Queues corrections to the other shards' checkpoints, which [`apply_corrections`](Self::apply_corrections) writes
+    /// later.
+    ///
+    /// `missing` are acked messages that have no record. We queue each one that this shard should have processed, if
+    /// another shard may wrongly list it as finished.
     pub(crate) fn queue_corrections(
         &mut self,
         shard: &ShardContext,
@@ -183,9 +199,11 @@ impl OtherShards {
         self.pending_corrections.iter().next().map(|first| first.start)
     }
 
-    /// Removes the messages that this shard never processed from the other shards' checkpoints, so that those shards
-    /// cannot skip them after a resharding. Returns the newly removed positions once every shard is updated, and an
-    /// empty set until then. Cancel safe.
+    /// Marks the messages that this shard never processed as unfinished in the other shards' checkpoints. Otherwise, if
+    /// a resharding routed such a message to another shard, that shard would skip it. Cancel safe.
+    ///
+    /// If this call completes the queued corrections in every shard, it returns their positions. Otherwise, it returns
+    /// an empty set.
     pub(crate) async fn apply_corrections(&mut self, shard: &ShardContext, own: &Checkpoint) -> Result<Ranges> {
         let started_at = Instant::now();
         if !self.pending_corrections.is_empty() {
@@ -193,9 +211,12 @@ impl OtherShards {
                 return Ok(mem::take(&mut self.pending_corrections));
             }
         } else if !own.left_out.is_empty() && started_at >= self.recheck_at {
-            // Remove our unprocessed messages (`left_out`) from the other checkpoints again, in case a restore has
-            // brought them back. Omit positions from `next` on, which a replay may be processing right now. Also omit
-            // those still to be scanned (`unsurveyed`), which a replay may have processed already.
+            // Reapply our earlier corrections, in case another shard was restored from a backup that lacks them.
+            // `left_out` holds the positions that we found unprocessed. A replay can process those messages after all,
+            // so omit two ranges:
+            //
+            // - Positions from `next` on, which a replay may be processing right now.
+            // - `unsurveyed` positions, which a replay may have processed since we last looked up their records.
             let mut passed = own.left_out.clone();
             passed.truncate(own.next);
             passed.remove(own.unsurveyed.iter().map(|unsurveyed| unsurveyed.positions.clone()));
@@ -209,8 +230,8 @@ impl OtherShards {
         self.cache.iter().flatten()
     }
 
-    /// Removes `positions` from the finished positions of every other shard's checkpoint, because this shard moved past
-    /// those messages without processing them. Returns whether that succeeded for all shards.
+    /// Marks `positions` as unfinished in every other shard's checkpoint. Returns whether that succeeded for all
+    /// shards.
     async fn uncover(&mut self, shard: &ShardContext, own: &Checkpoint, positions: &Ranges) -> Result<bool> {
         let (shards, mut is_done) = (Arc::clone(&self.shards), true);
         for peer in shards.except(shard) {
@@ -224,9 +245,9 @@ impl OtherShards {
                 if *ledger.row() != other.checkpoint {
                     other.compare_with_log(shard).await;
                 }
-                // Leave the other checkpoint alone if only one of us has noticed a change at the broker or a
-                // resharding. The other shard may have seen a replay that processed these messages, or its positions
-                // may refer to a different log.
+                // Do not correct the other shard while it is out of sync with us, because our information may be
+                // outdated. It may already have seen a replay that processed these messages. Or the log may have been
+                // replaced, so that the same positions mean different messages in its checkpoint.
                 if other.state == SyncState::OutOfSync {
                     return Ok(false);
                 }

@@ -1,6 +1,10 @@
-//! [`PeerCheckpoints`]: asks the other shards what happened during a period that this shard may have lost in a restore.
-//! Only [unversioned](super::unversioned) shards need this: without a `shard_version`, messages may have moved between
-//! shards unannounced during that period.
+//! [`PeerCheckpoints`]: asks the other shards whether they have processed messages that now route to this shard.
+//!
+//! A shard that is restored from a backup reprocesses the acked messages for which it has no record. But if the routing
+//! has changed since the backup, another shard may have processed some of them, and their effects would be repeated.
+//!
+//! Only [unversioned](super::unversioned) shards need to ask. An application that sets a `shard_version` announces each
+//! routing change by raising it.
 
 use std::collections::hash_map::{Entry, HashMap};
 use std::time::UNIX_EPOCH;
@@ -15,8 +19,7 @@ use crate::checkpoints::ledger::{PartitionObservation, is_finished, records_need
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::engine::options::Checkpointing;
 
-/// Caches the other shards' checkpoint tables, so that we read each at most once per poll of our own database and the
-/// broker.
+/// Caches the other shards' checkpoint tables, so that we read each at most once per round of checkpoint updates.
 pub(super) struct PeerCheckpoints<'s> {
     shards: &'s ShardSet,
     shard: &'s ShardContext,
@@ -47,13 +50,16 @@ impl<'s> PeerCheckpoints<'s> {
         }
     }
 
-    /// Returns whether the other shards rule out that a message in this batch has moved between shards. We are checking
-    /// the batch for lost commits, and a moved message could look lost here although another shard processed it. Every
-    /// other shard must:
+    /// Returns whether the other shards rule out that the routing has changed for a batch of acked messages.
     ///
-    /// - have a record for each message that routes to it (from `foreign`) and that its checkpoint lists as finished;
-    /// - have no record for any `lost` message, which routes to this shard but has no record here;
-    /// - have purged no records from that period, if any message is `lost`.
+    /// The caller wants to reprocess the `lost` messages, which route to this shard but have no record here. If the
+    /// routing has changed, another shard may already have processed them. We therefore require of every other shard:
+    ///
+    /// - It has a record for each message that now routes to it and that its checkpoint lists as finished. Records that
+    ///   an operator deleted with `forget` are exempt.
+    /// - It has no record for any `lost` message.
+    /// - If there are `lost` messages, it has purged no records from that period. A purge could have deleted the
+    ///   records that we are looking for.
     pub(super) async fn explains_gap(
         &mut self,
         log: &LogReader,
@@ -62,8 +68,8 @@ impl<'s> PeerCheckpoints<'s> {
         GapExcerpt { mut foreign, lost }: GapExcerpt,
     ) -> Result<bool, Failure> {
         let (shards, has_lost) = (self.shards, !lost.is_empty());
-        // Work out how far back the other shards must still have records. Their clocks differ from ours, so use an age
-        // rather than a timestamp.
+        // We will check below that the other shards have purged no records since these messages were first delivered.
+        // Their clocks differ from ours, so express that time as an age rather than a timestamp.
         let age = observation
             .now
             .duration_since(records_needed_since(own))
@@ -85,9 +91,9 @@ impl<'s> PeerCheckpoints<'s> {
                         .iter()
                         .any(|other| is_finished(other, &*log.inner, &message.fetched))
                 });
-                // Look up the records by id only, ignoring the payload. We only want to know whether the message was
-                // routed to that shard. A record with a different payload means that the message was dead-lettered
-                // there for reusing an id, which counts too.
+                // Look up the records by id only, because we only want to know whether the message was routed to that
+                // shard. Even if the shard has a record with this id and another payload, it still received our
+                // message, and dead-lettered it for reusing the id.
                 for message in &mut peer_messages {
                     message.delivery = message.delivery.id().into();
                 }
@@ -114,8 +120,8 @@ impl<'s> PeerCheckpoints<'s> {
         Ok(true)
     }
 
-    /// Returns the furthest position that the subscription has moved past, according to any shard's checkpoint. Below
-    /// it, a message that routes to this shard may already have been processed, here or in another shard.
+    /// Returns the furthest position that the subscription has ever moved past, according to any shard's checkpoint.
+    /// Any message below that position may already have been processed, in this shard or another.
     pub(super) async fn passed_until(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -132,8 +138,8 @@ impl<'s> PeerCheckpoints<'s> {
                     end = end.max(other.map_or(0, |other| other.passed.end));
                 }
                 Err(failure) if needs_all || observation.progress.floor < end => return Err(failure),
-                // Nothing suggests that the broker is replaying old messages, so continue without the unreachable
-                // shard. One shard's outage must not stop the others.
+                // The other shard is unreachable. Its checkpoint matters only if the broker is replaying old messages,
+                // and nothing suggests that. Continue without it, so that one shard's outage does not stop the others.
                 Err(_) => self.warn_unreachable(peer.index),
             }
         }

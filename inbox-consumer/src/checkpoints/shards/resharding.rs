@@ -1,14 +1,17 @@
 //! [`Resharding`]: migrates checkpoints to a new shard configuration ([`Sharding`]) when the number of shards or the
 //! `shard_version` changes.
 //!
-//! A shard's checkpoint also lists the other shards' messages as finished, assuming that those shards processed them.
-//! It does not record which messages were its own, so it could wrongly skip a message that moves to it. Before any
-//! message is routed differently, we therefore roll all checkpoints of its partition back to their
-//! [agreement](super::agreement): only what every shard lists as finished stays finished. New shards start from that
-//! state.
+//! Each message is routed to one shard, but every shard's checkpoint describes the whole partition. Shard A thus lists
+//! shard B's messages as finished too, assuming that B has processed them. If B has lost one of them and the new
+//! configuration routes it to A, A would wrongly skip it. A checkpoint does not record which entries are assumptions.
 //!
-//! Only then do the checkpoints get the new configuration. If a crash or a restore leaves a checkpoint with an older
-//! one, we later migrate that checkpoint alone in the same way.
+//! Before we route any message of a partition differently, we therefore migrate its checkpoints in two steps:
+//!
+//! 1. Roll every checkpoint back, so that it lists as finished only what all shards list as finished. New shards start
+//!    from this [agreement](super::agreement) too.
+//! 2. Store the new configuration in every checkpoint.
+//!
+//! A crash or a restore can leave one checkpoint with the old configuration. We migrate it later in the same way.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -30,16 +33,17 @@ const MAX_ATTEMPTS: usize = 20;
 /// checkpointer tasks of all shards share one instance.
 pub(super) struct Resharding {
     shards: Arc<ShardSet>,
-    /// The shard configuration that this process uses for each partition. Entries are never removed, so that processes
-    /// with different shard settings do not keep migrating the checkpoints back and forth.
+    /// The shard configuration that this process uses for each partition. We keep an entry even if another process
+    /// later migrates the checkpoints to different shard settings. If we started over, the two processes would keep
+    /// migrating the checkpoints back and forth.
     agreed: Mutex<HashMap<Arc<str>, Sharding>>,
-    /// The (partition, shard index) pairs whose stored shard configuration we have compared with `agreed`. Each shard
-    /// gets one such chance to show that `agreed` is outdated.
+    /// The (partition, shard index) pairs for which we have already checked whether the shard stores a newer
+    /// configuration than `agreed`. We check each pair only once.
     compared: Mutex<HashSet<(Arc<str>, usize)>>,
     /// The partitions for which some checkpoint shows that messages have moved between shards.
     moved: Mutex<HashSet<Arc<str>>>,
-    /// The latest read of all shards' checkpoints for each partition, which the other shards' tasks can reuse. The lock
-    /// also ensures that only one task at a time reads or migrates all shards.
+    /// For each partition, a cached copy of all shards' checkpoints, which the shards' tasks share. The lock is held
+    /// while refreshing a copy or migrating checkpoints, so only one task at a time does either.
     snapshots: tokio::sync::Mutex<HashMap<Arc<str>, Snapshot>>,
     snapshots_started: AtomicU64,
     /// The number of completed checkpoint migrations. Lets a task detect that one finished while it was waiting for the
@@ -76,12 +80,13 @@ impl Resharding {
         self.detect_move(stored, partition);
         let last = latest_sharding(stored, partition);
         let own = self.shards.sharding_after(last.unwrap_or_default());
-        // `agreed` may be outdated, if the shard that set it was restored from a backup taken before a resharding. Give
-        // every shard one chance to raise its epoch, the count of reshardings.
+        // We take the configuration in `agreed` from the first shard that gets here. If that shard was restored from an
+        // old backup, it may have missed a resharding. Each shard therefore gets to update `agreed` once, in case it
+        // knows of a later resharding.
         let is_agreed = self.agreed.lock().contains_key(partition);
         let is_first_comparison = is_agreed && self.compared.lock().insert((Arc::clone(partition), shard.index));
-        // If there are several shards, one without a checkpoint must not set the configuration alone. It may have just
-        // been added, and then knows nothing about earlier reshardings.
+        // In a consumer with several shards, a shard that has no checkpoint must not decide the configuration. It may
+        // have just been added, in which case it knows nothing about earlier reshardings.
         if last.map_or(own.shards == 1, |last| last == own || is_first_comparison) {
             self.require_sharding(partition, own);
         }
@@ -92,17 +97,19 @@ impl Resharding {
     }
 
     fn detect_move(&self, stored: &[Checkpoint], partition: &Arc<str>) {
-        // The epoch counts changes of the shard configuration. Epoch 1 alone does not mean that messages have moved,
-        // because a partition's very first start with several shards counts as a change too.
+        // `epoch` counts changes of the shard configuration. The very first start with several shards already sets it
+        // to 1, so only a higher value shows that messages have moved between shards. A nonzero `shards_since` shows
+        // that too: it means that a shard was added after messages had been consumed.
         let shows_move = |row: &Checkpoint| row.sharding.epoch > 1 || row.shards_since.iter().any(|since| *since > 0);
         if of_partition(stored, partition).any(shows_move) {
             self.moved.lock().insert(Arc::clone(partition));
         }
     }
 
-    /// Logs an error if `shard` has no checkpoint for the partition although it has been resharded. A resharding gives
-    /// every shard a checkpoint, so this shard was probably restored from an older backup. Call this once
-    /// [`ready_sharding`](Self::ready_sharding) has returned `Some`. Cancel safe.
+    /// Logs an error if the partition has been resharded, but `shard` has no checkpoint for it. A resharding gives
+    /// every shard a checkpoint, so this shard was probably restored from an older backup.
+    ///
+    /// Call this only after [`ready_sharding`](Self::ready_sharding) has returned `Some`. Cancel safe.
     pub(super) async fn check_missing_checkpoint(&self, shard: &ShardContext, partition: &str) -> Result<(), Failure> {
         let has_moved = self.moved.lock().contains(partition);
         // Read the table again before reporting. Another shard's task may have created this shard's checkpoint since
@@ -121,24 +128,29 @@ impl Resharding {
         agreed.epoch = agreed.epoch.max(sharding.epoch);
     }
 
-    /// Treats the partition as resharded since the shard configuration `last`, as if the application had raised
-    /// `shard_version`. Its checkpoints must then be migrated before they are used again.
+    /// Forces a resharding of the partition, as if the application had raised `shard_version`. Its checkpoints must
+    /// then be migrated before they are used again. `last` is the shard configuration that they currently store.
     pub(super) fn assume_move(&self, partition: &Arc<str>, last: Sharding) {
         let mut next = self.shards.sharding_after(last);
         next.epoch = last.epoch.saturating_add(1);
         self.require_sharding(partition, next);
     }
 
-    /// Returns every shard's checkpoint for a partition, without the finished positions that we can no longer trust
-    /// because the shard's records were restored or the broker's log changed. Returns `None` if a shard has yet to
-    /// create or migrate its checkpoint. Cancel safe.
+    /// Reads the shards' checkpoints for a partition, and drops whatever we can no longer trust. Cancel safe.
+    ///
+    /// - If a shard's records were restored from an older backup without its checkpoint, the checkpoint is emptied.
+    /// - If the broker's log was truncated, the checkpoints are cut back to the unchanged part.
+    /// - A checkpoint that describes an entirely different log is omitted.
+    ///
+    /// Returns `None` if a shard has yet to create or migrate its checkpoint.
     pub(super) async fn verified_checkpoints(
         &self,
         log: &LogReader,
         partition: &Arc<str>,
     ) -> Result<Option<Vec<Checkpoint>>, Failure> {
-        // Reuse another task's read of the checkpoints only if it started after this call. It is then newer than the
-        // deliveries that we are deciding on, so it cannot miss a restore that preceded them.
+        // Another task may read the checkpoints while we wait for the lock. Reuse its result only if its read started
+        // after this call did. An earlier read could have missed a recent database restore, and we would then skip
+        // messages that the restore has lost.
         let first_valid = self.snapshots_started.load(Ordering::SeqCst);
         let mut snapshots = self.snapshots.lock().await;
         if let Some(snapshot) = snapshots
@@ -164,12 +176,11 @@ impl Resharding {
         Ok(Some(checkpoints))
     }
 
-    /// Migrates a partition's checkpoints in all shards to the current shard configuration, retrying until
-    /// [`ready_sharding`](Self::ready_sharding) accepts them. Returns early if another migration finished while we
-    /// waited for the lock, because that one may have included this partition.
+    /// Migrates a partition's checkpoints in all shards to the current shard configuration. Retries until
+    /// [`ready_sharding`](Self::ready_sharding) accepts them. May return early if another task has just migrated
+    /// checkpoints, so call `ready_sharding` again afterward. Cancel safe.
     ///
-    /// Each attempt has to read all shards anyway, so we also migrate the partitions in `others` where possible. Cancel
-    /// safe.
+    /// Each attempt has to read all shards anyway, so we also migrate the partitions in `others` where possible.
     pub(super) async fn migrate_checkpoints(
         &self,
         shard: &ShardContext,
@@ -179,6 +190,8 @@ impl Resharding {
     ) -> Result<(), Failure> {
         let migrations_before = self.migrations.load(Ordering::SeqCst);
         let _guard = self.snapshots.lock().await;
+        // Another task finished a migration while we waited for the lock. It may have migrated our partition too, so
+        // return and let the caller check again.
         if migrations_before < self.migrations.load(Ordering::SeqCst) {
             return Ok(());
         }

@@ -17,9 +17,12 @@ impl RoutedMessage {
         self.fetched.receipt
     }
 
-    /// Returns the keys under which this message may have a record. Besides its own id, that can be an id derived from
-    /// its position. A message without a usable id was dead-lettered under the latter if it arrived before a fallback
-    /// id was configured.
+    /// Returns the keys under which this message may have a record: its id, and possibly an id derived from its
+    /// position.
+    ///
+    /// The second key is for a message that carries no usable id, and now gets one from a configured fallback. If the
+    /// message first arrived before that fallback was configured, it was dead-lettered and recorded under the
+    /// position-based id.
     pub(super) fn deliveries(&self) -> impl Iterator<Item = Delivery> {
         [self.delivery]
             .into_iter()

@@ -27,8 +27,8 @@ impl ShardSet {
         }
     }
 
-    /// Returns this consumer's shard configuration for a partition whose checkpoints were written under `last`. Its
-    /// epoch, the count of reshardings, increases if the number of shards or the `shard_version` has changed.
+    /// Returns the shard configuration that this consumer should store in a checkpoint that currently has `last`. If
+    /// the number of shards or the `shard_version` has changed, the result's `epoch` is one higher than in `last`.
     pub(super) fn sharding_after(&self, last: Sharding) -> Sharding {
         last.continued_with(self.all.len(), self.version.unwrap_or(0))
     }
@@ -56,8 +56,10 @@ impl ShardSet {
         shard_of(self.select.as_ref(), self.all.len(), message).unwrap_or(0)
     }
 
-    /// Looks up each message's record, querying only the shards that the messages route to. Pass only messages that no
-    /// worker is processing, because the lookup claims each message as a worker would, and then rolls back.
+    /// Looks up each message's record, querying only the shards that the messages route to.
+    ///
+    /// Pass only messages that no worker is processing. The lookup tries to insert each record and then rolls back, so
+    /// it would conflict with the worker's insert.
     pub(super) async fn look_up_records(&self, messages: Vec<RoutedMessage>) -> Result<RecordLookup> {
         let mut by_shard: BTreeMap<usize, Vec<Delivery>> = BTreeMap::new();
         for message in &messages {
@@ -76,9 +78,10 @@ impl ShardSet {
         Ok(RecordLookup { recorded, missing })
     }
 
-    /// Returns the name with which all shards tag their acks at the broker, taken from the first shard that stores one.
-    /// If none does, stores `new` in the first shard. Returns `None` if that write loses a race, or if no shard keeps
-    /// checkpoints.
+    /// Returns the database name that all shards share. It identifies this consumer's databases to the broker.
+    ///
+    /// We use the first name that we find stored in a shard. If no shard has one, we store `new` in the first shard.
+    /// Returns `None` if that write loses a race, or if no shard keeps checkpoints.
     pub(super) async fn resolve_database_name(&self, new: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
         let mut first = None;
         for shard in self.all().filter(|shard| shard.has_checkpointer()) {
@@ -99,9 +102,10 @@ impl ShardSet {
     }
 }
 
-/// Runs a request against `shard`, and turns any database error into a retryable [`Failure::Shard`]. The caller may be
-/// working for a different shard, and only the task that maintains `shard`'s own checkpoints may treat its errors as
-/// permanent.
+/// Runs a request against `shard`, and turns any database error into a retryable [`Failure::Shard`].
+///
+/// Each shard has a task that maintains its checkpoints, and that stops on a permanent database error. These tasks also
+/// query each other's shards. Without this conversion, one broken shard could stop the tasks of the healthy ones.
 pub(super) async fn shard_request<T, E: Into<Failure>>(
     shard: &ShardContext,
     request: impl Future<Output = Result<T, E>>,

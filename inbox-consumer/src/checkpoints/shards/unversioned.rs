@@ -1,11 +1,14 @@
 //! Cross-checks for *unversioned* shards. If the application sets no `shard_version`, any restart may route messages to
 //! different shards without notice.
 //!
-//! One shard's checkpoint then proves nothing about a message. It may list the message as finished only because it
-//! assumed that another shard processed it, and that shard may since have lost the commit.
+//! One shard's checkpoint then cannot prove that a message is finished. For example, a message routes to shard B, and
+//! shard A lists it as finished on the assumption that B has processed it. B then loses the commit in a restore. After
+//! a restart, the message routes to A, which would wrongly skip it in a replay.
 //!
 //! We therefore skip a replayed message without a record only if all shards [confirm](Confirmation) that it is
-//! finished. If they disagree, the consumer stops, because only the application knows whether the message has moved.
+//! finished. If this shard lists it as finished and another does not, the consumer stops. Only the application knows
+//! whether the routing has changed.
+//!
 //! For the checks before reprocessing a lost message, see [`peer_checkpoints`](super::peer_checkpoints).
 
 use inbox_core::operators::Ranges;
@@ -15,8 +18,10 @@ use crate::broker::Log;
 use crate::checkpoints::ledger::ReplayStatus;
 use crate::checkpoints::servers::{Failure, ShardContext};
 
-/// The evidence from other shards that we need before skipping a partition's replayed deliveries. Without a
-/// `shard_version`, any shard may have processed a message, so all their checkpoints must list it as finished.
+/// Whether all shards must agree that a replayed message is finished before we skip it, and if so, their checkpoints.
+///
+/// They must agree if the application sets no `shard_version`. The routing may then have changed without us being told,
+/// so we do not know which shard was responsible for the message.
 pub(crate) enum Confirmation {
     NotNeeded,
     Required {
@@ -37,8 +42,8 @@ impl Confirmation {
         checkpoints.iter().filter(confirms).count() == *shards
     }
 
-    /// Returns the positions of messages that, according to another shard, belong to that shard and were never
-    /// processed. If one of those messages now routes to this shard, it has moved between shards.
+    /// Returns the positions of messages that were routed to another shard, and that it reports as never processed. If
+    /// such a message is now delivered to this shard, the routing must have changed.
     pub(crate) fn left_out_elsewhere(&self, own: &Checkpoint) -> Ranges {
         let Self::Required { checkpoints, .. } = self else {
             return Ranges::default();
