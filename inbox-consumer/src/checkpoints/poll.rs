@@ -26,8 +26,8 @@ pub(super) struct ShardPoll<'s> {
     pub(super) timeline: String,
     pub(super) notes: GroupNotes,
     pub(super) database_name: Option<DatabaseName>,
-    /// Identifies the commits that completed before this poll. Pass it to `advance_seal` before writing a checkpoint
-    /// that relies on those commits.
+    /// A token that stands for all commits that completed before this poll. `advance_seal` takes it, to make sure that
+    /// its own write comes after those commits.
     pub(super) commit_ticket: CommitTicket,
     pub(super) progress: BTreeMap<Arc<str>, LogProgress>,
     pub(super) peer_check: PeerCheck<'s>,
@@ -42,9 +42,9 @@ pub(super) struct ShardPoll<'s> {
 impl<'s> ShardPoll<'s> {
     /// Combines a read of the checkpoint table with the broker's progress.
     ///
-    /// The caller must read `table` first and `progress` second. The commits of all messages that `progress` shows as
-    /// acked are then in the database that `table` came from. A failover between the two reads breaks this, but it also
-    /// makes the next checkpoint write fail its compare-and-swap.
+    /// The caller must read `table` first and `progress` second. Every message that `progress` shows as acked was then
+    /// committed in the database that we read, unless the database has failed over since. In that case, the next
+    /// checkpoint write fails its compare-and-swap, so we store no wrong conclusion.
     pub(super) fn new(
         shard: &'s ShardContext,
         seal: &'s Seal,
@@ -95,16 +95,18 @@ impl<'s> ShardPoll<'s> {
         current.map(|progress| &progress.partition)
     }
 
-    /// Returns a time since which no record has been purged. Unlike `kept_since`, this makes no query, so it misses a
-    /// purge that ran after the group's metadata row (`notes`) was last updated.
+    /// Like [`kept_since`](Self::kept_since), returns a time since which no record has been purged, but without
+    /// querying the store. Uses what consumers last noted in the group's metadata row, so it can miss a recent purge.
     pub(super) fn kept_since_from_notes(&self) -> Option<SystemTime> {
         notes::kept_since(self.shard, &self.notes, self.now)
     }
 
-    /// Returns a time since which no record has been purged. We insert marker records (canaries) periodically, and
-    /// purges delete the oldest records first, so the oldest surviving marker gives that time.
+    /// Returns a time since which no record has been purged.
     ///
-    /// Queries the store at most once per poll. Cancel safe, as are all other methods.
+    /// To find out, we periodically insert dummy records (canaries). Purges delete the oldest records first, so if
+    /// Monday's canary still exists, so does every record written since Monday.
+    ///
+    /// The result is cached for this poll. Like every method of `ShardPoll`, this is cancel safe.
     pub(super) async fn kept_since(&self) -> Result<Option<SystemTime>> {
         let compute = async || {
             let notes = notes::without_deleted_canaries(self.shard, self.notes.clone(), self.now).await?;
@@ -121,9 +123,12 @@ impl<'s> ShardPoll<'s> {
         self.table.lock().await.reset_at(partition)
     }
 
-    /// Ensures that the seal, a marker record, was updated after the commits that `commit_ticket` identifies. Returns
-    /// the seal's timestamp for the checkpoint to store. If we later find an older seal, we know that the records were
-    /// restored from a backup that may lack those commits.
+    /// Makes sure that the seal was updated after the commits that `commit_ticket` stands for. Returns the seal's
+    /// timestamp, which the caller stores in the checkpoint.
+    ///
+    /// The seal is a dummy record that we keep among the deduplication records. If someone restores those records from
+    /// a backup but keeps the checkpoints, the seal's timestamp goes back too. A seal that is older than the
+    /// checkpoint's copy thus tells us that commits may be missing.
     pub(super) async fn advance_seal(&self, commit_ticket: CommitTicket) -> Result<SystemTime, Failure> {
         self.seal
             .advance(commit_ticket, self.shard, self.now, self.sealed_at)

@@ -13,8 +13,8 @@ use super::report::{Report, Warning};
 use super::row::Ledger;
 use super::window::{LIVENESS_INTERVAL, ObservationWindow};
 
-/// The maximum number of acked ranges stored in a checkpoint, to keep the row small. Positions that do not fit are
-/// checked by reading the log.
+/// The maximum number of ranges of acked positions that a checkpoint stores, to keep the row small. Dropping a range is
+/// safe: at worst, we have to read its messages from the broker and look up their records.
 const MAX_ACKED_RANGES: usize = 500;
 
 /// What we learned from the broker and the databases when we started observing a partition.
@@ -24,7 +24,8 @@ pub(crate) struct WindowStart {
     pub(crate) log_end: Option<u64>,
     /// No record has been purged since this time. `None` if that is unknown.
     pub(crate) kept_since: Option<SystemTime>,
-    /// Another shard may have processed the messages below this position.
+    /// Messages below this position may already have been processed in another shard (database), so we cannot assume
+    /// that they are new.
     pub(crate) passed_elsewhere: u64,
 }
 
@@ -43,8 +44,11 @@ impl Ledger {
                 this.cover_known_acks();
             }
             if let (None, Some(end)) = (this.row.anchor, start.log_end) {
-                // Any message that appears beyond the log's current end must be new. The exception is deliveries that
-                // are already waiting for this update, which may be a replay from a log that no longer exists.
+                // The checkpoint may list positions beyond the end of the log as possibly processed. Clear that mark,
+                // because a message that is published there later must be new.
+                //
+                // Keep the mark for deliveries that we have already received (below `held_until`). The log may have
+                // been replaced since they arrived, so they could still be replays from the old log.
                 this.limit_doubt_to(end.max(observation.held_until));
             }
             let has_other_filter = this.row.filter != observation.progress.filter;
@@ -65,15 +69,21 @@ impl Ledger {
         })
     }
 
-    /// Returns whether `start_window` found no acked messages to check, no possible replay and nothing to report. New
-    /// deliveries can then go to the workers before we have verified that the log was not truncated or replaced.
+    /// Returns whether the checkpoint agrees with the broker, so that there is nothing to investigate:
+    ///
+    /// - There is nothing to report.
+    /// - The broker has no acks that the checkpoint has not accounted for.
+    /// - The broker is not about to redeliver messages that may have been processed before.
     pub(crate) fn has_nothing_to_check(&self, observation: &PartitionObservation<'_>) -> bool {
         let floor = observation.progress.floor;
         self.reports.is_empty() && floor <= self.row.next && in_doubt_until(&self.row) <= floor
     }
 
-    /// Marks the positions that this database's consumers acked beyond `next` as finished. Used when purges have
-    /// stopped waiting for the checkpoint, so the records may be gone by the time the broker redelivers those messages.
+    /// Marks as finished the positions that the checkpoint lists as acked by this database's consumers.
+    ///
+    /// The broker may still redeliver those messages. Normally their records would catch the duplicates, because a
+    /// checkpoint makes purges keep the records that it needs. Call this if that protection was lifted (`is_released`),
+    /// so the records may be gone.
     fn cover_known_acks(&mut self) {
         let row = &mut self.row;
         let mut acked = row.evidence.acked.clone();
@@ -88,9 +98,12 @@ impl Ledger {
         self.reports.push(Report::Warning(Warning::FilterChanged));
     }
 
-    /// Stops counting positions as finished if they lie above the newest anchor, the last message by which we recognize
-    /// the log. We could not detect a truncation there, and would skip the new messages that reuse those positions. A
-    /// background scan checks them again.
+    /// Removes the finished positions above the checkpoint's newest anchor. An anchor is a message that we remember and
+    /// later look up in the log, to detect a truncation.
+    ///
+    /// Suppose that the anchor is at 90, and positions up to 99 are finished. If the log is truncated at 95, the anchor
+    /// still matches, and we would skip the new messages at 95 to 99. We therefore drop 91 to 99, and let a background
+    /// scan look up their records.
     fn uncover_unrecognized(&mut self) {
         let row = &mut self.row;
         let unrecognized = row.recognized_until()..end_of(&row.finished);
@@ -98,15 +111,17 @@ impl Ledger {
         row.add_unsurveyed(unrecognized, row.complete_at);
     }
 
-    /// Decides which acked positions to check for lost commits, and which of them may be reprocessed. For example, with
-    /// the checkpoint's `next` at 100 and the broker's committed offset at 300:
+    /// Adjusts the checkpoint to a possible offset reset. Decides where to start looking for acked messages that the
+    /// database has lost, and which of those we may reprocess.
     ///
-    /// 1. The subscription was not moved. We check 100 to 299, and may reprocess the lost messages.
-    /// 2. It was moved forward to 200. We check from there, and leave 100 to 199 to a background scan that reprocesses
-    ///    nothing.
-    /// 3. It was rewound to 50. We check from there, but reprocess nothing below 100, because a message there without a
-    ///    record was already left out before the rewind.
-    /// 4. It was moved, and the broker does not say where to. We only report missing records.
+    /// For example, the checkpoint has accounted for the acks below 100, and the broker's committed offset is now 300:
+    ///
+    /// 1. No reset: we check 100 to 299, and may reprocess any lost message.
+    /// 2. A reset forward to 200: we check 200 to 299. The reset skipped 100 to 199, so we do not reprocess those.
+    /// 3. A reset back to 50: we check 50 to 299, but reprocess only from 100 on. If an earlier message has no record,
+    ///    we had already moved past it before the reset.
+    /// 4. A reset to an unknown position: any message may have been skipped on purpose, so we reprocess nothing and
+    ///    only report missing records.
     fn follow_moves(&mut self, observation: &PartitionObservation<'_>, has_other_filter: bool) {
         let (row, progress, exclusive_from) = (&mut self.row, observation.progress, observation.exclusive_from());
         let rereadable_from = match row.rereadable() {
@@ -116,10 +131,12 @@ impl Ledger {
         if row.rereadable() == Rereadable::Nothing && row.next < progress.floor {
             self.reports.push(Report::Warning(Warning::ShardsChanged));
         }
-        // A new `tenure` (the broker's epoch for the subscription) may be the only sign of a rewind, because rewinding
-        // to the original start leaves `since` unchanged. The first replayed messages may already be in flight, so move
-        // `next` back to the committed offset, not just to the end of those deliveries.
+        // `since` is the position at which the subscription started or was last reset. A rewind to that same position
+        // leaves `since` unchanged. It only changes `tenure`, the broker's epoch for the subscription, so treat every
+        // new `tenure` as a possible rewind.
         let rewound_to = (row.tenure != progress.tenure).then(|| progress.since.unwrap_or(0));
+        // After a rewind to 0, other clients may already have received 0 to 9 without acking them. `next`, the first
+        // position whose ack we have yet to account for, must then go back to 0 rather than to 10.
         let end = rewound_to.map_or(exclusive_from, |since| since.max(progress.floor).min(exclusive_from));
         let stopped_at = row.next.min(end);
 
@@ -141,16 +158,17 @@ impl Ledger {
                 .push(Report::Warning(Warning::MovedForward { position, positions }));
         }
         row.next = moved_to.map_or(stopped_at, |since| stopped_at.min(since));
-        // Each shard is responsible for its messages only from a certain position on. A rewind delivers earlier
-        // messages to the shards too, so lower those positions.
+        // A shard that was added at position 200 is responsible only for messages from 200 on. After a rewind to 50, it
+        // receives earlier messages too, so lower its starting position to 50.
         for position in row.shards_since.iter_mut().chain([&mut row.accountable_from]) {
             *position = row.next.min(*position);
         }
     }
 
-    /// Advances `next` past positions that an operator skipped with an offset reset, or that consumers of another
-    /// database acked. A missing record there is not a lost commit, so nothing is reprocessed. Some of the messages may
-    /// still have records here, so a background scan looks for them.
+    /// Moves the checkpoint past positions that an operator skipped with an offset reset, or that consumers of another
+    /// database acked. Those messages may have no record here, and we would otherwise reprocess them as lost.
+    ///
+    /// Some of the messages may have been processed here after all, so a background scan looks up their records.
     fn exclude_foreign_acks(&mut self, observation: &PartitionObservation<'_>) {
         let row = &mut self.row;
         let mut own_from = match observation.move_since(row) {
@@ -166,8 +184,8 @@ impl Ledger {
         row.next = row.next.max(own_from);
     }
 
-    /// Stores the broker's current `tenure` in the checkpoint. That epoch changes whenever the subscription may have
-    /// jumped, as in a rebalance or rewind, so we also drop what we knew about acks that may no longer hold.
+    /// Stores the broker's current `tenure` in the checkpoint. The tenure is an epoch that changes with every rebalance
+    /// or rewind. Also discards the stored information about earlier acks that such an event may have invalidated.
     fn adopt_tenure(&mut self, observation: &PartitionObservation<'_>) {
         let (row, progress) = (&mut self.row, observation.progress);
         let last_number = observation.kind.last_number().unwrap_or(0);
@@ -202,26 +220,31 @@ impl Ledger {
         });
     }
 
-    /// Advances `next` to the broker's committed offset if running consumers watched the database while all messages in
-    /// between were processed. No restore or failover can then have lost their commits. Does nothing while earlier
-    /// acked positions still need checking.
+    /// Advances the checkpoint to the broker's committed offset in the normal case, which needs no record lookups.
+    ///
+    /// While consumers run, they poll the database and would notice a restore or failover. If they have noticed none
+    /// since the messages were delivered, no commit can have been lost. Does nothing if the checkpoint has yet to pass
+    /// older acks, from a time when no consumer was polling.
     fn advance_over_watched(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let floor = observation.progress.floor;
         if !(window.watched_from..floor).contains(&self.row.next) {
             return;
         }
         let mut finished = Ranges::from_iter([window.own_acks(observation)]);
-        // When several processes share a partition (JetStream), each one acks scattered positions, which would fragment
-        // `finished`. We add ours only at shutdown. Until then, the processes combine the broker's delivery sequence
-        // numbers to prove whole ranges finished.
+        // If several processes share the partition (JetStream), our own acks are scattered, such as 1, 4 and 7. Adding
+        // them would split `finished` into many tiny ranges, so we do that only when we stop reading the partition.
+        // Normally, `cover_by_delivery_numbers` marks all processes' acks as one range instead.
         if observation.kind == PartitionKind::Owned || observation.progress.is_over {
             finished.extend(window.acked.iter());
         }
         self.advance_and_cover(floor, finished);
     }
 
-    /// Marks acked positions as finished if the broker's delivery sequence numbers prove that all their deliveries went
-    /// to this database's consumers. That saves a background scan from looking up their records.
+    /// Marks acked positions as finished if only this database's consumers can have acked them. That saves looking up
+    /// their records.
+    ///
+    /// The broker numbers its deliveries, and our consumers store the numbers that they receive in the checkpoint. If
+    /// no number is missing, no delivery went to a consumer that uses another database.
     fn cover_by_delivery_numbers(&mut self, window: &ObservationWindow) {
         let unsurveyed = self
             .row
@@ -246,8 +269,10 @@ impl Ledger {
         evidence.watched_from = Some(window.watched_from);
         evidence.numbers.merge(&window.unwritten.numbers);
 
-        // Stored acks save other processes from checking those positions for lost commits. From `watched_from` on,
-        // running processes already know that nothing was lost, so we store those acks only at shutdown.
+        // Acks that we store in the checkpoint tell other processes that the database still has those commits, which
+        // saves them looking up the records. From position `watched_from` on, the running processes know that anyway,
+        // because they have seen no restore or failover. We store those later acks only when we stop reading the
+        // partition.
         let mut acked = window.acked.clone();
         if !observation.progress.is_over {
             acked.truncate(window.watched_from);
@@ -257,8 +282,11 @@ impl Ledger {
         evidence.acked.remove(overflow.map(|range| range.start..u64::MAX));
     }
 
-    /// Shortens the range that must be scanned for lost commits. Advances `next` for as long as the checkpoint already
-    /// lists the positions as finished, or as acked by this database's consumers.
+    /// Advances the checkpoint's position (`next`) over messages that it already lists as finished, or as acked by this
+    /// database's consumers.
+    ///
+    /// We need not check those messages for lost commits. Each was listed after its commit, so a database that has this
+    /// checkpoint has the commit too.
     fn advance_over_known(&mut self, floor: u64, window: &ObservationWindow) {
         while self.row.next < floor.min(window.watched_from) {
             let (row, next) = (&self.row, self.row.next);
@@ -270,9 +298,11 @@ impl Ledger {
         }
     }
 
-    /// Advances `next` to `end`, and adds the given `finished` positions in between to the checkpoint. The other
-    /// positions stay `unsurveyed` until we prove that our consumers acked them, or a background scan has looked up
-    /// their records.
+    /// Advances the checkpoint's position (`next`) to `end`. Of the positions that it passes, those in `finished` are
+    /// marked as finished.
+    ///
+    /// The rest are acked too, but possibly by a consumer that uses another database. We queue them for a background
+    /// scan that looks up their records.
     fn advance_and_cover(&mut self, end: u64, mut finished: Ranges) {
         let start = self.row.next.max(self.row.evidence.unrecognized_until);
         finished.remove([0..start, end..u64::MAX]);
@@ -286,17 +316,20 @@ impl Ledger {
         self.cover(positions.start.max(self.row.evidence.unrecognized_until)..positions.end);
     }
 
-    /// Updates how far the checkpoint holds back purges. While `is_open` is set, purges measure the retention back from
-    /// `complete_at`, which we advance here. We clear `is_open` once the last consumer has stopped and all deliveries
-    /// are acked.
+    /// Updates the two fields by which the checkpoint keeps purges from deleting records that it still needs:
+    ///
+    /// - `complete_at`: messages that the checkpoint has yet to pass were all delivered after this time.
+    /// - `is_open`: while this is set, purges count the retention back from `complete_at` instead of from now. We clear
+    ///   it once the last consumer has stopped and all deliveries are acked.
     fn update_open_state(&mut self, observation: &PartitionObservation<'_>, window: &mut ObservationWindow) {
         let (row, progress) = (&mut self.row, observation.progress);
         row.evidence.acked.remove(Some(0..row.next));
         row.evidence.is_named |= progress.own_since.is_some() && progress.floor <= row.next;
         row.passed.end = row.passed.end.max(progress.floor);
         row.reached = observation.dispatched_until().max(observation.held_until);
-        // Keep holding back purges during a replay, by not advancing `complete_at`. The messages just after the
-        // replayed range may have been processed before the rewind, and only their records prevent a second run.
+        // Advancing `complete_at` lets purges delete more records, which is unsafe during a replay. Suppose that the
+        // checkpoint lists 0..300 as finished, workers have also processed 300..310, and the subscription is rewound to
+        // 50. When the replay reaches 300..310, only their records prevent a second run.
         let is_replay = row.next < end_of(&row.finished);
         for candidate in [
             window.pending_complete_at,
@@ -308,8 +341,9 @@ impl Ledger {
             }
             row.complete_at = row.complete_at.max(candidate.1);
         }
-        // When we resume a cleanly stopped checkpoint, mark it as ours by storing our `tenure` (assignment epoch). A
-        // process that has lost the partition marks the checkpoint as stopped only if the stored tenure is its own.
+        // If the last consumer stopped cleanly, claim the checkpoint by storing our `tenure`, the broker's id for our
+        // assignment of the partition. When we stop, we make our final write only if the checkpoint has our `tenure`,
+        // because any other value may belong to the partition's next owner.
         if !row.is_open {
             row.tenure.clone_from(&progress.tenure);
         }
@@ -323,8 +357,8 @@ impl Ledger {
     fn update_sharers(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let sharers = &mut self.row.evidence.sharers;
         let age = |time: SystemTime| observation.now.duration_since(time).unwrap_or_default();
-        // Drop processes whose heartbeat has timed out, but count from when we joined at the earliest. A process that
-        // is alone on the partition writes no heartbeats, so an old entry does not mean that it has died.
+        // Drop processes whose heartbeat has timed out. A process that is alone on the partition does not refresh its
+        // heartbeat, so it may look dead when we join. Give it a full timeout from when we joined (`started_at`).
         sharers.retain(|process_id, time| {
             *process_id == observation.process_id || age(window.started_at.max(*time)) < 2 * LIVENESS_INTERVAL
         });

@@ -13,17 +13,19 @@ use super::anchors::thin_anchors;
 use super::observation::{PartitionKind, PartitionObservation};
 use crate::engine::acks::outcomes::DeliveryOutcome;
 
-/// Every running consumer writes what it has acked to the checkpoint within this time, as positions or as the broker's
-/// delivery sequence numbers.
+/// We assume that a running consumer reports its acks in the checkpoint within this time. This is how long we wait for
+/// news from the other processes that share a partition.
 pub(crate) const LIVENESS_INTERVAL: Duration = Duration::from_secs(3);
 
-/// How many snapshots of the broker's progress we keep, at most one per poll. Proving that an ack was ours needs a
-/// snapshot from before the delivery. If a handler outlasts them all, a background scan looks up the message's record
-/// instead.
+/// How many snapshots of the broker's progress we keep, at most one per poll.
+///
+/// On a shared partition, we compare snapshots from before a delivery and after its ack to prove that the message was
+/// processed in this database. If a handler is so slow that the earlier snapshot is gone, a background scan looks up
+/// the message's record instead.
 const MAX_SAMPLES: usize = 32;
 
-/// We assume that a broker that crashes and loses the tail of its log delivers nothing for at least this long. After
-/// any such pause in deliveries, the log may therefore have been truncated.
+/// The shortest time in which we assume that a broker can crash and restart. A crash can lose the newest messages of
+/// the log, so we treat any pause in deliveries of at least this length as a possible truncation.
 pub(crate) const MIN_BROKER_DOWNTIME: Duration = Duration::from_millis(500);
 
 /// An uninterrupted series of polls of one partition, during which the subscription and the log stayed the same and the
@@ -37,16 +39,18 @@ pub(crate) struct ObservationWindow {
     next: u64,
     /// Messages at or above this position first reached a worker after this process began watching the partition.
     pub(super) start_position: u64,
-    /// The database has lost no commit of a message at or above this position. This process, or others that overlapped
-    /// with it, polled the database throughout those deliveries and saw no restore or failover.
+    /// Messages at or above this position need no check for lost commits. Ever since they were delivered, some consumer
+    /// has been polling the database, and has seen no restore or failover.
     pub(super) watched_from: u64,
-    /// The next candidate for the checkpoint's `complete_at`, the time from which purges measure the retention. No
-    /// message at or above the position had reached a worker before the time, so we can store the time once the
-    /// checkpoint's `next` reaches the position.
+    /// A pair such as `(500, 12:00)`, which means that no message from position 500 on had reached a worker by 12:00.
+    ///
+    /// Once the checkpoint has advanced to 500, we set its `complete_at` to 12:00. Purges count the retention back from
+    /// `complete_at`, so they keep the records of all messages from 500 on.
     pub(super) pending_complete_at: (u64, SystemTime),
     /// When this uninterrupted series of polls started, by the store's clock.
     pub(super) started_at: SystemTime,
-    /// Whether purges had stopped waiting for the checkpoint when we began watching the partition.
+    /// Whether the checkpoint was released when we began watching the partition. A checkpoint normally makes purges
+    /// keep the records that it still needs. A released one does not, so those records may be gone.
     pub(super) was_released: bool,
     baseline: ProgressSample,
     /// The broker's progress at recent polls, oldest first. A poll that shows no change adds no sample.
@@ -107,9 +111,10 @@ impl ProgressSample {
 pub(super) struct UnwrittenEvidence {
     pub(super) numbers: Numbers,
     pub(super) anchors: Vec<Anchor>,
-    /// Messages to look up in the log, to detect a truncation: the highest that we received before each pause in
-    /// deliveries, and the highest since the last pause. A pause may have been a broker crash. If the crash lost the
-    /// tail of the log, the message before the pause is gone.
+    /// Received messages that we must find in the log again, to rule out a truncation.
+    ///
+    /// Suppose that we receive 1 to 5, then nothing for a while, and then 6 to 9. The broker may have crashed during
+    /// the pause and lost its newest messages. We therefore check the highest message of each burst, here 5 and 9.
     anchors_to_check: Vec<Anchor>,
 }
 
@@ -133,9 +138,13 @@ impl ObservationWindow {
         }
     }
 
-    /// Returns whether what we learned from earlier polls still holds, given a new poll and the stored checkpoint. It
-    /// does not after a rebalance, rewind, filter change, restore or failover. Nor does it if purges have stopped
-    /// waiting for the checkpoint, or another process has changed its `generation` to make us start over.
+    /// Returns whether what we learned from earlier polls still holds, given a new poll and the stored checkpoint.
+    /// Returns `false` after any of these events:
+    ///
+    /// - A rebalance, a rewind or a change of the subscription's filter.
+    /// - A database restore or failover.
+    /// - Another process changed the checkpoint's `generation`, which tells all processes to start over.
+    /// - The checkpoint was released, which allows purges to delete records that it still needs.
     pub(crate) fn is_continued_by(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let is_same_subscription = self.tenure == observation.progress.tenure
             && self.exclusive_from <= observation.exclusive_from()
@@ -154,15 +163,15 @@ impl ObservationWindow {
         self.timeline != observation.timeline
     }
 
-    /// Returns whether this process may have committed messages since it last wrote the checkpoint, and no later owner
-    /// of the partition has written `row`.
+    /// Returns whether this process may have made commits that the stored checkpoint (`row`) does not account for yet.
+    /// Returns `false` if a later owner of the partition has written the checkpoint in the meantime.
     pub(crate) fn has_commits_after(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         self.next < observation.admitted_until && (self.tenure == row.tenure || row.written_at <= self.started_at)
     }
 
-    /// Returns whether another owner of the partition has written the checkpoint since we began watching it, although
-    /// our broker client still says that the partition is ours. One of us has lost the partition in a rebalance, but we
-    /// cannot tell which.
+    /// Returns whether two processes both believe that they own the partition: our broker client says that we do, but
+    /// another owner has written the checkpoint since we started. One of the two has not yet noticed a rebalance, and
+    /// we cannot tell which.
     pub(crate) fn is_taken_over(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let is_later = self.timeline == observation.timeline && self.started_at < row.written_at;
         is_later
@@ -182,9 +191,9 @@ impl ObservationWindow {
         self.exclusive_from = observation.exclusive_from();
         self.next = row.next;
         if let Some(position) = row.evidence.watched_from {
-            // If another process has watched the database for lost commits from an earlier position, rely on that. We
-            // reset the stored value when we began watching, so its writer overlapped with us and no failover can have
-            // gone unseen in between.
+            // Each process stores the position from which it has seen no restore or failover. Adopt that position if it
+            // is lower than ours. We cleared the field when we started watching, so whoever wrote it was still running
+            // at that point. No failover can have slipped in between that process's polls and ours.
             self.watched_from = self.watched_from.min(position);
         }
         let sample = ProgressSample::of(observation);
@@ -193,9 +202,10 @@ impl ObservationWindow {
             self.samples.push_back(sample);
         }
 
-        // Ignore deliveries from before we began watching the partition, and those beyond what the broker says it has
-        // delivered. They may come from a log that has since been replaced, or their commits may have been lost in a
-        // failover.
+        // Ignore two kinds of deliveries:
+        // - Those from before we began watching the partition. A failover may have lost their commits, or the log may
+        //   have been replaced since.
+        // - Those beyond what the broker now says it has delivered. They may come from a log that no longer exists.
         let is_new = |outcome: &DeliveryOutcome| {
             self.start_position <= outcome.anchor.position || self.baseline.kind.last_number() < outcome.number
         };
@@ -219,9 +229,10 @@ impl ObservationWindow {
         self.unwritten = UnwrittenEvidence::default();
     }
 
-    /// Returns whether other clients also receive this partition's messages. The server then tracks the subscription's
-    /// position, and carries on from it even after losing the tail of its log. We cannot count on the broker to signal
-    /// a truncation in that case.
+    /// Returns whether other clients also receive this partition's messages, as on JetStream.
+    ///
+    /// If so, we must check for log truncations ourselves. Such a broker can lose its newest messages in a crash and
+    /// carry on delivering without telling its clients.
     pub(crate) fn is_shared(&self, observation: &PartitionObservation<'_>) -> bool {
         match observation.kind {
             PartitionKind::Shared { .. } => true,
@@ -229,8 +240,9 @@ impl ObservationWindow {
         }
     }
 
-    /// Returns recently received messages that must still be in the log before this process's acks can mark positions
-    /// as finished. A missing one may mean that the log was truncated.
+    /// Returns a few recently received messages that the caller must find in the log again before it marks our acks as
+    /// finished. If one is gone, the log may have been truncated. New messages could then reuse the positions that we
+    /// acked, and we would wrongly skip them.
     pub(crate) fn anchors_to_check(&self) -> &[Anchor] {
         &self.unwritten.anchors_to_check
     }
@@ -240,8 +252,8 @@ impl ObservationWindow {
         self.unwritten.anchors.last().map_or(0, |last| last.position + 1)
     }
 
-    /// Returns the position from which the database has lost no commit. Running consumers have polled it without
-    /// interruption since then, and seen no restore or failover.
+    /// Returns the position from which messages need no check for lost commits. Ever since those messages were
+    /// delivered, some consumer has been polling the database, and has seen no restore or failover.
     pub(crate) const fn watched_from(&self) -> u64 {
         self.watched_from
     }
@@ -250,9 +262,11 @@ impl ObservationWindow {
         self.was_released
     }
 
-    /// Returns where the survey, the background scan that looks up the records of acked messages, should stop for now.
-    /// When processes share the partition, it stays behind the most recent acks. The other processes may be about to
-    /// write proof that they made those acks, which saves reading the log.
+    /// Returns the position at which the survey should stop for now. The survey is a background scan that looks up the
+    /// records of acked messages.
+    ///
+    /// If several processes share the partition, the survey leaves out the last few seconds of acks. The other
+    /// processes are probably about to report those acks in the checkpoint, which makes the lookups unnecessary.
     pub(crate) fn survey_limit(&self, observation: &PartitionObservation<'_>) -> u64 {
         if observation.kind == PartitionKind::Owned {
             return observation.progress.floor;
@@ -289,9 +303,11 @@ impl ObservationWindow {
         start..self.samples.iter().rfind(is_complete).unwrap_or(&self.baseline).floor
     }
 
-    /// Returns the positions that only this database's consumers can have acked. `numbers` holds the broker's sequence
-    /// numbers of the deliveries that those consumers received. If none is missing between two polls, nobody else
-    /// received a message in that interval.
+    /// Returns the positions that only this database's consumers can have acked.
+    ///
+    /// The broker numbers its deliveries, and `numbers` holds the numbers that our consumers received. Suppose that the
+    /// broker made deliveries 11 to 20 between two polls. If `numbers` has all ten, none of those deliveries went to a
+    /// consumer that uses another database.
     pub(super) fn acks_proven_by(&self, numbers: &Numbers, has_filter: bool) -> Ranges {
         let mut acks = Ranges::default();
         let mut samples = self.samples.iter();
@@ -302,11 +318,11 @@ impl ObservationWindow {
             let has_all_numbers = range.clone().is_some_and(|range| numbers.contains_all(range));
             let delivered = range.map_or(0, |range| range.end - range.start);
             let has_jumped = !has_filter && earlier.delivered_until + delivered < later.delivered_until;
-            // Trust the interval between two polls only if:
-            // - Our consumers received all of its deliveries.
-            // - The broker skipped no position. We can check this only without a filter.
-            // - No progress request timed out. The server could have crashed meanwhile, lost messages that the filter
-            //   had excluded, and moved past different ones at the same positions.
+            // Count the acks between two polls as ours only if:
+            // - Our consumers received every delivery in that time.
+            // - The broker skipped no position. With a filter, skipping is normal, so we cannot check this.
+            // - No request to the broker failed or was slow, which could hide a crash. A crash can truncate the log,
+            //   and new messages that we never received could then occupy positions that we count as acked.
             if has_all_numbers && !has_jumped && earlier.broker_timeouts == later.broker_timeouts {
                 acks.add(start..later.floor);
             } else {
@@ -334,8 +350,9 @@ impl UnwrittenEvidence {
 
 /// Merges this process's acks into ranges of positions.
 ///
-/// With a subscription filter, a range also spans positions that the filter must have excluded. Those lie between two
-/// first deliveries that have consecutive sequence numbers and arrived too close together for a broker restart.
+/// With a subscription filter, a range also includes the positions that the filter excluded. For example, if the
+/// broker's 7th delivery is position 10 and its 8th is position 15, the filter must have excluded 11 to 14. We conclude
+/// that only if neither is a redelivery, and the broker had no time to crash and restart between the two.
 fn acked_positions(outcomes: &[DeliveryOutcome], has_filter: bool) -> Vec<Range<u64>> {
     let is_contiguous = |a: &DeliveryOutcome, b: &DeliveryOutcome| {
         let are_consecutive =

@@ -21,24 +21,25 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext, excerpt_anchors};
 use crate::checkpoints::shards::{RoutedMessage, Shards};
 
-/// How long we retry a failing read of messages that were acked before the subscription was moved (an offset reset).
-/// After that, we move on without checking them for lost commits. A broker that has just restarted becomes readable
-/// within this time.
+/// How long we retry reading messages from before an offset reset. If the broker still cannot serve them, we move on
+/// without checking whether the database has lost their commits. The timeout is long enough to outlast a broker
+/// restart.
 const UNREADABLE_LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The timeout for reading other partitions to find out whether message ids are now derived differently. Without it,
-/// one unreadable partition could delay reprocessing the lost messages of another.
+/// The timeout for checking whether a deployment has changed how message ids are derived. That check reads messages
+/// from other partitions, and an unreadable one must not hold up this partition.
 const ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What we remember between batches while checking acked messages for lost commits. Reset after a rebalance, rewind,
 /// restore or failover.
 #[derive(Default)]
 pub(crate) struct GapScanState {
-    /// Whether the broker's delivery count has proved high enough for all the remaining messages to have been
-    /// delivered. A lower count would mean that an offset reset skipped them. We compare only once.
+    /// Whether we have already compared the broker's total number of deliveries with the number of acked messages, and
+    /// found no sign that an offset reset skipped messages. Later batches do not repeat the comparison.
     has_enough_deliveries: bool,
-    /// When we first found that the broker has deleted messages that we need to check. Before reporting them, we give
-    /// other processes time to write to the checkpoint that they acked those messages.
+    /// When we first found that the broker has deleted messages that we need to check for lost commits. If other
+    /// processes share the partition, we wait briefly before reporting that. They may yet confirm in the checkpoint
+    /// that they processed those messages, which makes the check unnecessary.
     waiting_since: Option<Instant>,
     /// When our reads of messages from the broker started failing.
     failing_since: Option<Instant>,
@@ -84,8 +85,9 @@ impl GapScan<'_, '_> {
         if was_moved {
             end = end.min(row.reread_from);
         }
-        // Stop at the first position that this database's consumers are known to have acked. Its commit needs no check.
-        // If we read it anyway and the broker had deleted the message, we would wrongly report a possible loss.
+        // End the batch at the first position that the checkpoint lists as acked by our consumers. That entry was
+        // written after the message's commit, so the database must still have the commit. If we read on and the broker
+        // had deleted the message, we would wrongly report a possible loss.
         let acked_from = row.evidence.acked.iter().next().map(|acked| acked.start);
         let unknown = start
             ..acked_from
@@ -96,8 +98,9 @@ impl GapScan<'_, '_> {
                 self.ledger.defer_gap_to_survey(end, Some((start, Reason::Released)));
                 return Ok(GapCheck::Advanced);
             }
-            // These messages precede a move of the subscription, so we would not reprocess them anyway. Give up if they
-            // stay unreadable: the operator may have moved the subscription precisely to get past a corrupt message.
+            // Do not retry forever if the messages are from before an offset reset. The operator may have made that
+            // reset precisely to get past a corrupt message. Giving up costs little, because we would only report
+            // missing records in this range, and never reprocess the messages.
             Err(Failure::Log(error)) if was_moved => {
                 let failing_since = self.state.failing_since.get_or_insert_with(Instant::now);
                 if failing_since.elapsed() < UNREADABLE_LOG_TIMEOUT {
@@ -132,15 +135,16 @@ impl GapScan<'_, '_> {
             None => None,
         };
         if let Some((first, reason)) = unchecked {
-            // Without a `shard_version`, messages can move between shards unannounced. One that routes to another shard
-            // now may have been processed and lost here, so include it in the range that we report as possibly lost.
+            // Unless the application sets a `shard_version`, we do not notice when it changes how messages are routed
+            // to shards. A message that now routes to another shard may then have been processed and lost in this one.
+            // Include such messages in the range that we report as possibly lost.
             let first_foreign = foreign.first().filter(|_| self.shards.is_unversioned());
             let first = first_foreign.map_or(first, |message| first.min(message.position()));
             self.ledger.defer_gap_to_survey(end, Some((first, reason)));
         } else if was_moved {
-            // All of this shard's messages have a record, but do not mark the range as finished yet. The move of the
-            // subscription may have skipped other shards' messages. Leave the range to the survey, the background scan
-            // that looks up records in every shard.
+            // All of this shard's messages have a record, but an offset reset may have skipped messages of other
+            // shards. Marking the whole range as finished would count those as processed too. Leave the range to the
+            // survey, the background scan that looks up records in every shard.
             self.ledger.defer_gap_to_survey(excerpt.end, None);
         } else if let Some(last) = lost.iter().rfind(|fetched| self.overlaps_id_change(fetched)) {
             // The rule for deriving message ids has changed, so messages up to `last` may have records under their old
@@ -168,8 +172,9 @@ impl GapScan<'_, '_> {
                 }
                 Ok(true) => self.ledger.on_gap_finished(excerpt.end, &seen),
                 Ok(false) => self.ledger.defer_gap_to_survey(end, Some((start, Reason::Unversioned))),
-                // We could not consult another shard. If we found lost messages, fail, which blocks new deliveries
-                // until the lost ones have run. Otherwise, let deliveries continue and retry later.
+                // Another shard that we need to ask is unavailable. Lost messages must be reprocessed before any new
+                // delivery, so if we found some, return the error, which keeps new deliveries waiting. Otherwise, let
+                // deliveries continue, and retry later.
                 Err(failure) if has_lost => return Err(failure),
                 Err(_) => return Ok(GapCheck::RetryLater),
             }
@@ -217,9 +222,10 @@ impl GapScan<'_, '_> {
         )
     }
 
-    /// Returns the earliest time at which a message beyond the checkpoint can have been delivered. The publish time
-    /// alone may be too early, because producers can backdate it. We also know that no such message was delivered
-    /// before the checkpoint's `complete_at`.
+    /// Returns the earliest time at which `fetched` can have been delivered. That is the later of two lower bounds:
+    ///
+    /// - The message's publish time, which a producer may have backdated.
+    /// - The checkpoint's `complete_at`. Messages that the checkpoint has yet to pass were all delivered after it.
     fn earliest_delivery(&self, fetched: &Fetched<u64>) -> SystemTime {
         let complete_at = self.ledger.row().complete_at;
         fetched
@@ -236,9 +242,11 @@ impl GapScan<'_, '_> {
             .is_some_and(|end| self.earliest_delivery(fetched) < end)
     }
 
-    /// Returns whether other partitions show that the rule for deriving message ids has changed, which would make
-    /// processed messages look lost. We normally detect that with the anchor, a past message whose id the checkpoint
-    /// stores. This is the fallback for a checkpoint without one.
+    /// Returns whether other partitions show that a deployment has changed how message ids are derived. If so, `first`
+    /// may only look lost because its record is stored under the old id.
+    ///
+    /// We normally detect such a change by rereading the anchor, a past message whose id the checkpoint stores. We turn
+    /// to other partitions only if this checkpoint has no anchor.
     async fn other_partitions_show_id_change(&self, first: &Fetched<u64>) -> bool {
         let row = self.ledger.row();
         if row.anchor.is_some() {
@@ -251,8 +259,9 @@ impl GapScan<'_, '_> {
         if has_noticed_change {
             return true;
         }
-        // No partition has recorded a change of message ids, but they may not have checked yet. Reread the message that
-        // each checkpoint stores as its anchor, and see whether it now gets a different id.
+        // The other partitions' consumers may not have noticed a change of message ids yet, so check for ourselves.
+        // Each checkpoint stores the id of one past message (its anchor). Reread that message, and see whether we
+        // derive a different id for it.
         let others: Vec<_> = partitions()
             .flatten()
             .filter(|other| other.subscription == row.subscription && other.partition != row.partition)
@@ -269,9 +278,13 @@ impl GapScan<'_, '_> {
         timeout(ID_CHECK_TIMEOUT, any_has_other_id).await == Ok(true)
     }
 
-    /// Returns whether `first` may only look lost because its record was purged. In a replay, a message can be acked as
-    /// a duplicate of a very old record. If a purge then deletes that record, the message has none although its effects
-    /// exist.
+    /// Returns whether `first`, an acked message without a record, may only look lost because of a replay and a purge:
+    ///
+    /// 1. The message was processed long ago.
+    /// 2. After a rewind, it was delivered again. Its old record still existed, so it was acked as a duplicate.
+    /// 3. A purge then deleted that old record.
+    ///
+    /// The ack is recent and the record is missing, just as after a restore, but reprocessing would repeat the effects.
     async fn may_be_purged_duplicate(&self, first: &Fetched<u64>) -> Result<bool, Failure> {
         if self.ledger.row().evidence.replayed_until <= first.receipt {
             return Ok(false);
@@ -280,42 +293,49 @@ impl GapScan<'_, '_> {
         Ok(times.is_none_or(|(published, kept)| published < kept))
     }
 
-    /// Returns whether `first` may only look lost because the topic or stream was replaced, and the message's record
-    /// was purged.
+    /// Returns whether `first`, an acked message without a record, may only look lost because the topic or stream was
+    /// replaced.
     ///
-    /// The checkpoint's timestamps say when a message was processed only if both belong to the same log. The proof of
-    /// that is an anchor, a past message that the checkpoint stores and that the log still has. But whichever log it is
-    /// in, a message published after the oldest record known to be kept cannot have been purged.
+    /// We normally rule out a purge because the checkpoint's timestamps show that the message was processed recently.
+    /// If the log was replaced, those timestamps describe a different log. The message may then have been processed
+    /// long ago, and its record purged.
     async fn may_be_from_other_log(&self, first: &Fetched<u64>) -> Result<bool, Failure> {
         let row = self.ledger.row();
-        // `unexplained` positions were acked before the checkpoint started over in this log, so recognizing the log
-        // does not tell us when they were processed. We can still end up checking them, because a group member that had
-        // not noticed the new log can move the checkpoint's `next` back.
+        // When we find that the log was replaced, we restart the checkpoint, and list the positions that were already
+        // acked in the new log as `unexplained`. We do not know when those messages were processed. We normally do not
+        // scan them here, but a consumer that has not noticed the new log can move the checkpoint back to them.
         let is_unexplained =
             (row.evidence.unexplained.iter()).any(|unexplained| unexplained.positions.contains(&first.receipt));
         let stored = self.poll.stored(&row.partition);
         let archives = stored.iter().filter(|other| is_archive_of(&row.subscription, other));
         let changed_at = archives.map(|archive| archive.written_at).max();
-        // If the message was published before we last saw the log replaced, an older log has probably come back, even
-        // if we no longer have that log's checkpoint.
+        // Suppose that we saw log A replaced by log B at noon (`changed_at`). A message that was published before noon
+        // then suggests that A has come back, even if we no longer have A's checkpoint.
         //
-        // Without a publish time, use the checkpoint's `complete_at` instead. On such a broker, changing how ids are
-        // derived looks like a replaced log, so rolling that change back must count as the old log returning.
+        // If the broker has no publish times, use `complete_at`, the earliest time at which the message can have been
+        // delivered. This also catches the rollback of a change in how message ids are derived. Without publish times,
+        // we cannot tell that rollback from A coming back.
         let time = first.message.published_at.unwrap_or(row.complete_at);
         let has_returned = changed_at.is_some_and(|changed| time < changed);
         Ok(match first.message.published_at {
+            // The log still has the message that the checkpoint remembers (its anchor), and nothing else suggests a
+            // different log.
             _ if row.anchor.is_some() && !is_unexplained && !has_returned => false,
+            // In any log, a record is newer than its message. If nothing has been purged since the message was
+            // published, a purge cannot explain the missing record.
             Some(time) => self.poll.kept_since().await?.is_none_or(|kept| time < kept),
             None => changed_at.is_some(),
         })
     }
 
-    /// Returns whether the messages from `first` on were skipped on purpose rather than lost. That is the case if the
-    /// broker has made fewer deliveries than there are such messages: someone moved the subscription past them while no
-    /// consumer with checkpoints was running.
+    /// Returns whether an offset reset skipped messages from position `first` on, in which case they are not lost. This
+    /// detects a reset that happened while no consumer with checkpoints was running.
     ///
-    /// Redeliveries count too, so a high enough count does not rule out such a move. We then return `false` and log a
-    /// warning.
+    /// Suppose that the subscription has moved past 100 such messages, but the broker has made only 30 deliveries in
+    /// total. The rest were never delivered, so someone must have skipped them.
+    ///
+    /// A count of 100 or more proves nothing, because it includes redeliveries. We then log a warning and return
+    /// `false`.
     async fn was_moved_after(&mut self, first: u64) -> Result<bool, Failure> {
         let (partition, end) = (&self.ledger.row().partition, self.observation.progress.delivered_until);
         let Some(mut deliveries) = self
@@ -327,8 +347,8 @@ impl GapScan<'_, '_> {
             return Ok(false);
         };
         let mut from = first;
-        // A position can be empty, or its message filtered out, so the size of the range overstates the number of
-        // messages. Read the log to count them.
+        // Find out whether `from..end` has more messages than the broker has made deliveries. Positions can be empty or
+        // filtered out, so we have to read the log and count the messages.
         while end.saturating_sub(from) > deliveries {
             let excerpt = self.log.read(partition, from..end).await?;
             let Some(remaining) = deliveries.checked_sub(excerpt.messages.len() as u64) else {

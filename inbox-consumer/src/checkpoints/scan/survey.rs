@@ -21,7 +21,7 @@ use crate::checkpoints::shards::{OtherShards, RecordLookup, RoutedMessage, Shard
 pub(crate) struct Survey {
     /// The partition's checkpoint, as of its last update.
     checkpoint: Checkpoint,
-    /// The positions still to read. They are all acked, so no worker is processing their messages.
+    /// The acked positions that the scan has yet to read.
     remaining: Range<u64>,
     /// The results that have not been written to the checkpoint yet.
     findings: SurveyFindings,
@@ -32,11 +32,11 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Plans a scan of the positions below `end` that the checkpoint has yet to check for records (its `unsurveyed`
-    /// range). Returns `None` if there is nothing to do.
+    /// Plans a scan of the checkpoint's `unsurveyed` range, the positions whose records we have yet to look up. The
+    /// scan stops before `end`. Returns `None` if there is nothing to do.
     ///
-    /// Continues where the `previous` scan stopped, unless that range now starts outside what `previous` has read. That
-    /// happens, for example, when another process got further.
+    /// Normally continues where the `previous` scan stopped. Starts afresh if the start of `unsurveyed` has moved
+    /// outside the positions that `previous` has read, for example because another process got further.
     pub(crate) fn plan(previous: Option<Self>, checkpoint: &Checkpoint, end: u64, shards: &Shards) -> Option<Self> {
         let unsurveyed = match &checkpoint.unsurveyed {
             Some(stored) => stored.positions.clone(),
@@ -74,9 +74,11 @@ impl Survey {
         !self.findings.finished.is_empty()
     }
 
-    /// Returns whether this scan must start over, because it skipped positions as finished that the `current`
-    /// checkpoint no longer lists. Their records were never looked up. Another process removes such positions when, for
-    /// example, the broker has deleted the messages by which we recognize the log.
+    /// Returns whether this scan must start over.
+    ///
+    /// The scan does not look up positions that the checkpoint already lists as finished. Another process can later
+    /// take positions off that list, for example if it suspects that the log was truncated. If the `current` checkpoint
+    /// has lost positions that we skipped, we must go back and look up their records.
     pub(crate) fn is_stale(&self, current: &Checkpoint) -> bool {
         let mut uncovered = self.checkpoint.finished.clone();
         uncovered.remove([0..self.findings.positions.start, self.remaining.start..u64::MAX]);
@@ -115,8 +117,9 @@ impl Survey {
         self.last_read_failed = excerpt.is_err();
         let mut excerpt = excerpt?;
         let seen = excerpt_anchors(&excerpt);
-        // Mark nothing as finished beyond the last message that we read. A subscription can be moved past the end of
-        // the log, so new messages may still arrive at the empty positions, and we must not skip those.
+        // Mark nothing as finished beyond the last message that we read. If the log ends at 100 and an operator has
+        // reset the offset to 150, positions 100 to 149 look acked but are still empty. Messages published there later
+        // must not count as finished.
         let Some(end) = seen.last().map(|last| last.position + 1) else {
             self.remaining.start = excerpt.end;
             return Ok(());
@@ -131,6 +134,8 @@ impl Survey {
             .route_messages(shard, excerpt.messages)
             .into_iter()
             .partition(is_confirmed);
+        // A record lookup would conflict with a worker that is processing the same message. These messages are all
+        // acked, so no worker has them.
         let RecordLookup { recorded, missing } = shards.look_up_records(unknown).await?;
         finished.extend(recorded);
         let statuses = record_statuses(shard, poll, &finished, &missing).await?;
@@ -149,9 +154,11 @@ impl Survey {
         Ok(())
     }
 
-    /// Returns the parts of `start..end` that can be marked as finished. We split the range at the `missing` messages,
-    /// which have no record. A piece qualifies if it contains a `finished` message, or directly follows a position that
-    /// is already marked as finished.
+    /// Returns the parts of `start..end` that can be marked as finished.
+    ///
+    /// We cut the `missing` messages (those without a record) out of the range. For example, 10..20 without 13 leaves
+    /// 10..13 and 14..20. We keep each piece that contains a `finished` message. We also keep the first piece if the
+    /// position just before `start` is already marked as finished.
     fn finished_ranges(
         &self,
         Range { start, end }: Range<u64>,
@@ -176,8 +183,10 @@ impl Survey {
         ranges.filter(is_finished).collect()
     }
 
-    /// Removes the messages that this shard never processed from the other shards' checkpoints. Those shards may have
-    /// assumed that we finished them, and would skip them if a resharding routed them there. Cancel safe.
+    /// Removes the messages that this shard never processed from the other shards' checkpoints. Cancel safe.
+    ///
+    /// Each shard assumes that the other shards have processed their own messages, and lists those as finished too. If
+    /// a resharding later routed one of our unprocessed messages to such a shard, a replay would wrongly skip it.
     pub(crate) async fn correct_other_shards(&mut self, shard: &ShardContext) -> Result<()> {
         if let Some(other_shards) = &mut self.other_shards {
             let left_out = other_shards.apply_corrections(shard, &self.checkpoint).await?;
@@ -203,8 +212,10 @@ impl Survey {
     }
 }
 
-/// Returns each message's position and whether it has a record or may have lost it to a purge, in log order. Omits
-/// other shards' messages, and messages whose records an operator deleted with `forget`.
+/// Returns the position and [`RecordStatus`] of each message that belongs to this shard, in log order.
+///
+/// - `finished`: the messages that are known to be processed.
+/// - `missing`: the messages without a record. We omit any whose record an operator deleted on purpose with `forget`.
 async fn record_statuses(
     shard: &ShardContext,
     poll: &ShardPoll<'_>,
@@ -234,8 +245,12 @@ async fn record_statuses(
     Ok(statuses)
 }
 
-/// Decides whether a purge can explain why a message has no record. A record is written after its message is published,
-/// so a recent message's record cannot have been purged. `kept_since` is a time since which no record has been purged.
+/// Decides whether a purge can explain why `message` has no record.
+///
+/// A record is always newer than its message, so a purge cannot have deleted the record if either of these holds:
+///
+/// - The message was published after `kept_since`, a time since which no record has been purged.
+/// - The message is younger than the retention.
 fn classify_missing(
     shard: &ShardContext,
     message: &Message,

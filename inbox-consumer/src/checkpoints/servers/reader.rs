@@ -49,8 +49,8 @@ impl LogReader {
         self.message_request(self.inner.end(partition)).await
     }
 
-    /// Returns whether the broker responds for all of `partitions`. Stops at the first failure, because each one can
-    /// take the full timeout.
+    /// Returns whether the broker responds for all of `partitions`. Stops at the first partition that fails, so that an
+    /// outage does not cost one timeout per partition.
     pub(crate) async fn answers_for_all(&self, partitions: BTreeSet<String>) -> bool {
         for partition in &partitions {
             if timeout(PING_TIMEOUT, self.inner.answers_for(partition)).await != Ok(true) {

@@ -19,9 +19,10 @@ use crate::engine::outage::StoreHealth;
 use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::parts::{Parts, Pause};
 
-/// Advice that we append to log messages that suggest rewinding the subscription. A backup from before the rewind lacks
-/// the effects that the rewind produces, yet its checkpoint is already past those messages. Restoring it would lose
-/// those effects again, and we might not notice.
+/// Advice that we append to log messages that suggest rewinding the subscription.
+///
+/// Suppose that a backup is taken, and a rewind then processes messages that we had moved past. Restoring that backup
+/// loses their effects. We might not notice, because the backup's checkpoint is already past those messages.
 const AFTER_A_REWIND: &str = "After a rewind, take a new backup: if you restore an earlier one, you must rewind again, and \
                               may get no further report";
 
@@ -29,9 +30,10 @@ pub(crate) struct ShardContext {
     pub(crate) store: RecordStore,
     /// This shard's index in the consumer's list of shards.
     pub(crate) index: usize,
-    /// `None` if the broker has no log that we can read by position. There are no checkpoints then, and the
-    /// checkpointer only records `source` (the topics or queue that this consumer reads) in the group's metadata row.
+    /// `None` if checkpoints are turned off, or the broker has no log that we can read by position.
     pub(crate) log: Option<LogReader>,
+    /// The topics or queue that this consumer reads. We record them in the group's metadata row, even if the broker has
+    /// no log and so gets no checkpoints.
     pub(crate) source: Option<String>,
     pub(crate) mode: Checkpointing,
     pub(crate) retention: Option<Duration>,
@@ -42,11 +44,12 @@ pub(crate) struct ShardContext {
     pub(crate) counts: LiveCounts,
     reused_ids: Arc<ReusedIds>,
     has_checkpointer: AtomicBool,
-    /// Whether we have warned that the way message ids are derived has changed. We warn once per shard, because during
-    /// a rolling deployment, the old and new versions would report each other's ids on every poll.
+    /// Whether we have warned that a deployment has changed how message ids are derived. We warn only once per shard.
+    /// During a rolling deployment, old and new versions run side by side, and each would detect a change on every
+    /// poll.
     has_warned_of_ids: AtomicBool,
-    /// Lets only one `find_recorded` call look up records at a time. A lookup claims the message ids in a transaction
-    /// and rolls it back, so concurrent lookups of the same messages would conflict.
+    /// Lets only one `find_recorded` call run its lookup at a time. The lookup tries to insert each record, as a worker
+    /// would, and then rolls back. Two concurrent lookups of the same message would conflict on that insert.
     scan_lock: Mutex<()>,
 }
 
@@ -95,8 +98,10 @@ impl ShardContext {
         }
     }
 
-    /// Returns the deliveries that have a record. Pass only messages that no worker is processing: the lookup claims
-    /// their ids in a transaction and rolls it back, so it would conflict with a worker's claim.
+    /// Returns the deliveries that have a record.
+    ///
+    /// Pass only messages that no worker is processing. The lookup tries to insert each record and then rolls back, so
+    /// it would conflict with a worker that is inserting the same record.
     pub(crate) async fn find_recorded(&self, mut deliveries: Vec<Delivery>) -> Result<HashSet<Delivery>> {
         let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
         let possible = self.store.may_have_records(self.store.group(), &ids).await?;
