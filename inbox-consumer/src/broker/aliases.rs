@@ -1,16 +1,20 @@
-//! [`Aliases`]: additional ids that are claimed together with a message's primary id.
+//! [`Aliases`]: extra ids under which we record a message, in addition to its primary id.
 
 use inbox_core::{Claim, Delivery, MessageId, Result};
 
-/// The ids that a process with a different [id source](crate::IdSource) would derive for a message. We claim them
-/// together with the primary id, so that both configurations recognize the message as a duplicate.
+/// The other ids that a message has in processes with a different [id source](crate::IdSource), such as the previous
+/// deployment.
+///
+/// We record the message under these ids as well as its primary id. Whichever process receives a redelivery then finds
+/// a record and skips the duplicate.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Aliases {
-    /// Set if the primary id came from a [fallback](crate::IdSource::or). A process without that fallback dead-letters
-    /// the message under this id, which is derived from its broker position.
+    /// An id derived from the message's position at the broker. Set only if the primary id came from a [fallback
+    /// source](crate::IdSource::or). A process without that fallback finds no id in the message, and stores it as a
+    /// dead letter under this id.
     pub(crate) position: Option<MessageId>,
-    /// During the group's [switch](crate::OrderedIds::switching_at) to ordered ids: the unordered id if the primary id
-    /// is ordered, and vice versa.
+    /// Set while the group [switches](crate::OrderedIds::switching_at) to ordered (sortable) ids. A message then has
+    /// both an ordered and an unordered id. One is its primary id, and this is the other.
     pub(crate) alternate_id: Option<MessageId>,
 }
 
@@ -24,15 +28,18 @@ impl Aliases {
         self.deliveries(Delivery::new).count()
     }
 
-    /// Returns one [`Delivery`] to claim for each alias. `delivery` builds the entry for the alternate id. The position
-    /// id is claimed without a payload fingerprint.
+    /// Returns one [`Delivery`] per alias, from which the store writes that alias's deduplication record.
+    ///
+    /// The `delivery` closure builds the entry for `alternate_id`, so the caller can add a payload hash. The entry for
+    /// `position` never has a payload hash.
     pub(crate) fn deliveries(self, delivery: impl FnOnce(MessageId) -> Delivery) -> impl Iterator<Item = Delivery> {
         let alternate_id = self.alternate_id.map(delivery);
         self.position.map(Delivery::new).into_iter().chain(alternate_id)
     }
 }
 
-/// Combines the claim results for a message's primary id and an alias. The message is new only if both claims are new.
+/// Combines the results of recording a message under its primary id and under an alias (a second id for the same
+/// message). The message is new only if neither id had a record.
 pub(crate) fn combine(primary: Result<Claim>, alias: Result<Claim>) -> Result<Claim> {
     match primary {
         Ok(Claim::New) => alias,

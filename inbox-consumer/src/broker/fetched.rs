@@ -21,22 +21,28 @@ pub struct Fetched<R> {
     /// Why the message cannot be processed, such as a missing id. If set, the message becomes a dead letter. For a
     /// message without an id, derive [`id`](Message::id) from its position at the broker.
     pub invalid: Option<Error>,
-    /// Whether the message may have crashed a process. Set this if the broker does not count deliveries. The consumer
-    /// then moves the message to the store and counts its attempts there.
-    pub is_suspect: bool,
-    /// Whether the broker failed to [preserve ordering](Broker::keep_order) for this message, which the consumer
-    /// reports.
-    pub is_out_of_order: bool,
-    /// Where the message is in the broker's [log](Broker::log). `None` unless [`Log::progress`] reports its partition.
-    pub position: Option<LogPosition>,
-    /// The delivery's sequence number, if several clients share the partition and the broker numbers deliveries
-    /// consecutively from 1 across all of them.
+    /// Whether the message may have crashed a process. The consumer moves such a message to the store, and counts its
+    /// attempts there.
     ///
-    /// Consumers combine the numbers that they have seen to prove that no other client has acked a message. Without
-    /// sequence numbers, they have to read every part of the log in which they have acked nothing.
+    /// A broker that does not count deliveries should set this on every message that may have been unacknowledged
+    /// during a crash.
+    pub is_suspect: bool,
+    /// Whether the broker delivered this message out of [order](Broker::keep_order). The consumer then logs a warning
+    /// and counts it.
+    pub is_out_of_order: bool,
+    /// The message's partition and position in the broker's [log](Broker::log). Set it only for partitions that your
+    /// [`Log::progress`] returns.
+    pub position: Option<LogPosition>,
+    /// The delivery's sequence number. Set it if several clients share the partition, and the broker numbers deliveries
+    /// 1, 2, 3 and so on across all clients.
+    ///
+    /// Consumers that use the same database pool the numbers that they have received. If no number is missing, they
+    /// know that no outside client has received and acked a message. Without the numbers, they must read the log and
+    /// look up the messages in the database, which is slower.
     pub number: Option<u64>,
     pub(crate) aliases: Aliases,
-    /// Whether the id source is in the first phase of a switch to ordered ids (`OrderedIds::switching_at`).
+    /// Whether the application has configured `OrderedIds::switching_at`, the first of the two deployments that migrate
+    /// a group to sortable ids. Always `false` if the message's id has no number to sort by.
     pub(crate) is_switching: bool,
 }
 

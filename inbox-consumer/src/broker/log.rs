@@ -23,9 +23,9 @@ use super::{FetchLimit, Fetched};
 ///
 /// The consumer calls these methods concurrently with fetches, from one task per shard, and may drop their futures.
 ///
-/// The async methods return [`ErrorKind::Denied`], naming the permission, if the user lacks one that is not needed just
-/// to consume. If they have never succeeded, the consumer then runs without checkpoints. Other failures are
-/// [`ErrorKind::Unavailable`].
+/// If the broker denies a permission that only these methods need, the async methods return [`ErrorKind::Denied`] and
+/// name the permission. If no call has succeeded yet, the consumer then runs without checkpoints. Return
+/// [`ErrorKind::Unavailable`] for any other failure.
 #[async_trait]
 pub trait Log: Send + Sync + 'static {
     /// Returns the name of the subscription, such as a Kafka consumer group. All clients that share the work must
@@ -36,10 +36,12 @@ pub trait Log: Send + Sync + 'static {
     /// the call.
     ///
     /// The consumer calls this before its first fetch, about once a second, and after [`close`](super::Broker::close).
-    /// Report a partition from before its first delivery. After this client loses a partition, keep reporting its last
-    /// progress with [`is_over`](LogProgress::is_over) set, until the partition is assigned to this client again.
+    /// Start reporting a partition before its first message is delivered. After this client loses a partition, keep
+    /// reporting its last progress with [`is_over`](LogProgress::is_over) set, until the partition is assigned to this
+    /// client again.
     ///
-    /// Omit a partition if its floor can advance past messages that nobody has acked, because a replay would skip them.
+    /// Omit a partition if its [floor](LogProgress::floor) (the committed offset) can pass messages that nobody has
+    /// acked. The consumer would consider those messages finished, and skip them if they were delivered again.
     ///
     /// # Errors
     ///
@@ -59,8 +61,8 @@ pub trait Log: Send + Sync + 'static {
 
     /// Returns a position above all messages that the subscription can currently receive.
     ///
-    /// The [floor](LogProgress::floor) must reach this position once those messages are acked, because purges wait for
-    /// that after a rewind.
+    /// Once those messages are acked, the [floor](LogProgress::floor) (the committed offset) must reach this position.
+    /// After a subscription is rewound, the consumer postpones deleting old deduplication records until that happens.
     ///
     /// # Errors
     ///
@@ -70,9 +72,11 @@ pub trait Log: Send + Sync + 'static {
     /// Returns whether the broker currently responds for a partition, either by serving it or by saying that it does
     /// not exist. The partition need not be one that this client reads.
     ///
-    /// Purges eventually stop waiting for a checkpoint that does not advance. Only time during which this returns
-    /// `true` counts toward that limit, so that a broker outage does not use it up. The default implementation returns
-    /// whether [`end`](Self::end) succeeds.
+    /// While a partition's checkpoint is stuck, the consumer postpones deleting old deduplication records, up to a time
+    /// limit. Only time during which this method returns `true` counts toward the limit, so a broker outage cannot use
+    /// it up.
+    ///
+    /// The default implementation returns whether [`end`](Self::end) succeeds.
     async fn answers_for(&self, partition: &str) -> bool {
         self.end(partition).await.is_ok()
     }
@@ -93,8 +97,11 @@ pub trait Log: Send + Sync + 'static {
 
     /// Returns whether `filter`, an earlier value of [`LogProgress::filter`], matches messages with `subject`.
     ///
-    /// The default implementation returns `None`, for unknown. After a filter change, the checkpoint then no longer
-    /// skips the messages that were finished under the earlier filter.
+    /// After the subscription's filter has changed, the consumer uses this to tell whether a replayed message was
+    /// processed under the earlier filter, and can be skipped.
+    ///
+    /// The default implementation returns `None`, for unknown. A checkpoint then does not skip messages from before the
+    /// change.
     fn selects(&self, _filter: &str, _subject: &str) -> Option<bool> {
         None
     }
@@ -104,9 +111,11 @@ pub trait Log: Send + Sync + 'static {
     /// The name has at most 32 letters and digits. It is `None` if unknown, which is also the initial state. The
     /// consumer calls this before its first fetch.
     ///
-    /// A broker that can store the name with its acks uses it to report [`LogProgress::own_since`] and
-    /// [`LogProgress::foreign_until`]. With those, the consumer can tell messages that its database has lost from
-    /// messages that another database processed. The default implementation does nothing.
+    /// If your broker can store a string with its acks, as Kafka does with an offset commit, store this name. Use it to
+    /// report [`LogProgress::own_since`] and [`LogProgress::foreign_until`]. When an acked message has no record, the
+    /// consumer can then tell whether its own database lost the commit or another database processed the message.
+    ///
+    /// The default implementation does nothing.
     fn work_for(&self, _database: Option<&str>) {}
 }
 
@@ -116,44 +125,58 @@ pub trait Log: Send + Sync + 'static {
 pub struct LogProgress {
     /// The name of the partition, which is the same for all subscriptions, such as `orders/3`.
     pub partition: Arc<str>,
-    /// The ack floor: the broker has confirmed the acks of all messages from [`since`](Self::since) up to, but not
-    /// including, this position. If messages 0 to 7 and 9 are acked, the floor is 8.
-    pub floor: u64,
-    /// An exclusive upper bound on the positions that any client has fetched in the current [tenure](Self::tenure). It
-    /// equals the floor once the broker has confirmed the acks of all deliveries.
-    pub delivered_until: u64,
-    /// An exclusive upper bound on the positions that *other* clients have fetched in the current tenure. Set it to
-    /// `delivered_until` if any of the deliveries may have gone to another client.
-    pub shared_until: u64,
-    /// The position at which the subscription started, or to which an operator or another program last moved it. From
-    /// here on, only consumers' acks have advanced the floor. All clients must report the same value.
+    /// The position below which the broker has confirmed every ack, like Kafka's committed offset. If messages 0 to 7
+    /// and 9 are acked, the floor is 8.
     ///
-    /// `None` if unknown. All clients must then report the same [`tenure`](Self::tenure), because the consumer treats a
-    /// change of tenure as a move.
+    /// This says nothing about messages from before the [start of the subscription](Self::since).
+    pub floor: u64,
+    /// A position above every message that any client has fetched since [`tenure`](Self::tenure) (the partition's
+    /// epoch) last changed. Once the broker has confirmed the acks of all deliveries, this equals
+    /// [`floor`](Self::floor).
+    pub delivered_until: u64,
+    /// Like [`delivered_until`](Self::delivered_until), but only for *other* clients: none of them has fetched a
+    /// message at or above this position. If any delivery may have gone to another client, set this to
+    /// `delivered_until`.
+    pub shared_until: u64,
+    /// The position at which the subscription started, or to which it was last moved, for example by an offset reset.
+    /// From this position on, only consumers' acks have advanced the [floor](Self::floor) (the committed offset). All
+    /// clients must report the same value.
+    ///
+    /// `None` if unknown. The consumer then assumes that the subscription was moved whenever [`tenure`](Self::tenure)
+    /// changes, so all clients must report the same `tenure`.
     pub since: Option<u64>,
-    /// A lower bound on the positions delivered to any client. Set it if you know this but not [`since`](Self::since),
-    /// so that the consumer does not expect records for messages from before a new subscription started. Other clients
-    /// need not report it.
+    /// A position below which the subscription has delivered nothing to any client. The consumer does not expect
+    /// earlier messages to have been processed.
+    ///
+    /// Set it if you know this position, but not [where the subscription started](Self::since). It is enough for one
+    /// client to report it.
     pub first_delivery: Option<u64>,
     /// The number of deliveries to all clients, including redeliveries, since the subscription started or was last
     /// moved.
     ///
-    /// Set it if a move can leave [`since`](Self::since) unchanged. The consumer counts the messages from the first one
-    /// without a record up to [`delivered_until`](Self::delivered_until). If they outnumber the deliveries, it
-    /// concludes that the subscription was moved, and does not reprocess them.
+    /// Set it if someone can move the subscription without changing [`since`](Self::since). The consumer uses the count
+    /// to tell skipped messages from lost commits.
+    ///
+    /// For example, the first message without a record is 100 messages before
+    /// [`delivered_until`](Self::delivered_until), but the broker has made only 30 deliveries. The subscription must
+    /// have been moved past messages, so the consumer does not process them.
     pub deliveries: Option<u64>,
-    /// The highest [delivery number](Fetched::number) issued to any client, or zero before the first delivery. It must
-    /// be from the same moment as the positions. `None` if the broker does not number deliveries.
+    /// The highest [delivery number](Fetched::number) issued to any client, or zero before the first delivery. `None`
+    /// if the broker does not number deliveries.
+    ///
+    /// Take it from the same server response as the positions in this struct.
     pub last_number: Option<u64>,
-    /// The position from which only clients that [work for](Log::work_for) this client's database have advanced the
-    /// floor. `None` if the broker does not know.
+    /// The position from which every ack came from a client that uses the same database as this client. `None` if the
+    /// broker does not know. [`Log::work_for`] tells a client the name of its database.
     pub own_since: Option<u64>,
-    /// The position up to which clients that work for another database have advanced the floor. Zero if the broker
-    /// knows of no such client.
+    /// The position up to which messages were acked by clients that [use a different database](Log::work_for) than this
+    /// client. Zero if the broker knows of no such client.
     pub foreign_until: u64,
-    /// An opaque epoch. It must change whenever the floor may have jumped or the log may have been replaced, such as
-    /// when the partition is assigned or the subscription is recreated. Successive owners of a partition must use
-    /// different values.
+    /// An opaque epoch, which tells the consumer when its earlier observations of the partition no longer hold.
+    ///
+    /// Change it whenever the [floor](Self::floor) (the committed offset) may have jumped, or the log may have been
+    /// replaced. For example, change it when the partition is assigned or the subscription is recreated. Successive
+    /// owners of a partition must use different values.
     pub tenure: String,
     /// The subscription's filter, in a format of the broker's choice. Empty if the subscription receives all messages.
     pub filter: String,
@@ -162,8 +185,8 @@ pub struct LogProgress {
 }
 
 impl LogProgress {
-    /// Creates the progress of a subscription that has delivered nothing at or above `floor`, and whose start is
-    /// unknown.
+    /// Creates a progress report in which all messages below `floor` are acked, and no later message has been
+    /// delivered. The optional fields are `None`.
     pub fn new(partition: impl Into<Arc<str>>, tenure: impl Into<String>, floor: u64) -> Self {
         Self {
             partition: partition.into(),
@@ -193,7 +216,7 @@ pub struct Excerpt {
     /// requested range up to, but not including, this position. It must be greater than the range's start, and at most
     /// the range's end.
     pub end: u64,
-    /// How many of the positions that were read held messages that the broker has deleted, as far as it knows.
+    /// The number of messages in the range that was read that the broker knows it has deleted.
     pub deleted: u64,
 }
 

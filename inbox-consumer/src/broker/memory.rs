@@ -24,7 +24,8 @@ const ID_HEADER: &str = "Message-Id";
 pub struct MemoryBroker {
     stream: Arc<Mutex<Stream>>,
     ack_deadline: Option<Duration>,
-    /// Identifies this clone as a client. Set once it has been asked to deliver in order.
+    /// A token that identifies this clone as the recipient of its deliveries. Set when a consumer calls `keep_order` on
+    /// this clone.
     ordered_client: OnceLock<Arc<()>>,
 }
 
@@ -52,8 +53,8 @@ struct Stream {
 struct Unacknowledged {
     last_delivery: Fetched<usize>,
     due: Instant,
-    /// The ordered client that the message was delivered to. If that client is dropped, the message becomes deliverable
-    /// at once, so that it does not block later messages.
+    /// The broker clone that received the message, if that clone delivers in order. If the clone is dropped, the
+    /// message can be redelivered at once, so that it does not block later messages.
     holder: Option<Weak<()>>,
 }
 
@@ -208,8 +209,8 @@ impl Broker for MemoryBroker {
     type Receipt = usize;
 
     async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<usize>>> {
-        // Yield, so that a caller that fetches in a loop does not starve other tasks. The consumer calls `fetch_within`
-        // and yields by itself.
+        // Yield, so that a caller that fetches in a loop does not starve other tasks. `fetch_within` does not need to
+        // yield, because the consumer's main loop, which calls it, already does.
         tokio::task::yield_now().await;
         self.fetch_within(FetchLimit::new(limit, usize::MAX)).await
     }

@@ -1,14 +1,14 @@
 //! Traits and types for implementing a broker. Applications use [`Consumer`](crate::Consumer) instead.
 //!
-//! | for | implement |
+//! | to support | implement |
 //! | --- | --- |
-//! | **required** | [`fetch`](Broker::fetch), [`ack`](Broker::ack), [`nack`](Broker::nack), [`extend`](Broker::extend) and [`ack_deadline`](Broker::ack_deadline) |
-//! | order and partitions | [`keep_order`](Broker::keep_order), [`is_current`](Broker::is_current), [`close`](Broker::close) |
-//! | restores and replays | [`Log`], returned by [`Broker::log`] |
-//! | ordered ids | [`id_source`](Broker::id_source) |
-//! | the outbox | [`Publisher`](crate::Publisher) |
-//! | **operators** | [`source`](Broker::source), [`ping`](Broker::ping) |
-//! | **only speed and memory** | [`ack_batch`](Broker::ack_batch), [`fetch_within`](Broker::fetch_within) |
+//! | consuming (**required**) | [`fetch`](Broker::fetch), [`ack`](Broker::ack), [`nack`](Broker::nack), [`extend`](Broker::extend) and [`ack_deadline`](Broker::ack_deadline) |
+//! | message order and partitions | [`keep_order`](Broker::keep_order), [`is_current`](Broker::is_current), [`close`](Broker::close) |
+//! | recovery from database restores and broker replays | [`Log`], returned by [`Broker::log`] |
+//! | [sortable message ids](crate::OrderedIds) | [`id_source`](Broker::id_source) |
+//! | publishing from an outbox | [`Publisher`](crate::Publisher) |
+//! | health and configuration checks | [`source`](Broker::source), [`ping`](Broker::ping) |
+//! | higher throughput and bounded memory | [`ack_batch`](Broker::ack_batch), [`fetch_within`](Broker::fetch_within) |
 
 pub(crate) mod aliases;
 pub(crate) mod erased;
@@ -56,16 +56,19 @@ pub use crate::broker::publisher::is_named_follow_up;
 pub trait Broker: Send + Sync + 'static {
     /// Identifies a delivery when it is acknowledged.
     ///
-    /// If each connection numbers its deliveries from 1, the receipt must also identify the connection. Otherwise, a
-    /// late ack would delete a different message.
+    /// If each connection numbers its deliveries from 1, the receipt must also identify the connection. Otherwise,
+    /// after a reconnect, the ack for the old connection's delivery 7 would acknowledge the new connection's delivery
+    /// 7, which is a different message.
     type Receipt: Clone + Send + Sync + 'static;
 
     /// Waits briefly for messages, and returns at most `limit` of them. Return an empty list only if the broker is
     /// healthy and has no messages, because the consumer treats any successful fetch as the end of an outage.
     ///
     /// The consumer runs one fetch at a time and always awaits the result, unless the shutdown times out. Return within
-    /// about a second, so that a shutdown is not delayed. Run longer polls in a task that only this method starts, and
-    /// return that task's leftover messages to the broker in [`close`](Self::close).
+    /// about a second, so that a shutdown is not delayed.
+    ///
+    /// If the broker needs longer polls, run them in a background task, and start that task only from this method. In
+    /// [`close`](Self::close), give the broker back any messages that the task has received but no fetch has returned.
     ///
     /// `limit` depends on the consumer's batch size and prefetch, and is 1 by default. If you buffer messages, extend
     /// their ack deadlines yourself, because the consumer may not fetch for hours.
@@ -104,8 +107,8 @@ pub trait Broker: Send + Sync + 'static {
 
     /// Tells the broker that a message is still being processed, which resets its ack deadline.
     ///
-    /// The consumer calls this method and [`nack`](Self::nack) once per message, for many messages concurrently. To
-    /// send batch requests, collect the calls for a moment.
+    /// The consumer calls this method and [`nack`](Self::nack) once per message, for many messages concurrently. If
+    /// your broker has a batch API, buffer the calls briefly and send them in one request.
     ///
     /// # Errors
     ///
@@ -149,17 +152,20 @@ pub trait Broker: Send + Sync + 'static {
         true
     }
 
-    /// Describes what this client consumes, such as its topics or queue. All clients that share the work must return
-    /// the same string, because `check` warns if a group's sources differ. The default implementation returns `None`,
+    /// Describes what this client consumes, such as its topics or queue. The default implementation returns `None`,
     /// meaning unknown.
+    ///
+    /// All clients that share the work must return the same string. The `inbox check` command warns if the consumers of
+    /// one group report different strings.
     fn source(&self) -> Option<String> {
         None
     }
 
     /// Returns the id source that this broker uses to [identify](IdSource::identify) messages.
     ///
-    /// The consumer uses it to check at startup that the [ordered ids](crate::OrderedIds) setting matches the group's
-    /// records, and fails to start otherwise. The default implementation returns `None`, which counts as unordered.
+    /// Turning [ordered ids](crate::OrderedIds) on or off changes message ids, so existing records would no longer
+    /// catch duplicates. The consumer checks the returned source at startup, and fails to start if it does not match
+    /// the group's records. The default implementation returns `None`, which counts as unordered.
     ///
     /// By convention, a broker lets applications set this source with an `ids(impl Into<IdSource>)` method, and exports
     /// the name of its id header as a constant.
@@ -169,9 +175,9 @@ pub trait Broker: Send + Sync + 'static {
 
     /// Checks that the broker is reachable, without subscribing or consuming a message.
     ///
-    /// The consumer calls this every two seconds, even during a fetch, so that its [status](crate::Status) stays
-    /// accurate while it is on standby, paused or at capacity. The default implementation returns `Ok`, in which case
-    /// only fetches reveal an outage.
+    /// The consumer calls this every two seconds, even during a fetch. That keeps its [status](crate::Status) accurate
+    /// while it is not fetching, for example because it is paused or busy. The default implementation returns `Ok`, in
+    /// which case only fetches reveal an outage.
     ///
     /// If requests cost money, report the result of the latest other request instead of sending a new one. The future
     /// is dropped when the shutdown begins.
@@ -206,13 +212,14 @@ pub trait Broker: Send + Sync + 'static {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DeliveryOrder {
-    /// Later messages may overtake a lost delivery. The consumer reports each redelivery as out of order.
+    /// No guarantee. If a delivery is lost, later messages may arrive before its redelivery. The consumer therefore
+    /// reports each redelivery as out of order.
     Unknown,
     /// A fetch returns a message only if every earlier message in its stream or partition has been acked, or was
     /// already returned by a fetch of this client.
     Kept,
-    /// Like [`Kept`](Self::Kept), but clients that share the subscription would block each other. Consumers therefore
-    /// compete for a lease in the store, and only the holder fetches.
+    /// Like [`Kept`](Self::Kept), but only one client should fetch at a time, because each client would have to wait
+    /// for the other clients' acks. The consumers elect that client through a lease in the store.
     KeptForOneClient {
         /// The subscription's name. Must not be blank, and must be the same in all processes that share the
         /// subscription.
@@ -220,8 +227,8 @@ pub enum DeliveryOrder {
     },
 }
 
-/// Proof that a delivery is safe to ack: the store has committed either the message's effects or the message itself, as
-/// a pending message.
+/// Proof that a delivery is safe to ack. The database has committed either the message's effects, or a copy of the
+/// message to process later.
 ///
 /// Only the consumer can create this type, and only after the commit, so **acking before the commit does not compile**:
 ///
@@ -237,7 +244,8 @@ pub enum DeliveryOrder {
 pub struct Committed<R>(R);
 
 impl<R> Committed<R> {
-    /// Call this only after a commit, or if the message already has a committed record.
+    /// Call this only if the message's effects, or a stored copy of the message, have been committed. An earlier
+    /// delivery may have made that commit.
     pub(crate) const fn new(receipt: R) -> Self {
         Self(receipt)
     }

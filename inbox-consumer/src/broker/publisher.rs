@@ -7,16 +7,19 @@ use inbox_core::{Message, Result};
 
 use crate::stored_texts::FOLLOW_UP_ORIGIN;
 
-/// Returns `true` for a [named follow-up](crate::Outbox::follow_up_as).
+/// Returns `true` for an outgoing message that was created with [`Outbox::follow_up_as`](crate::Outbox::follow_up_as).
 ///
-/// After a database restore, such a message can be sent again with the same id but a different payload. If the broker
-/// already knows the id, a [`Publisher`] treats the message as published without comparing payloads.
+/// The id of such a message does not depend on its payload. If a handler runs again after a database restore, it can
+/// therefore send the same id with a different payload. If the broker already knows the id, a [`Publisher`] should
+/// treat the message as published, without comparing payloads.
 pub fn is_named_follow_up(message: &Message) -> bool {
     message.origin.starts_with(FOLLOW_UP_ORIGIN)
 }
 
-/// Returns whether a message appears to have been enqueued by the application. Messages from a broker have a position
-/// or a timestamp.
+/// Returns whether a message appears to have been enqueued by the application, rather than delivered by a broker.
+///
+/// Broker messages have an `origin` (their position) or a timestamp, and enqueued messages have neither. The exception
+/// is a message from `Outbox::follow_up_as`, whose `origin` names the message that caused it.
 pub(crate) fn looks_enqueued(message: &Message) -> bool {
     (message.origin.is_empty() && message.published_at.is_none()) || is_named_follow_up(message)
 }
@@ -25,7 +28,10 @@ pub(crate) fn looks_enqueued(message: &Message) -> bool {
 #[async_trait]
 pub trait Publisher: Send + Sync + 'static {
     /// Publishes all messages at once, and waits for the broker's confirmations. Returns one result per message, in the
-    /// same order. `Ok` means that the broker has **stored** the message, because the relay then deletes it.
+    /// same order.
+    ///
+    /// The caller is the *relay*, the task that drains the outbox. Return `Ok` only if the broker has **stored** the
+    /// message, because the relay then deletes it from the outbox.
     ///
     /// Publish each message to its [`subject`](Message::subject) with its headers and payload. Put its
     /// [`original_id`](Message::original_id) where consumers of this broker read the id by default, replacing any
@@ -51,8 +57,8 @@ pub trait Publisher: Send + Sync + 'static {
     /// If the future is dropped, any of the messages may have been published. Later calls must still work.
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>>;
 
-    /// Maps a subject to its destination. The relay publishes subjects with the same destination in one call, and backs
-    /// off for them together.
+    /// Maps a subject to its destination at the broker. Outbox messages with the same destination are published in one
+    /// call, and share one backoff after a failure.
     #[doc(hidden)]
     fn destination<'s>(&self, subject: &'s str) -> &'s str {
         subject

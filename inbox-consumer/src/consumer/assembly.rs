@@ -29,8 +29,10 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
     if parts.options.group == GroupKind::Handlers {
         parts.check_taken = outbox_mark::reject_outbox_message;
     }
-    // Extensions run their startup checks on each shard in this order. `KeepRecords` must apply the retention before
-    // `OutboxGuard` writes the relay's marker record, and `PurgeTasks` must read the group's idle time last.
+    // Extensions run their startup checks on each shard in this order. Two constraints apply:
+    // - `KeepRecords` sets the TTL of new records, so it must precede `OutboxGuard`, which may write a record.
+    // - `PurgeTasks` must come last. It measures how long the group has been idle, and the first purges keep records
+    //   for that much longer.
     let extensions: Vec<Box<dyn Extension>> = vec![
         Box::new(KeepRecords::new(&parts)),
         Box::new(TimerTasks {

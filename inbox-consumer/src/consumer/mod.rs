@@ -70,7 +70,7 @@ type EraseUpkeep<S> = fn(&Inbox<S>) -> Inbox<AnyUpkeep>;
 /// | the handler fails, panics or times out | the message moves from the broker to the store, and is retried with [backoff](Self::backoff) |
 /// | the handler returns [`Error::retry_after`](inbox_core::Error::retry_after) or [`Error::postpone`](inbox_core::Error::postpone) | the message moves to the store, and is retried after the given delay. Postponing does not count as an attempt |
 /// | it has no [attempts](Self::attempts) left, or the handler returns [`Error::poison`](inbox_core::Error::poison) | it becomes a dead letter: see [`Inbox::list_pending`], [`Inbox::retry_checked`] and [`Inbox::discard`] |
-/// | the broker has delivered it more than twice | it may have crashed a process, so it moves to the store, which counts its attempts, and runs in isolation |
+/// | the broker has delivered it more than twice | the message may have crashed a process. It moves to the store, which counts its attempts, and then runs with no other message in progress |
 /// | the store is unavailable | the consumer waits and fetches nothing. This counts as an attempt only if it interrupts the same message five times |
 /// | the database has lost its commit, or the broker replays it | see [`checkpoints`](Self::checkpoints) |
 /// | the tables or the subscription are gone | [`run`](Self::run) returns the error |
@@ -95,9 +95,11 @@ pub struct Consumer<B, S> {
     pub(crate) inboxes: Vec<Inbox<S>>,
     pub(crate) options: Options,
     pub(crate) schedules: Vec<Schedule>,
-    /// Never locked. The mutex makes the consumer `Sync`, although the future need not be.
+    /// Completes when the consumer should stop. The mutex is never locked. It only makes `Consumer` `Sync` without
+    /// requiring a `Sync` future.
     pub(crate) shutdown: Mutex<BoxFuture<'static, ()>>,
-    /// Set by `retention`, the only option that requires the store to implement [`Upkeep`].
+    /// Converts an inbox into the type-erased handle that deletes old records. `retention` stores this function, so
+    /// that only that method needs the `S: Upkeep` bound.
     erase_upkeep: Option<EraseUpkeep<S>>,
     counts: LiveCounts,
     status: LiveStatus,
@@ -152,8 +154,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Runs up to this many transactions concurrently. The default is 1.
     ///
     /// New messages and retries share the workers evenly. Make the connection pool one larger than this number, so that
-    /// the consumer can poll for due retries or open its next transaction while all workers are busy. With a larger
-    /// pool, a busy consumer on PostgreSQL opens up to a third of this many transactions in advance.
+    /// the consumer can poll for due retries or open its next transaction while all workers are busy.
     ///
     /// The consumer lowers its concurrency while many transactions conflict.
     ///
@@ -165,10 +166,14 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Sets how many messages to fetch beyond what the workers can process concurrently.
     ///
-    /// The default is one [batch](Self::batch), and the next fetch overlaps with the current commit. While workers are
-    /// idle because all [ordering keys](Self::in_order_of) are busy, the default grows to 64 messages per worker. If
-    /// workers are fast, the consumer also prefetches up to 256 extra messages from the store, or the number that you
-    /// set here if that is lower.
+    /// If you do not call this method, the prefetch adapts:
+    ///
+    /// - It is normally one [batch](Self::batch). The next fetch also starts while the current batch commits.
+    /// - If workers are idle because all fetched messages wait behind busy [ordering keys](Self::in_order_of), it grows
+    ///   to 64 messages per worker.
+    ///
+    /// If the handlers are fast, the consumer also loads up to 256 extra messages that are due in the store, such as
+    /// retries. A lower number here limits those too.
     ///
     /// A larger prefetch needs fewer requests, and lets other [ordering keys](Self::in_order_of) overtake a busy one.
     /// However, other consumers cannot process prefetched messages, and a crash raises the delivery count of all of
@@ -178,11 +183,14 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Stops fetching while the payloads and headers of unfinished messages total at least this many bytes. The default
-    /// is 64 MiB. A single larger message is still processed.
+    /// Limits the total size of the payloads and headers of messages that are fetched but not finished. The default is
+    /// 64 MiB.
     ///
-    /// Messages from the store have a separate limit of the same size. A [batch](Self::batch) is limited to 8 MiB or an
-    /// eighth of this limit, whichever is larger.
+    /// Fetching pauses once seven eighths of the limit are in use. A single message that exceeds the limit is still
+    /// processed.
+    ///
+    /// Messages that are loaded from the store, such as retries, have a separate limit of the same size. A
+    /// [batch](Self::batch) is limited to 8 MiB or an eighth of `bytes`, whichever is larger.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.options.prefetch_bytes = bytes.max(1);
         self
@@ -190,9 +198,14 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Makes a message a dead letter after this many failed attempts. The default is 10.
     ///
-    /// If a message crashes the process, its first two deliveries may not count as attempts. Unless its step is leased,
-    /// the message runs in isolation before a crash can dead-letter it, even if that takes extra attempts. The attempt
-    /// that detects the last crash also counts, although it does not run the handler.
+    /// Crashes of the process count as attempts too, with these differences:
+    ///
+    /// - The message's first two deliveries from the broker may not count.
+    /// - A crash does not show which message caused it. The message therefore runs alone before a crash can make it a
+    ///   dead letter, even if that takes extra attempts. A consumer with a [lease](Prepared::leased) grants no extra
+    ///   attempts.
+    /// - The consumer notices a crash only when it starts the next attempt. After the last crash, that attempt is
+    ///   counted although it does not run the handler.
     pub fn attempts(mut self, attempts: u32) -> Self {
         let attempts = NonZeroU32::new(attempts).unwrap_or(NonZeroU32::MIN);
         self.options.retry = self.options.retry.with_attempts(attempts);
@@ -259,15 +272,18 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Dead-letters a delivery whose id was already processed with a different payload.
     ///
     /// By default, such a delivery is skipped as a duplicate, logged as a warning and counted in the
-    /// `inbox.differing_duplicates` metric, unless its id is a placeholder such as `null`.
+    /// `inbox.differing_duplicates` metric. Only a delivery with a placeholder id, such as `null`, becomes a dead
+    /// letter by default.
     ///
-    /// Records without a [fingerprint](inbox_core::Fingerprint) are not compared. The dead letter keeps its
-    /// [`original_id`](Message::original_id) but gets a new [`id`](Message::id), so retrying it applies its effect
-    /// once, in addition to the first message's effect.
+    /// The comparison uses a [hash of the payload](inbox_core::Fingerprint) in the first message's record. Records
+    /// without a hash are not compared.
     ///
-    /// Each batch costs one extra lookup, which finds the record under the new id even after the first message's record
-    /// is purged. A consumer without this option skips that lookup, so keep the option enabled for as long as a
-    /// duplicate of such a message can arrive.
+    /// The dead letter keeps its [`original_id`](Message::original_id) but gets a new [`id`](Message::id). Retrying it
+    /// therefore applies its effect once, in addition to the first message's effect.
+    ///
+    /// **Keep this option enabled for as long as a duplicate of such a dead letter can arrive.** Once the first
+    /// message's record is purged, the duplicate can be recognized only by the new id. Only a consumer with this option
+    /// looks up that id, which costs one extra lookup per batch.
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn compare_payloads(mut self) -> Self {
@@ -275,8 +291,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Skips duplicates without comparing payloads, and stores no [fingerprints](inbox_core::Fingerprint). Use this if
-    /// duplicates of a message can differ, for example in a send timestamp.
+    /// Skips duplicates without comparing payloads, and stores no [payload hashes](inbox_core::Fingerprint). Use this
+    /// if duplicates of a message can differ, for example in a send timestamp.
     ///
     /// If the producer then reuses an id for a different message, that message is lost without a warning. If you call
     /// both this method and [`compare_payloads`](Self::compare_payloads), the last call wins.
@@ -288,10 +304,13 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Sets the maximum interval at which an idle consumer polls the store for due messages. The default is 500 ms, and
     /// the minimum is 1 ms.
     ///
-    /// Messages enqueued by this process wake the consumer. For a consumer without a broker, so do messages enqueued by
-    /// other processes, if the store supports [notifications](inbox_core::Pending::listen). The consumer polls more
-    /// often while it finds messages only by polling. It delays its reaction to a notification by up to 250 ms while
-    /// other instances dequeue faster, or while it is at capacity.
+    /// The consumer often finds a message sooner:
+    ///
+    /// - A message that this process enqueues wakes the consumer.
+    /// - A message that another process enqueues wakes a consumer without a broker, if the store supports
+    ///   [notifications](inbox_core::Pending::listen). The consumer waits up to 250 ms before it reacts if it is busy,
+    ///   or if other instances keep getting the messages first.
+    /// - While messages keep arriving without a notification, the consumer polls more often.
     pub fn poll_interval(mut self, interval: Duration) -> Self {
         self.options.poll_interval = interval.clamp(Duration::from_millis(1), YEAR);
         self
@@ -300,17 +319,23 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Distributes messages across several inboxes, which replace the one passed to [`new`](Self::new). Use this for a
     /// sharded database or a Redis cluster.
     ///
-    /// `shard` returns the index of a message's inbox. It must return **the same index for every delivery** of a
-    /// message, because only that inbox has the message's record, and for all messages with the same ordering key. If
-    /// it panics or the index is out of range, the message becomes a dead letter in the first inbox. When you move
-    /// messages to another inbox, copy their records and increase the [`shard_version`](Self::shard_version).
+    /// `shard` returns the index of a message's inbox:
+    ///
+    /// - It must return **the same index for every delivery** of a message, because only that inbox has the message's
+    ///   record.
+    /// - It must return the same index for all messages with the same ordering key.
+    /// - If it panics or the index is out of range, the message becomes a dead letter in the first inbox.
+    ///
+    /// When you move messages to another inbox, copy their records and increase the
+    /// [`shard_version`](Self::shard_version).
     ///
     /// Use a separate group for [enqueued](Inbox::enqueue) messages. That group's [store-only
     /// consumer](Self::from_store) processes each message in the shard where it was enqueued, without calling `shard`.
     ///
-    /// While one shard is unavailable, the others continue until that shard's messages fill the
-    /// [prefetch](Self::prefetch).
-    /// [`run`](Self::run) returns an error if there are no inboxes.
+    /// While one shard is unavailable, its messages wait in memory. The other shards continue until the waiting
+    /// messages fill the [prefetch](Self::prefetch).
+    ///
+    /// [`run`](Self::run) returns an error if `inboxes` is empty.
     pub fn sharded(
         mut self,
         inboxes: Vec<Inbox<S>>,
@@ -325,14 +350,18 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// changes shards while the version stays the same. Start at zero, and **increase it whenever any message maps to a
     /// different inbox.**
     ///
-    /// After a version change, a [checkpoint](Self::checkpoints) skips only messages that all shards had finished, so a
-    /// message that one shard lost in a restore is not skipped in its new shard. All shards must be available for the
-    /// first start with a new version.
+    /// Each shard keeps a [checkpoint](Self::checkpoints) of the finished messages, which are skipped if the broker
+    /// replays them. Suppose that shard A loses a message in a restore, and the message then moves to shard B. B must
+    /// not skip it. After a version change, the consumer therefore skips only messages that every shard lists as
+    /// finished. All shards must be available for the first start with a new version.
     ///
-    /// Without a version, the consumer assumes that messages may have moved at any start. A restored shard then
-    /// recovers automatically only while the other shards still have their records from the time of its backup.
-    /// Handling a replay then needs all shards, and [`run`](Self::run) returns an error if they disagree about a
-    /// message without a record.
+    /// Without a version, the consumer assumes that messages may have moved at any start. This has costs:
+    ///
+    /// - A restored shard recovers automatically only if the other shards have not yet purged their records from the
+    ///   time of its backup.
+    /// - Skipping a replay needs all shards to be available.
+    /// - [`run`](Self::run) returns an error if a replayed message has no record, and the shards disagree on whether it
+    ///   is finished.
     pub fn shard_version(mut self, version: u32) -> Self {
         self.options.shard_version = Some(version);
         self
@@ -359,9 +388,11 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// The purge runs in the background, at startup and then at least every ten minutes. A store whose records expire,
     /// such as Redis, keeps them for at least `retention`.
     ///
-    /// **Keep records for longer than a duplicate can take to arrive.** With [checkpoints](Self::checkpoints), only
-    /// duplicates published by the producer matter. Without checkpoints, broker replays matter too. [`run`](Self::run)
-    /// returns an error if `retention` is zero. All consumers of a group can purge concurrently; see
+    /// **Keep records for longer than a duplicate can take to arrive.** Allow for a producer that publishes a message
+    /// again. Also allow for a broker that replays old messages, unless you use [checkpoints](Self::checkpoints), which
+    /// skip a replay without needing its records.
+    ///
+    /// [`run`](Self::run) returns an error if `retention` is zero. All consumers of a group can purge concurrently; see
     /// [`Inbox::purge_every`].
     pub fn retention(mut self, retention: Duration) -> Self
     where
@@ -372,9 +403,11 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Starts at most `runs` steps or handlers per `period`, across all processes of the group. This works like
-    /// [`Route::rate_limit`](crate::Route::rate_limit), except that throttled messages wait in the consumer, which
-    /// stops fetching in the meantime.
+    /// Starts at most `runs` attempts per `period`, across all processes of the group. An attempt starts with the
+    /// [`prepare`](Self::prepare) function if there is one, and otherwise with the handler.
+    ///
+    /// This works like [`Route::rate_limit`](crate::Route::rate_limit), except that throttled messages wait in memory,
+    /// and the consumer stops fetching in the meantime.
     pub const fn rate_limit(mut self, runs: u32, period: Duration) -> Self {
         self.options.rate = Some(Rate { runs, period });
         self
@@ -383,8 +416,10 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Adds a recurring message. Each run reaches the handler with the schedule's name as its subject, and with a [due
     /// time](Message::due_at). If you use routes, call [`Routes::schedule`] instead.
     ///
-    /// This requires a store that [supports timers](inbox_core::Pending::can_replace). With shards, all schedules live
-    /// in the shard that was first in the list when the group first declared a schedule.
+    /// This requires a store that [supports timers](inbox_core::Pending::can_replace).
+    ///
+    /// With shards, one shard stores all schedules. The first process that declares a schedule or a rate limit picks
+    /// the first shard in its list, and reordering the list later does not change that choice.
     pub fn schedule(mut self, schedule: Schedule) -> Self {
         self.schedules.push(schedule);
         self

@@ -1,4 +1,5 @@
-//! [`Prepared`] and [`Routed`]: the final builder stages of a consumer with a step or with routes.
+//! The final builder stages of a consumer: [`Prepared`] if it runs a function before each transaction, and [`Routed`]
+//! if it routes messages to several handlers.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,8 +18,8 @@ use crate::handler::routes::Routes;
 use crate::handler::step_results::StepResults;
 
 impl<B: Broker, S: Transactions> Consumer<B, S> {
-    /// Sets routes whose handlers run in the consumer's own task. To use all CPU cores, pass the routes to
-    /// [`run_parallel`](Self::run_parallel) instead.
+    /// Dispatches each message to the handler of its matching route. All handlers run in the consumer's own task. To
+    /// use all CPU cores, pass the routes to [`run_parallel`](Self::run_parallel) instead.
     pub fn routes<State>(self, routes: Routes<S::Tx, State>) -> Routed<B, S, State> {
         Routed { consumer: self, routes }
     }
@@ -56,7 +57,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     }
 }
 
-/// A [`Consumer`] with a step before the transaction.
+/// A [`Consumer`] with a *step*: a function that runs before the transaction. See [`Consumer::prepare`].
 #[derive(Debug)]
 #[must_use = "a consumer does nothing until it runs"]
 pub struct Prepared<B, S, P> {
@@ -65,14 +66,14 @@ pub struct Prepared<B, S, P> {
 }
 
 impl<B: Broker, S: Transactions, P> Prepared<B, S, P> {
-    /// Runs the step under a lease, so that only one consumer at a time runs it for a message. Use this for effects
-    /// outside the database, such as payments.
+    /// Runs the step (the function passed to [`prepare`](Consumer::prepare)) under a lease, so that only one consumer
+    /// at a time runs it for a message. Use this for effects outside the database, such as payments.
+    ///
+    /// Each message first moves from the broker to the store. Any consumer of the group can then lease it from there.
     ///
     /// The consumer renews the lease while the step runs. If the process is frozen or the store is unavailable for
-    /// longer than `lease`, the lease is lost and the step is cancelled. If a process crashes, other consumers can
-    /// process its messages after four thirds of `lease`.
-    ///
-    /// Each message first moves from the broker to the store, from which the group's consumers then dequeue it.
+    /// longer than `lease`, the lease is lost and the step is cancelled. If a process crashes, other consumers can take
+    /// over its messages once its leases expire, after a further delay of up to a third of `lease`.
     ///
     /// The step can still run **more than once** if the process crashes before the commit, so pass the message's
     /// [`id`](Message::id) to the payment service as an idempotency key. If the service can reject calls from consumers
@@ -125,7 +126,7 @@ pub struct Routed<B, S: Transactions, State> {
 }
 
 impl<B: Broker, S: Transactions, State: Send + Sync + 'static> Routed<B, S, State> {
-    /// Runs the consumer like [`Consumer::run`], with all handlers in its task.
+    /// Runs the consumer like [`Consumer::run`]. All handlers run in the task that awaits this call.
     ///
     /// # Errors
     ///

@@ -1,9 +1,12 @@
 //! [`Backlog`]: messages that wait in the store until a rate limit or concurrency limit has capacity for them.
 //!
-//! They are ordinary pending messages whose error text names the limit (the *wait reason*). Normally a consumer [makes
-//! them due](Backlog::promote) as capacity frees up. Their stored due time is only a fallback for when no consumer
-//! does, such as after a rollback to version 0.1.4. No schedule therefore has to be undone when a rate changes, a hold
-//! ends or a message leaves the backlog.
+//! They are ordinary pending messages with a due time in the future. Their error text, the *wait reason*, names the
+//! limit. When the limit has capacity, a consumer searches the store for that text and [makes the messages due
+//! now](Backlog::promote).
+//!
+//! The stored due time is only a fallback in case no consumer does that, such as after a rollback to version 0.1.4. We
+//! therefore never need to reschedule the messages when a rate changes, a paused limit resumes, or a message leaves the
+//! backlog.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,29 +18,33 @@ use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, with_store_timeout};
 use crate::stored_texts::{IdMarker, StoredError};
 
-/// Bounds of the backoff after a search that finds fewer messages than requested. Such a search is expensive, because
-/// it scans every other message that is not due yet.
+/// Bounds of the backoff between searches of the store for messages that wait for a limit. We back off after a search
+/// finds fewer messages than requested. That case is expensive, because the store has scanned every message that is not
+/// due yet.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(30);
-/// After a search that comes up short, wait this multiple of the search's duration, up to [`MAX_BACKOFF`].
+/// If a search of the store finds fewer waiting messages than requested, the next search waits at least this many times
+/// as long as that search took, up to [`MAX_BACKOFF`].
 const SEARCH_COOLDOWN_FACTOR: u32 = 20;
 
-/// The backoff of an empty backlog may grow to this multiple of a search's duration, even if that exceeds its [poll
-/// interval](Backlog::with_poll_interval).
+/// While searches find no waiting message, the delay between them can grow to this many times the duration of one
+/// search, up to [`MAX_BACKOFF`]. Slow searches thus run less often than the [poll
+/// interval](Backlog::with_poll_interval) asks.
 const IDLE_BACKOFF_FACTOR: u32 = 50;
 
-/// The backoff of an empty [`Kind::Marked`] backlog grows to this multiple of a search's duration, even beyond
-/// [`MAX_BACKOFF`].
+/// Messages that arrived without an id are rare, and need a [separate search](Kind::Marked). While that search finds
+/// nothing, the delay can grow to this many times the duration of one search, even beyond [`MAX_BACKOFF`].
 const MARKED_BACKOFF_FACTOR: u32 = 200;
 
 pub(crate) struct Backlog<'a> {
     shard: &'a AnyInbox,
     reason: String,
     kind: Kind,
-    /// The due time at which the next search resumes, so that it does not rescan the same messages.
+    /// The store is searched in order of due time. This is where the last search stopped, so that the next one does not
+    /// scan the same messages again.
     cursor: Option<SystemTime>,
-    /// Set if the last search found fewer messages than requested: when it ended, and the minimum delay before the
-    /// next.
+    /// Set if the last search of the store found fewer messages than requested. Holds the time at which that search
+    /// ended, and the minimum delay before the next search.
     exhausted: Option<(Instant, Duration)>,
     backoff: Duration,
     max_backoff: Duration,
@@ -45,9 +52,11 @@ pub(crate) struct Backlog<'a> {
 
 enum Kind {
     Unmarked,
-    /// Holds messages that arrived without an id, whose wait reason is prefixed with an [`IdMarker`]. Most applications
-    /// never have any, and an empty search is expensive, so we search rarely unless [`Shard::marked_backlog_changed`]
-    /// signals a new message.
+    /// A backlog of messages that arrived without an id. Their stored error text starts with an [`IdMarker`], so they
+    /// need a search of their own.
+    ///
+    /// Most applications have no such messages, and a search that finds nothing is expensive. We therefore search
+    /// rarely, unless this channel ([`Shard::marked_backlog_changed`]) signals that one was added.
     Marked(watch::Receiver<()>),
 }
 
@@ -65,8 +74,10 @@ impl<'a> Backlog<'a> {
         }
     }
 
-    /// Returns one backlog per [`IdMarker`], for messages whose `reason` is prefixed with that marker. They need
-    /// separate searches because stores match the error text exactly.
+    /// Returns the backlogs of messages that wait for `reason` and arrived without an id.
+    ///
+    /// The error text of such a message is an [`IdMarker`] prefix followed by `reason`. Stores search by exact error
+    /// text, so each prefix needs its own backlog.
     pub(crate) fn marked(shard: &'a Shard, reason: &str) -> [Self; 2] {
         IdMarker::ALL.map(|marker| Self {
             kind: Kind::Marked(shard.marked_backlog_changed.subscribe()),
@@ -75,14 +86,14 @@ impl<'a> Backlog<'a> {
         })
     }
 
-    /// Lowers the maximum backoff to `interval`, so that the backlog is still polled regularly while it is empty.
+    /// Limits the backoff to `interval`, so that we keep checking the store regularly while no message is waiting.
     pub(crate) fn with_poll_interval(mut self, interval: Duration) -> Self {
         self.max_backoff = interval.max(MIN_BACKOFF);
         self
     }
 
-    /// Resets the backoff if the backlog has probably grown. `has_waiting` is whether any message is known to be
-    /// waiting for this backlog's limit.
+    /// Resets the backoff between searches if new messages are probably waiting in the store. `has_waiting` is whether
+    /// the caller knows of a message that waits for this rate or concurrency limit.
     pub(crate) fn update_backoff(&mut self, has_waiting: bool) {
         let has_grown = match &mut self.kind {
             Kind::Unmarked => has_waiting,
@@ -99,7 +110,8 @@ impl<'a> Backlog<'a> {
             .is_some_and(|(end, cooldown)| now < end + cooldown.min(MAX_BACKOFF).max(self.backoff))
     }
 
-    /// Makes up to `wanted` messages due now and returns how many it found. Does nothing while backing off.
+    /// Moves the due time of up to `wanted` waiting messages to now, so that consumers dequeue them. Returns how many
+    /// it moved. Does nothing during the backoff that follows an unsuccessful search.
     pub(crate) async fn promote(&mut self, wanted: u32) -> u32 {
         let started_at = Instant::now();
         if self.is_backing_off(started_at) {
@@ -125,7 +137,8 @@ impl<'a> Backlog<'a> {
         found
     }
 
-    /// Makes up to `wanted` messages due now, ignoring the backoff. Returns fewer only if the backlog has no more.
+    /// Moves the due time of up to `wanted` waiting messages to now, even during a backoff. Returns how many it moved,
+    /// which is less than `wanted` only if the store finds no more.
     pub(crate) async fn search(&mut self, wanted: u32) -> Result<u32> {
         let has_cursor = self.cursor.is_some();
         let mut found = self.bring_forward(wanted).await?;

@@ -12,16 +12,17 @@ const LEASE_ROUNDING: Duration = Duration::from_secs(1);
 
 /// Acquires a leader lease, and recovers from a backward jump of the store's clock.
 ///
-/// Such a jump extends a crashed process's lease by the size of the jump. If a lease has more than `max_lease` left and
-/// is not renewed for `max_lease` by our own clock, we release it.
+/// If the store's clock jumps back an hour, a crashed leader's lease lasts an hour longer, and nobody can take over. We
+/// detect this when a lease has more than `max_lease` left. If its holder then does not renew it for `max_lease` by our
+/// own clock, we release it.
 pub(crate) struct Candidate {
     /// The longest lease that any process requests.
     max_lease: Duration,
     overlong: Option<OverlongLease>,
 }
 
-/// Another process's lease that has more than `max_lease` left. Each renewal changes `end`, which shows that the holder
-/// is alive.
+/// Another process's lease that has more time left than any process requests, which suggests that the store's clock has
+/// jumped back. We watch `end`: if it changes, the holder has renewed the lease and is alive.
 struct OverlongLease {
     token: i64,
     end: Option<SystemTime>,

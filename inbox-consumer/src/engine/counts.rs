@@ -26,19 +26,21 @@ pub struct ConsumerCounts {
     pub dead: u64,
     /// Acknowledgements that the broker did not confirm. The broker may redeliver these messages.
     pub unconfirmed: u64,
-    /// Pending messages whose lease this consumer lost while working on them. Another consumer may have taken them.
+    /// Messages from the store whose lease this consumer lost while working on them. Another consumer may have
+    /// processed them instead.
     pub lost_leases: u64,
     /// Times that the [order](crate::Consumer::in_order_of) of messages could not be kept.
     pub out_of_order: u64,
-    /// Times that the store rejected a pending message, for example because of its size. The broker keeps the message.
+    /// Times that the store refused to save a message for later, for example because of its size. The broker keeps the
+    /// message.
     pub not_stored: u64,
-    /// Redeliveries of finished messages that a [checkpoint](crate::Consumer::checkpoints) skipped. They also count as
-    /// `duplicates`.
+    /// Redeliveries that were skipped because a [checkpoint](crate::Consumer::checkpoints) (the group's saved progress)
+    /// lists them as finished. They also count as `duplicates`.
     pub skipped: u64,
     /// Messages that were read from the broker again because the database had lost their commits.
     pub reread: u64,
-    /// Acknowledged log positions whose commits the database may have lost, and that could not be read from the broker
-    /// again.
+    /// Acknowledged messages whose commits the database may have lost, for example in a restore, and that could not be
+    /// read from the broker again to check. This counts log positions, such as Kafka offsets.
     pub unchecked: u64,
     /// Times that a handler [postponed](Error::postpone) a message.
     pub postponed: u64,

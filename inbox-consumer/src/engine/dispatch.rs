@@ -35,8 +35,8 @@ pub(crate) struct Dispatcher<'p> {
     broker: BrokerSource<'p>,
     store: StoreSource<'p>,
     scheduler: Scheduler,
-    /// Whether the consumer has ever reported a ready status. Standing by and being paused count, so the status does
-    /// not fall back to `Starting` before the first fetch.
+    /// Whether the consumer has ever reported a ready status, which includes standby and paused. We then never report
+    /// `Starting` again. Otherwise, a standby consumer that becomes active would look unready until its first fetch.
     has_been_ready: bool,
 }
 
@@ -92,7 +92,8 @@ impl<'p> Dispatcher<'p> {
         }
     }
 
-    /// Starts as many fetches, dequeues and batches as capacity allows. Returns the latest time for the next call.
+    /// Requests messages from the broker and the store, and starts batches on workers, as far as capacity allows.
+    /// Returns the time by which it must be called again.
     fn dispatch(&mut self, now: Instant, has_workers: bool, mut start: impl FnMut(Batch)) -> Instant {
         let parts = self.parts;
         let activity = self.activity();
@@ -100,7 +101,8 @@ impl<'p> Dispatcher<'p> {
         let status = self.status(activity, has_workers);
         self.has_been_ready |= status.is_ready();
         parts.status.report(status, is_idle, now);
-        // Reserve the workers for healthy shards. With a single shard, the workers simply wait for it to recover.
+        // Tell the scheduler which shards are down, so that their messages do not tie up workers that healthy shards
+        // could use. With a single shard, the workers simply wait for it to recover.
         if parts.shards.len() > 1 {
             for (shard_index, shard) in parts.shards.iter().enumerate() {
                 self.scheduler.set_available(shard_index, shard.health.is_available());
@@ -109,14 +111,15 @@ impl<'p> Dispatcher<'p> {
 
         let is_active = activity == Status::Working;
         let next_take = self.store.start_take(&mut self.scheduler, is_active, now);
-        // While the group is paused, we keep broker deliveries in memory, because a nack would raise their delivery
-        // count and could reorder them. Pending messages are released to the store, where operators can change them.
+        // An operator can pause the group. During a pause:
+        // - Broker deliveries stay in memory, because a nack would raise their delivery count and could reorder them.
+        // - Messages that came from the store go back to it, where operators can change them.
         let is_paused = activity == Status::Paused;
         self.scheduler.hold_deliveries(is_paused);
         while let Some(batch) = self.scheduler.next_batch(now) {
-            // Finish a job even during a pause if its pre-transaction step has already run on the last attempt.
-            // Releasing the job would discard the step's result and let the step run more often than the attempt limit
-            // allows.
+            // Even during a pause, finish a job that is on its last attempt and has already run its step (the hook that
+            // runs before the transaction). Releasing the job would discard the step's result. The step would then run
+            // again later, and exceed the attempt limit.
             let must_finish = |job: &Job| job.wait_location == WaitLocation::Store && job.has_step_result();
             if is_paused && !batch.jobs.iter().any(must_finish) {
                 self.store.release_batch(batch, &mut self.scheduler);

@@ -41,8 +41,9 @@ pub(super) fn read(message: &Message) -> Result<(MessageId, String), IdError> {
             IdError::Absent(not_cloud_event(&error.problem))
         }
     })?;
-    // Keep rejecting payloads with a byte order mark. Released versions dead-letter these events under a position-based
-    // id. If we now derived the real id, the dead letter's retry and a redelivery would both run.
+    // Keep rejecting payloads with a byte order mark. Released versions have stored such events as dead letters, under
+    // an id derived from the broker position. If we now read the real id, a redelivery would look new and run. Retrying
+    // the dead letter would then run the event a second time.
     if unmarked(&message.payload) != message.payload {
         return Err(IdError::Absent(invalid(
             "cannot read the id of this CloudEvent: its payload begins with a byte order mark; let the producer send UTF-8 \
@@ -57,8 +58,9 @@ pub(super) fn read(message: &Message) -> Result<(MessageId, String), IdError> {
 }
 
 fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), IdError> {
-    // Only warn about a nil UUID, because released versions have already recorded such events. Rejecting it would
-    // dead-letter a redelivery under a different id, and the message could then run twice.
+    // Accept a nil UUID with a warning, because released versions have already processed such events. If we rejected it
+    // now, a redelivery would become a dead letter under a different id. Retrying that dead letter would run the event
+    // a second time.
     if Uuid::try_parse_ascii(id).is_ok_and(|uuid| uuid.is_nil()) {
         tracing::warn!(
             message_id = &*String::from_utf8_lossy(id),

@@ -6,8 +6,10 @@ use inbox_core::reading::{other_format, outline_of_json, unmarked};
 use super::header::{IdError, invalid};
 use crate::json_field::{Field, Members};
 
-/// Returns the message id and the field's text. Every error is [`IdError::Absent`], which permits a fallback source.
-/// That is safe because a redelivery has the same payload and fails in the same way.
+/// Returns the message id and the field's text.
+///
+/// Every error is [`IdError::Absent`], so the caller may try a fallback id source. That cannot give one message two
+/// ids: a redelivery has the same payload, so it fails here too and also uses the fallback.
 pub(super) fn read(field: &Field, payload: &[u8]) -> Result<(MessageId, String), IdError> {
     let absent =
         |problem: String| IdError::Absent(invalid(format!("cannot read the id from the field {field}: {problem}")));

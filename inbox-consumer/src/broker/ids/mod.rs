@@ -31,7 +31,8 @@ pub struct IdSource(Method);
 /// An [`IdSource`] whose ids [sort by a number](inbox_core::MessageId::ordered), which keeps a large records table
 /// fast. Create it with [`IdSource::ordered`] and pass it to the broker's `ids` method.
 ///
-/// A new group can use ordered ids directly. An existing group must switch in two deployments:
+/// A new group can use ordered ids directly. An existing group already has records under unordered ids, so it must
+/// switch in two deployments:
 ///
 /// ```
 /// use inbox_consumer::{IdSource, MemoryBroker};
@@ -52,8 +53,8 @@ pub struct IdSource(Method);
 pub struct OrderedIds {
     source: IdSource,
     order: IdOrder,
-    /// Completed when a starting consumer checks these ids against its group. If an id is read before that, the first
-    /// read completes it by logging a warning.
+    /// Logs a one-time warning if these ids are used without the startup check, which verifies that they match the
+    /// group's existing records. The check disarms the warning by completing this `Once`.
     guard: Arc<Once>,
 }
 
@@ -134,9 +135,9 @@ impl IdSource {
     /// Logs and the web UI then show only a UUID. If the producer's id is a string, prefer
     /// [`from_text_fn`](Self::from_text_fn).
     ///
-    /// For ordered ids, use `from_text_fn` with [`ordered`](Self::ordered). If the function returns a UUIDv8, as
-    /// [`MessageId::ordered`] does, the source warns once, because a consumer cannot check at startup that such ids
-    /// match the group's existing records.
+    /// Do not call [`MessageId::ordered`] in the function. Use `from_text_fn` with [`ordered`](Self::ordered) instead,
+    /// so that the consumer can check at startup that the ids match the group's existing records. To catch this
+    /// mistake, the source warns once if the function returns a UUIDv8, which is the format of ordered ids.
     pub fn from_fn<E: Into<BoxError>>(read: impl Fn(&Message) -> Result<MessageId, E> + Send + Sync + 'static) -> Self {
         let warning = Once::new();
         Self(Method::Function(Arc::new(move |message| {
@@ -169,10 +170,15 @@ impl IdSource {
     /// letter. An error from a function source does too, because the function might succeed on redelivery and give the
     /// message a different id. Put function sources last.
     ///
-    /// Before you added the fallback, the messages that need it became dead letters with position-based ids. The
-    /// consumer therefore also records the position-based id, and skips redeliveries of those dead letters. Retrying
-    /// such a dead letter also records the fallback id. If that id already has a record, the message may be a duplicate
-    /// and runs only if you retry it again. See "Missing ids" in the guide for the limits of this check.
+    /// Before you added the fallback, the messages that need it became dead letters, with ids derived from their broker
+    /// positions. The same messages now get their real ids. Two checks keep a message from running once under each id:
+    ///
+    /// - A delivery that uses the fallback is also recorded under its position-based id. A redelivery of an old dead
+    ///   letter is therefore skipped.
+    /// - An old dead letter that you retry is also recorded under its real id. If the real id already has a record, the
+    ///   message may be a duplicate, and runs only if you retry it a second time.
+    ///
+    /// See "Missing ids" in the guide for the limits of these checks.
     ///
     /// ```
     /// use inbox_consumer::IdSource;
@@ -205,7 +211,8 @@ impl IdSource {
     /// Sets the message's id and wraps the message as a first delivery. For broker implementations.
     ///
     /// If the message has no usable id, the delivery is marked [invalid](Fetched::invalid), and its id is derived from
-    /// [`origin`](Message::origin) and [`published_at`](Message::published_at). That pair must be unique.
+    /// [`origin`](Message::origin) and [`published_at`](Message::published_at). No two messages may have the same
+    /// values in both of these fields.
     pub fn identify<R>(&self, message: Message, receipt: R) -> Fetched<R> {
         let mut fetched = Fetched::new(message, receipt);
         let message = &mut fetched.message;
@@ -213,8 +220,11 @@ impl IdSource {
             fetched.invalid = Some(error.into_dead_letter_error(&message.headers));
             with_uuid_text(position(message)).into()
         });
-        // Use the position as an alias only if the message has a timestamp. Otherwise, the position may be reused by
-        // another message, or differ between deliveries.
+        // If the id came from a fallback source, also record the message under its position-based id. A process without
+        // the fallback dead-letters the message under that id.
+        //
+        // This needs a timestamp. Without one, the position may be reused by another message, or differ between
+        // deliveries.
         let has_position = message.published_at.is_some() && !message.origin.is_empty();
         let position = (extracted.is_fallback && has_position).then(|| position(message));
         fetched.aliases = Aliases {

@@ -1,11 +1,16 @@
 //! [`OrderedIds`]: an id source whose ids sort by a number.
 //!
-//! Checkpoint anchors, follow-up ids and idempotency keys for other services all derive from a message's id, so
-//! switching a group to ordered ids must not change the id of any existing message. Each message's own ordering number
-//! therefore decides whether it gets an ordered or an unordered id, and whether it is recorded under both.
+//! Switching a group to ordered ids must not change the id of any existing message, because other data depends on it:
 //!
-//! The library extracts that number itself. If the application supplied a function for it, the startup check could not
-//! detect a change to that function.
+//! - Checkpoints store the ids of sample messages, to recognize the broker's log later.
+//! - The ids of outgoing messages derive from the id of the message that caused them.
+//! - Handlers pass the id to other services as an idempotency key.
+//!
+//! The application therefore sets a threshold. Only messages whose number (such as 17 in `order-17`) is at or above the
+//! threshold get an ordered id. The number also decides whether a message is recorded under both kinds of id.
+//!
+//! The library extracts the number itself. If the application supplied a function for that, a change to the function
+//! would change ids, and the consumer could not detect this at startup.
 
 use std::fmt;
 use std::ops::Range;
@@ -40,10 +45,11 @@ impl IdSource {
         }
     }
 
-    /// Returns this source's ordered-id configuration, if any, and marks it as checked. The caller must then validate
-    /// it against the group's stored setting.
+    /// Returns this source's ordered-id configuration, if any. The caller must compare it with the setting that the
+    /// group has stored, because this call turns off the warning about unchecked ids.
     ///
-    /// Rejects sources whose ids could change without a change in [`IdOrder`], which the startup check would miss.
+    /// Fails if the source calls `ordered` twice, on only one side of an `or`, or on a `from_fn`. The ids of such a
+    /// source could change while its [`IdOrder`] stays the same, so the comparison would miss the change.
     pub(crate) fn ordered_to_check(&self) -> Result<Option<OrderedIds>> {
         let is_ordered = |method: &Method| matches!(method, Method::Ordered { .. });
         let misplaced = || {
@@ -79,12 +85,16 @@ impl IdSource {
 impl OrderedIds {
     /// Configures the first of the two deployments that switch an existing group to ordered ids.
     ///
-    /// Messages whose number is below `first` keep their unordered ids, and the rest get ordered ids. Every message is
-    /// recorded under both ids, so this consumer and a process with any other setting recognize each other's records.
+    /// Messages whose [number](IdSource::ordered) is below `first` keep their unordered ids, and the rest get ordered
+    /// ids. Every message with a number is recorded under both its ordered and its unordered id. A process with any
+    /// other setting therefore still recognizes duplicates.
     ///
-    /// **Choose a constant that message numbers reach only after the deployment.** If they reach it earlier, the second
-    /// record still prevents duplicate effects, but checkpoints no longer recognize their log, and follow-ups get
-    /// different ids after a restore.
+    /// **Choose a constant that message numbers reach only after the deployment.** Otherwise, some messages that were
+    /// already processed get new ids. They do not run twice, but two other things break:
+    ///
+    /// - Checkpoints recognize the broker's log by the ids of its messages, so they no longer recognize it.
+    /// - If such a message is reprocessed after a database restore, the outbox messages that it causes get different
+    ///   ids than the first time.
     pub const fn switching_at(mut self, first: u64) -> Self {
         self.order = IdOrder::Switching { first };
         self
@@ -92,13 +102,14 @@ impl OrderedIds {
 
     /// Configures the second of the two deployments that switch an existing group to ordered ids.
     ///
-    /// Only messages whose number is in `numbers` are still recorded under both ids. Replace
-    /// [`switching_at`](Self::switching_at) with this method once all processes have run with `switching_at` for one
-    /// [retention period](crate::Consumer::retention).
+    /// The first deployment, with [`switching_at`](Self::switching_at), records each message twice: under its ordered
+    /// and its unordered id. This method limits the double records to messages whose [number](IdSource::ordered) is in
+    /// `numbers`. Deploy it once all processes have run with `switching_at` for one [retention
+    /// period](crate::Consumer::retention).
     ///
-    /// The range starts at the number that you passed to `switching_at`. **End it at a constant that message numbers
-    /// reach only after this deployment.** It then covers everything that a process with unordered ids has recorded,
-    /// for example during a rollback.
+    /// - Start the range at the number that you passed to `switching_at`.
+    /// - **End the range at a constant that message numbers reach only after this deployment.** No message beyond the
+    ///   range can then have been recorded by a process that still used unordered ids, for example during a rollback.
     ///
     /// Keep this setting permanently. The group cannot return to unordered ids.
     pub const fn switched_during(mut self, numbers: Range<u64>) -> Self {
@@ -113,8 +124,10 @@ impl OrderedIds {
         self.order
     }
 
-    /// Returns the ordering number of a pending message that came from a broker and is stored under an unordered id,
-    /// and `None` for any other message. Does not need the headers or payload.
+    /// Returns the number that an ordered id for this stored message would sort by, such as 17 for `order-17`.
+    ///
+    /// Returns `None` unless the message came from a broker and is stored under an unordered id. Does not need the
+    /// message's headers or payload.
     pub(crate) fn unordered_id_number(&self, stored: &Message) -> Option<u64> {
         let is_hashed = stored.id.as_uuid().get_version_num() == 5;
         let is_from_broker = !stored.origin.is_empty() || stored.published_at.is_some();

@@ -1,4 +1,5 @@
-//! Derives the id of a pending message again, using the current id source.
+//! Derives a new id for a message that was stored without one. The application may have added a fallback id source
+//! since then.
 
 use std::time::Duration;
 
@@ -13,8 +14,12 @@ const TIMESTAMP_ROUNDING: Duration = Duration::from_nanos(999_999);
 impl IdSource {
     /// Runs the current id source on a stored message, as if the broker had just delivered it.
     ///
-    /// Returns `None` if the source finds no usable id, finds the id that the message is already stored under, or
-    /// derives an id that depends on timestamp precision that the store may have lost.
+    /// Returns `None` in three cases:
+    ///
+    /// - The source finds no usable id.
+    /// - The source finds the id that the message is already stored under.
+    /// - The id depends on the sub-millisecond part of the message's timestamp. The store may have rounded that part
+    ///   away, so a real delivery could get a different id.
     pub(crate) fn reidentify(&self, stored: &Message) -> Option<Fetched<()>> {
         let current = self.identify(as_delivered(stored), ());
         let has_same_id = current.message.id == stored.id || current.aliases.alternate_id == Some(stored.id);

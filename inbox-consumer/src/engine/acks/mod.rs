@@ -22,10 +22,11 @@ use crate::engine::counts::LiveCounts;
 use crate::engine::job::DeliveryNumber;
 use crate::engine::job::log::LogContext;
 
-/// The minimum time that we wait to batch up acks while other messages are still being processed.
+/// Before sending an ack, we wait at least this long for more acks to batch with it. We do not wait if no other message
+/// is in progress.
 const LINGER: Duration = Duration::from_millis(2);
 
-/// How long we wait to batch up acks while the workers have enough messages queued, so that the delay stalls nothing.
+/// The longest that we wait for more acks to batch. We stop waiting sooner if the workers run out of queued messages.
 const BUSY_LINGER: Duration = Duration::from_millis(10);
 
 /// Once this many acks are queued, we stop waiting for more.
@@ -40,7 +41,7 @@ const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How to respond to the broker for a delivery.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Reply {
-    /// Only for a message with a committed record.
+    /// Only for a message whose effects, or a stored copy of it, have been committed.
     Ack,
     /// The broker redelivers the message after this time.
     Nack(Duration),
@@ -75,8 +76,8 @@ impl State {
         receipts.collect()
     }
 
-    /// Removes all unacknowledged deliveries at once and returns their receipts. A worker that is being cancelled can
-    /// then no longer send a second reply for any of them.
+    /// Removes all unacknowledged deliveries and returns their receipts, so that shutdown can nack them. If a worker
+    /// still replies to one of these deliveries later, its reply is ignored.
     fn take_open(&mut self) -> Vec<AnyReceipt> {
         let receipts = self.open_up_to(self.open.newest());
         let outcomes = self.open.up_to(self.open.newest()).filter_map(|open| match open {
@@ -98,8 +99,8 @@ impl State {
 /// An unacknowledged delivery, and where its ack goes.
 enum OpenDelivery {
     Broker(AnyReceipt, Option<DeliveryOutcome>),
-    /// A message that checkpoints reread after the database lost its commit. The broker already has its ack, so we
-    /// signal the task that reread it instead.
+    /// A message that we read again from the broker's log, because the database lost its commit. The broker already has
+    /// an ack for it, so our ack only signals the recovery task through this channel.
     Reread(oneshot::Sender<()>),
 }
 
@@ -122,7 +123,8 @@ impl Acknowledger {
         }
     }
 
-    /// Returns a buffer that receives each delivery's outcome (acked or not) before the reply is sent to the broker.
+    /// Returns a buffer that from now on records, for each delivery, whether we acked it. The entry is added before the
+    /// ack or nack is sent to the broker.
     pub(crate) fn observe(&self) -> Arc<DeliveryOutcomes> {
         let outcomes = Arc::default();
         self.state.lock().observers.push(Arc::downgrade(&outcomes));
@@ -134,8 +136,8 @@ impl Acknowledger {
         self.state.lock().open.insert(OpenDelivery::Broker(receipt, outcome))
     }
 
-    /// Registers a message that checkpoints reread. `acked` is signaled if the message is acked, and dropped after any
-    /// other reply.
+    /// Registers a message that we read again from the broker's log, because the database lost its commit. Acking the
+    /// message signals `acked` instead of the broker. Any other reply drops `acked`.
     pub(crate) fn open_reread(&self, acked: oneshot::Sender<()>) -> DeliveryNumber {
         self.state.lock().open.insert(OpenDelivery::Reread(acked))
     }
@@ -186,8 +188,8 @@ impl Acknowledger {
         }
     }
 
-    /// Cuts short the wait for more acks to batch, because a broker may deliver nothing new until it receives the
-    /// queued ones.
+    /// Tells the send loop to stop waiting for a larger batch of acks. Call this when the workers run out of messages,
+    /// because a broker may deliver nothing new until it receives the queued acks.
     pub(crate) fn flush_soon(&self) {
         self.flush_requested.notify_one();
     }
@@ -210,7 +212,8 @@ impl Acknowledger {
         !state.open.is_empty() && state.acks.len() < FLUSH_BATCH_SIZE
     }
 
-    /// Sends the queued replies, and waits until the broker has confirmed them and all earlier ones.
+    /// Sends the queued acks and nacks, after any send that is already in progress. Waits for the broker's
+    /// confirmations.
     pub(crate) async fn flush(&self) {
         let _send_guard = self.send_lock.lock().await;
         let (acks, mut contexts): (Vec<_>, Vec<_>) = mem::take(&mut self.state.lock().acks).into_iter().unzip();
@@ -249,11 +252,12 @@ impl Acknowledger {
             return;
         };
         let interval = (deadline / 3).max(Duration::from_millis(10));
-        // Measure each interval from the start of the previous request, so that the next extension is on time even if
-        // that request hangs.
+        // `requested_at` is when the previous round of extensions started. Timing the next round from there keeps it on
+        // schedule, even if the previous round was slow.
         let mut requested_at = Instant::now();
         loop {
-            // Skip the newest deliveries. A fast consumer has thousands, and finishes them long before their deadline.
+            // Do not extend deliveries that arrive in the last tenth of the interval. A fast consumer has thousands of
+            // those, and finishes them long before their deadline.
             sleep((interval / 10 * 9).saturating_sub(requested_at.elapsed())).await;
             let newest = self.state.lock().open.newest();
             sleep(interval / 10).await;

@@ -1,4 +1,4 @@
-//! [`DeliveryOutcome`]: an acked or nacked delivery, buffered for the checkpointer.
+//! [`DeliveryOutcome`]: an acked or nacked delivery, buffered for the task that writes checkpoints.
 
 use std::mem;
 use std::sync::Arc;
@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use crate::broker::Fetched;
 
-/// If the reader falls this far behind, the buffered outcomes are dropped. The checkpointer then reads those messages
-/// from the broker's log instead.
+/// The most outcomes that we buffer for the task that writes checkpoints. If the buffer fills up, we empty it. That
+/// task then has to read the affected messages from the broker's log instead.
 const MAX_BUFFERED: usize = 1 << 18;
 
 #[derive(Debug, Clone)]
@@ -21,7 +21,8 @@ pub(crate) struct DeliveryOutcome {
     pub(crate) number: Option<u64>,
     pub(crate) is_first_delivery: bool,
     pub(crate) arrived_at: Instant,
-    /// Whether the message is finished in this database. Otherwise, it was returned to the broker.
+    /// Whether we acked the delivery, which means that our database has the message's commit. `false` if the delivery
+    /// went back to the broker.
     pub(crate) is_acked: bool,
 }
 
