@@ -23,8 +23,8 @@ pub(crate) trait Extension: Send + Sync {
         Ok(())
     }
 
-    /// Spawns the feature's tasks. A task must wait for a shard to have [started](crate::engine::parts::Shard::started)
-    /// before using it.
+    /// Spawns the feature's tasks. The stores may not be ready yet, so a task must wait until a shard has
+    /// [started](crate::engine::parts::Shard::started) before using that shard.
     fn start(&self, _: &Arc<Parts>, _: &mut Background) -> Result<()> {
         Ok(())
     }
@@ -37,8 +37,9 @@ pub(crate) trait Extension: Send + Sync {
 
 type Task = BoxFuture<'static, ()>;
 
-/// A consumer's background tasks. They are spawned separately so that they keep running while a handler blocks its
-/// thread. Dropping this value stops them.
+/// A consumer's background tasks. Dropping this value stops them.
+///
+/// Each runs as its own tokio task, so it keeps running even if a handler blocks the consumer's thread.
 pub(crate) struct Background {
     /// Cancelled when the shutdown begins, or the consumer is dropped.
     pub(crate) shutdown: CancellationToken,
@@ -82,8 +83,10 @@ impl Background {
         }));
     }
 
-    /// Spawns a task that must exit on its own once `shutdown` or `workers_ended` is cancelled. The task is never
-    /// aborted, so it can release its leases or finish its transaction even if the consumer is dropped.
+    /// Spawns a task that has to clean up before it exits, for example by releasing a lease or finishing a transaction.
+    ///
+    /// The task is never aborted, even if the consumer is dropped. It must exit on its own once `shutdown` or
+    /// `workers_ended` is cancelled.
     pub(crate) fn spawn_lease_holder(&mut self, task: Task) {
         self.lease_holders.push(tokio::spawn(task));
     }
@@ -109,8 +112,10 @@ impl Background {
     }
 }
 
-/// Spawns an empty task every 100 ms until the returned sender is dropped. If a handler blocks the tokio thread that
-/// drives the timers, another thread takes them over only when something wakes that thread.
+/// Keeps tokio's timers firing while a handler blocks a thread, until the returned sender is dropped.
+///
+/// One runtime thread at a time drives the timers. If a handler blocks that thread, an idle thread can take over, but
+/// only after something wakes it. We wake an idle thread every 100 ms by spawning an empty task.
 fn spawn_runtime_waker() -> mpsc::Sender<()> {
     let (sender, stopped) = mpsc::channel();
     let runtime = Handle::current();

@@ -9,11 +9,14 @@ use std::time::Duration;
 
 use inbox_core::{Error, ErrorKind, RetryPolicy};
 
-/// After this many conflicts, we split the batch or make the message back off.
+/// After this many conflicts in a row, we stop rerunning the same batch immediately. Instead, we split the batch or
+/// delay the conflicting message.
 const MAX_CONSECUTIVE_CONFLICTS: u32 = 3;
 
-/// An attempt fails once its message has been backing off from conflicts for this long. This outlasts a crashed
-/// process's transaction on MongoDB, which by default is aborted within 90 seconds.
+/// How long a message may keep backing off from conflicts before its attempt fails.
+///
+/// A crashed process can leave a transaction open that still holds locks. By default, MongoDB aborts such a transaction
+/// within 90 seconds, so we wait longer than that.
 pub(crate) const CONFLICT_TIMEOUT: Duration = Duration::from_secs(120);
 
 const MIN_BACKOFF: Duration = Duration::from_millis(5);
@@ -31,8 +34,10 @@ pub(crate) const fn is_contention(error: &Error) -> bool {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Conflicts {
     count: u32,
-    /// The total duration of the delays and transactions since the message began to back off. We add these up because
-    /// wall-clock time would also include outages and operator pauses.
+    /// How long the message has been backing off, or `None` if it is not backing off.
+    ///
+    /// This is the sum of its backoff delays and its failed reruns. Wall-clock time would be too long, because it
+    /// includes outages and times when an operator paused the consumer.
     backoff_total: Option<Duration>,
 }
 
@@ -41,14 +46,16 @@ impl Conflicts {
         self.count > 0 || self.is_backing_off()
     }
 
-    /// Returns whether the message has had so few conflicts that another may just be bad timing, which running fewer
-    /// concurrent transactions would avoid.
+    /// Returns whether the message has had only a few conflicts. A few conflicts may just be bad timing, whereas more
+    /// suggest that another transaction is holding a lock for a long time.
     pub(crate) const fn is_below_threshold(self) -> bool {
         self.count < MAX_CONSECUTIVE_CONFLICTS && !self.is_backing_off()
     }
 
-    /// Returns whether a transaction that just failed with `error` should rerun immediately with the same batch. That
-    /// is never the case after a lock timeout.
+    /// Returns whether a transaction that just failed with `error` should rerun immediately with the same batch.
+    ///
+    /// Only conflicts qualify. A lock timeout suggests a long-held lock, which an immediate rerun would just wait for
+    /// again.
     pub(crate) fn allows_immediate_rerun(self, error: &Error) -> bool {
         error.kind() == ErrorKind::Conflict
             && !self.is_backing_off()
@@ -71,7 +78,8 @@ impl Conflicts {
     /// the message's next transaction.
     pub(crate) fn back_off(&mut self, elapsed: Duration) -> Duration {
         let total = self.backoff_total.map_or(Duration::ZERO, |total| total + elapsed);
-        // Grow by a third. Doubling would make a few unlucky messages wait far longer than the contention lasts.
+        // Each delay is a third of the time spent so far. If delays doubled instead, a few unlucky messages would wait
+        // far longer than the contention lasts.
         let delay = (total / 3).clamp(MIN_BACKOFF, MAX_BACKOFF);
         let delay = RetryPolicy::never().with_pauses(delay, delay).pause_after(1);
         self.backoff_total = Some(total + delay);

@@ -8,8 +8,8 @@ use tokio::time::Instant;
 use crate::engine::job::{Job, ParkReason, Progress, Task, conflicts};
 use crate::engine::options::WaitMode;
 
-/// The attempt fails once this many store outages have interrupted a message's transactions, because the message is
-/// then assumed to cause them.
+/// A message's attempt fails once this many of its transactions have ended in a store outage. By then, we assume that
+/// the message itself causes the outages.
 const MAX_INTERRUPTIONS: u32 = 5;
 
 /// How long a message waits if another consumer is processing it.
@@ -18,8 +18,10 @@ const IN_FLIGHT_DELAY: Duration = Duration::from_secs(1);
 /// How long a message waits after the store rejects its transaction.
 const REJECTION_DELAY: Duration = Duration::from_secs(1);
 
-/// Bounds the delay after the store runs out of space. The message itself may be what fills the disk, so the delay
-/// scales with the duration of its transaction, by [`SPACE_DELAY_FACTOR`].
+/// The minimum delay before a message reruns after the store ran out of space.
+///
+/// The message itself may be what fills the disk, in which case each rerun fills the disk again. To keep that rare, the
+/// delay is [`SPACE_DELAY_FACTOR`] times the duration of the failed transaction, within the bounds here.
 const MIN_SPACE_DELAY: Duration = Duration::from_secs(5);
 const SPACE_DELAY_FACTOR: u32 = 10;
 const MAX_SPACE_DELAY: Duration = Duration::from_secs(60);
@@ -35,12 +37,13 @@ pub(crate) enum TxOutcome {
     Failed(Error),
     /// The transaction conflicted with another transaction, or a handler timed out waiting for a lock.
     Conflict(Error),
-    /// One of the inbox's own requests timed out waiting for a lock or connection, but the store can still claim other
-    /// messages.
+    /// One of the inbox's own queries (not a handler's) timed out waiting for a lock or connection. A test query right
+    /// afterward succeeded, so the store as a whole still works.
     Busy(Error),
     /// The whole store was locked or out of connections. The worker has already waited for it to recover.
     Locked,
-    /// The store was unavailable. If the outage hit the commit, the next claim reveals whether the commit succeeded.
+    /// The store was unavailable. If that happened during the commit, we do not know whether the commit succeeded.
+    /// Rerunning is safe anyway, because a message that did commit is then detected as a duplicate.
     Outage(Error),
     /// The store rejected one of the inbox's own requests, for example because of a missing privilege.
     Rejected(Error),
@@ -53,9 +56,10 @@ pub(crate) struct Context {
     pub(crate) outcome: TxOutcome,
     /// The number of messages in the batch.
     pub(crate) batch_size: usize,
-    /// The length of the batch's prefix that ends with the last message whose handler succeeded.
+    /// The 1-based position in the batch of the last message whose handler succeeded, or 0 if no handler succeeded.
     pub(crate) handled: usize,
-    /// The highest [`Suspicion`] of any message in the batch. A conflict is attributed to the messages at this level.
+    /// The highest [`Suspicion`] in the batch. If the transaction hit a conflict, we blame only the messages that rank
+    /// this high.
     pub(crate) suspicion: Option<Suspicion>,
     /// The time that the worker has spent on the batch.
     pub(crate) elapsed: Duration,
@@ -95,14 +99,20 @@ pub(crate) enum Decision {
     Requeue(Requeue),
     /// The attempt failed. The next attempt is due after this delay.
     Retry(Error, Duration),
-    /// The handler asked to run again after this delay. Does not count as an attempt.
+    /// Run the message again after this delay, usually because its handler asked for that. Does not count as an
+    /// attempt.
     Postpone(Error, Duration),
-    /// Store the message with this wait reason until its limit has capacity, or at most for this fallback delay. Does
-    /// not count as an attempt.
+    /// Leave the message in the store until a rate limit or concurrency limit has room for it. Does not count as an
+    /// attempt.
+    ///
+    /// - The string is stored as the message's error text, and names the limit.
+    /// - The duration is a fallback: the message becomes due after this long even if no consumer has woken it.
     Backlog(String, Duration),
-    /// Store the message with this wait reason for exactly this delay. Does not count as an attempt.
+    /// Leave the message in the store for this duration, until the start time that a rate limit reserved for it. The
+    /// string says so, and is stored as the message's error text. Does not count as an attempt.
     DelayInStore(String, Duration),
-    /// Wait `delay` for free space in the store, after a transaction that took `elapsed`. Does not count as an attempt.
+    /// The store is out of space, so try again after `delay`. Does not count as an attempt. `elapsed` is how long the
+    /// failed transaction took.
     AwaitSpace {
         error: Error,
         delay: Duration,
@@ -114,10 +124,10 @@ pub(crate) enum Decision {
     Dead(Error),
     /// Another consumer is processing the message. Ask the broker to redeliver it after this delay.
     Nack(Duration),
-    /// The store rejected the pending row, so the message stays with the broker.
+    /// We tried to save the message in the store for later, but that write failed. The message must not be acked.
     NotStored(Error),
-    /// The transaction ended early, and a redelivery would lose the message or repeat its effects. Store it as a
-    /// pending message instead.
+    /// A handler ended the transaction itself, for example with its own `COMMIT`, and left this message half processed.
+    /// A redelivery would be skipped as a duplicate or would repeat effects, so save the message in the store instead.
     Rescue(Error),
     /// The lease or delivery was lost, so the message now belongs to another consumer.
     Abandon,
@@ -137,7 +147,8 @@ pub(crate) enum Requeue {
     WithBatchLimit(usize),
     /// Count a conflict, and rerun in a batch of at most this many messages.
     AfterConflict(usize),
-    /// Back off so that other messages can run first. Holds the duration of the conflicting transaction.
+    /// Back off after a conflict, so that other messages can run first. The duration is the time that the worker spent
+    /// on the failed batch.
     ConflictBackoff(Duration),
     AfterInterruption,
     After(Duration),
@@ -145,7 +156,8 @@ pub(crate) enum Requeue {
     RateLimited(Instant),
     /// Rerun after this delay, when the store may have free space. Other messages can overtake meanwhile.
     OutOfSpace(Duration),
-    /// Rerun after this delay in a batch of at most this many messages, in case the store rejects only one of them.
+    /// The store rejected the transaction. Rerun after this delay, in a batch of at most this many messages. If a
+    /// single message is the cause, ever smaller batches let the other messages through.
     AfterRejection(Duration, usize),
 }
 
@@ -174,8 +186,8 @@ pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
         }
         (_, Rejected(_)) => Decision::Requeue(Requeue::AfterRejection(REJECTION_DELAY, context.batch_size.div_ceil(2))),
         (progress, Busy(error)) if progress.has_run() && context.has_recent_commits => conflict(job, error, context),
-        // Keep the message in this process. A nack would raise its delivery count, and the broker may drop it at its
-        // delivery limit.
+        // Retry in memory instead of nacking the message. Each nack raises the message's delivery count, and the broker
+        // may drop a message whose count gets too high.
         (_, Busy(_)) => Decision::Requeue(Requeue::ConflictBackoff(context.elapsed)),
         (progress, Conflict(error)) if Some(Suspicion::of(progress)) == context.suspicion => {
             conflict(job, error, context)
@@ -188,8 +200,8 @@ pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
         }
         (_, Failed(_) | Outage(_)) if context.batch_size > 1 => split(context),
         (_, Failed(error) | Outage(error)) => fail(job, error, context.retry),
-        // Rerun the messages that succeeded in a batch of their own, so that another failure does not roll their work
-        // back again.
+        // This handler succeeded, but another message made the batch roll back. End the next batch at the last message
+        // that succeeded, so that the same failure cannot undo this work again.
         (Progress::Handled, AbortedByMessage | Conflict(_)) => {
             Decision::Requeue(Requeue::WithBatchLimit(context.handled))
         }
@@ -197,8 +209,7 @@ pub(crate) fn decide(job: &Job, context: &Context) -> Decision {
     }
 }
 
-/// Returns whether the transaction went beyond claiming the message's id, by running the message or writing its pending
-/// row.
+/// Returns whether the transaction got as far as running the message, or trying to save it in the store for later.
 pub(crate) fn was_run_or_parked(job: &Job) -> bool {
     job.progress.has_run() || matches!(job.progress, Progress::Parked(_))
 }

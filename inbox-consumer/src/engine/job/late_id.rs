@@ -1,8 +1,13 @@
-//! [`LateId`]: the id that the current id source derives for a message that was stored without an id.
+//! [`LateId`]: an id that we derive on retry for a message that originally arrived without one.
 //!
-//! A retry claims the late id too, so that only one of several duplicates runs. An existing record for that id does not
-//! prove that the effect happened, because a batch also commits the claims of a redelivery that it skips. A likely
-//! duplicate therefore stays a dead letter, and runs only if an operator retries it once more.
+//! A message without an id becomes a dead letter. The application can then fix how it extracts ids, and an operator can
+//! retry the message. The id that the fixed extraction finds is the *late id*. The retry records the late id as
+//! processed, so that only one of several copies of the message runs.
+//!
+//! If the late id is already recorded, the message is probably a duplicate, but we cannot be sure. For example, the
+//! broker may have redelivered the dead message after the fix. We skipped that redelivery but still recorded its id,
+//! although no handler ran. A likely duplicate therefore stays a dead letter, and runs only if an operator retries it
+//! once more.
 
 use inbox_core::store::internal::cut_text;
 use inbox_core::{Delivery, Error, Message, PendingMessage};
@@ -13,14 +18,16 @@ use crate::engine::options::Comparison;
 use crate::stored_texts::{IdMarker, StoredError};
 
 pub(crate) struct LateId {
-    /// The ids to claim. During a switch to ordered ids, there are two: the ordered and the unordered form.
+    /// The ids to record as processed. There is normally one. While the group migrates from hashed ids to sortable ids,
+    /// there is one in each format.
     pub(crate) deliveries: Vec<Delivery>,
     /// The id as the producer wrote it.
     text: String,
 }
 
 impl LateId {
-    /// Builds the claims with the usual payload fingerprint, so that later messages can detect a reused id.
+    /// Takes the id from a message that has just been identified again. As for any delivery, `comparison` decides
+    /// whether a payload hash is recorded with the id, to detect a different message that reuses the id.
     pub(crate) fn new(Fetched { message, aliases, .. }: Fetched<()>, comparison: Comparison) -> Self {
         let ids = [message.id].into_iter().chain(aliases.alternate_id);
         Self {
@@ -29,7 +36,8 @@ impl LateId {
         }
     }
 
-    /// Returns the dead letter's error for a message whose late id already has a record.
+    /// Returns the error for a retried message whose newly derived id is already recorded as processed. The text tells
+    /// the operator how to choose between discarding the message and retrying it again.
     pub(crate) fn likely_duplicate_error(&self, has_run_step: bool) -> Error {
         let step = if has_run_step {
             ". Its step has already run, and would run again"
@@ -46,11 +54,13 @@ impl LateId {
     }
 }
 
-/// Returns whether a message from the broker was stored because it had no id.
+/// Returns whether a broker message was stored because it had no id.
 ///
-/// We have to check the stored error. A hashed id alone is not enough, because ids derived from a log position or a
-/// function are hashes too. A message with such an id may come from another stream of the group, in which case claiming
-/// a late id for it would cause an unrelated message to be skipped.
+/// Such a message gets a generated hash as its id, and a marker in its error text. We require the marker because valid
+/// ids can be hashes too, such as ids derived from a log position.
+///
+/// Mistaking a valid id for a missing one is harmful. The message may come from another stream whose ids are extracted
+/// differently. We would then derive a wrong id and record it, and later skip the message that really has that id.
 pub(crate) fn lacks_id(pending: &PendingMessage) -> bool {
     StoredError::new(&pending.error).id_marker().is_some() && has_hashed_id(&pending.message)
 }
@@ -61,20 +71,23 @@ pub(crate) fn may_have_had_blank_id(pending: &PendingMessage) -> bool {
     StoredError::new(&pending.error).suggests_blank_id() && has_hashed_id(&pending.message)
 }
 
-/// Returns whether a message came from a broker and has a hashed id (UUIDv5) with no original id text.
+/// Returns whether a broker message's id looks generated: the id is a hash (UUIDv5), and `original_id` holds just that
+/// hash instead of a producer's own id.
 fn has_hashed_id(message: &Message) -> bool {
     !looks_enqueued(message)
         && message.id.as_uuid().get_version_num() == 5
         && message.original_id == message.id.to_string()
 }
 
-/// Returns whether an operator retried the message even though its dead letter flagged it as a likely duplicate.
+/// Returns whether the message was dead-lettered as a likely duplicate, and an operator retried it anyway.
 pub(crate) fn is_accepted_duplicate(pending: &PendingMessage) -> bool {
     StoredError::new(&pending.error).id_marker() == Some(IdMarker::LikelyDuplicate)
 }
 
-/// Returns the missing-id or likely-duplicate marker that must be carried over whenever the message's stored error is
-/// replaced.
+/// Returns the marker to copy into the message's next error text, if any.
+///
+/// A marker is a phrase in the stored error that says that the message arrived without an id, or is a likely duplicate.
+/// Later retries rely on the marker, so overwriting the error must not remove it.
 pub(crate) fn id_marker_to_keep(pending: &PendingMessage) -> Option<IdMarker> {
     if is_accepted_duplicate(pending) {
         Some(IdMarker::LikelyDuplicate)
@@ -83,7 +96,8 @@ pub(crate) fn id_marker_to_keep(pending: &PendingMessage) -> Option<IdMarker> {
     }
 }
 
-/// Returns the text to store for `error`, with the message's id marker if it has one.
+/// Returns the text to store for `error`. If the previous error text marked the message as lacking an id or as a likely
+/// duplicate, the new text is marked too.
 pub(crate) fn error_to_store(pending: &PendingMessage, error: &Error) -> String {
     let text = error.stored_text();
     match (id_marker_to_keep(pending), StoredError::new(&text).id_marker()) {

@@ -1,7 +1,8 @@
 //! Warnings and errors about one message.
 //!
-//! A message's span has level `info`, so its fields are missing when the log is filtered to `warn`. Raising the span's
-//! level would make every message pay for it, so these macros add the identifying fields to each event instead.
+//! Each message has an `info` span with fields that identify it. A log that is filtered to `warn` omits that span, so a
+//! warning would not say which message it is about. A `warn` span would fix that, but would add overhead to every
+//! message. These macros therefore add the identifying fields to each event.
 
 use std::time::Duration;
 
@@ -9,7 +10,8 @@ use inbox_core::ConsumerGroup;
 use tokio::time::Instant;
 use tracing::Span;
 
-/// We first warn about a message once it has waited this much longer than expected.
+/// How long a message may be stuck behind another transaction before we first warn. If that transaction is processing
+/// the same message, we allow the handler timeout on top of this.
 pub(crate) const WARN_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// The interval between warnings about the same message. It is long because thousands of messages can be waiting for

@@ -43,24 +43,27 @@ pub(crate) struct JobState {
     pub(crate) batch_limit: BatchLimit,
     /// Neither this job nor later jobs with its ordering key may start before this time.
     pub(crate) not_before: Option<Instant>,
-    /// Why the job is delayed until `not_before`, if other messages should overtake it meanwhile.
+    /// Set if the job is delayed until `not_before` by a rate limit or a full store.
     pub(crate) waiting_for: Option<WaitingFor>,
     /// Whether the job counts toward the prefetch limit while it waits for free space in the store.
     pub(crate) prefetch: Prefetch,
-    /// Where the job may wait for a concurrency or rate limit, as long as its pre-transaction step has not run.
+    /// Whether the job waits in memory or in the store when it hits a concurrency limit or rate limit. See
+    /// `effective_wait_location` for an exception.
     pub(crate) wait_location: WaitLocation,
-    /// Whether the job was delayed by its route's concurrency limit. If the route is still full after that delay, the
-    /// job moves to the backlog in the store.
+    /// Whether the job is waiting in memory because its route is at its concurrency limit. If the route is still at the
+    /// limit after a short time, the job normally continues its wait in the store.
     pub(crate) waits_for_permit: bool,
     /// The route's own settings, or `None` if the route uses the consumer's.
     pub(crate) policy: Option<Arc<Policy>>,
-    /// The result of the pre-transaction step. Reused if the transaction reruns, because the step can be slow or have
-    /// side effects.
+    /// The result of the route's step, an application hook that runs before the transaction. If the transaction reruns,
+    /// we reuse this result, because the step can be slow or have side effects.
     pub(crate) prepared: Option<Stepped>,
-    /// Cleared when an at-most-once step starts, so that the step cannot start again.
+    /// Whether the route's step (its hook before the transaction) may start. Some steps must never run twice, and
+    /// starting such a step sets this to `false`.
     pub(crate) may_start_step: bool,
     pub(crate) progress: Progress,
-    /// The handler's timeout, if the handler blocked its thread past that timeout in the current transaction.
+    /// Set if the handler blocked its thread and so overran its timeout in the current transaction. The value is that
+    /// timeout.
     pub(crate) exceeded_timeout: Option<Duration>,
     /// Whether a worker has picked up the job before. Shutdown finishes started jobs, and returns the others to the
     /// broker or store.
@@ -72,8 +75,8 @@ pub(crate) struct JobState {
     pub(crate) in_flight_for: Duration,
     /// How many store outages have interrupted the message's transactions during this attempt.
     pub(crate) interruptions: u32,
-    /// Keeps a store outage reported from the time it fails one of this job's transactions until a later transaction is
-    /// unaffected.
+    /// Set while the job's latest transaction has failed because of a store problem. The guard reports an outage for as
+    /// long as the job keeps it.
     pub(crate) outage: Option<Outage>,
     /// The span for all log events about the message.
     pub(crate) span: Span,
@@ -86,14 +89,14 @@ pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
 /// What a delayed job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitingFor {
-    /// The time that the route's rate limit has reserved for the job.
+    /// The start time that a rate limit has assigned to the job.
     RateLimit,
     /// Free space in the store.
     Space,
 }
 
-/// Whether a job that waits for free space counts toward the prefetch limit, and thus keeps another message from
-/// starting.
+/// Whether a job counts toward the prefetch limit while it waits for free space in the store. Exempting the job lets
+/// the consumer fetch another message in its place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Prefetch {
     Counted,
@@ -105,10 +108,11 @@ pub(crate) enum Prefetch {
 pub(crate) enum WaitLocation {
     /// In memory for a short time, and in the store for longer waits.
     Any,
-    /// Only in memory. Returning to the store would lose the step's result, or the fact that an earlier attempt was
-    /// interrupted.
+    /// Only in memory, because the job has state that the store would not keep. That state is either the result of the
+    /// route's pre-transaction hook, or the fact that a crash interrupted an earlier attempt.
     Process,
-    /// Only in the store. The message is on its last leased attempt, which a crash during the wait would use up.
+    /// Only in the store. Dequeuing the message has already counted its last attempt. If the process crashed while the
+    /// message waited in memory, the message would become a dead letter without that attempt having run.
     Store,
 }
 
@@ -124,7 +128,8 @@ pub(crate) enum Origin {
 /// Identifies an unacknowledged delivery within this consumer. Later deliveries have greater numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DeliveryNumber {
-    /// Unique per delivery, so that a late ack or nack cannot apply to a newer delivery that reuses `slot`.
+    /// Unique per delivery. `slot` is only an index into a slab, and gets reused. Comparing `serial` too keeps a late
+    /// ack or nack from applying to a newer delivery at the same index.
     pub(super) serial: u64,
     pub(super) slot: usize,
 }
@@ -136,10 +141,11 @@ pub(crate) enum Task {
     Handle,
     /// Fail the attempt without running the handler.
     Fail(Error),
-    /// Postpone the message without running the handler, so that another consumer takes it.
+    /// This consumer has no route for the message's type. Postpone the message, so that a consumer that has one can run
+    /// it.
     HandOff(Error),
-    /// Move the message to its route's backlog in the store, with this wait reason, because the route is at its
-    /// concurrency limit.
+    /// The message's route is at its concurrency limit, so leave the message in the store until the route has room. The
+    /// string names the limit, and is stored as the message's error text.
     JoinBacklog(String),
     /// Store the message as a pending row, so that the delivery can be acked.
     Park(ParkReason),
@@ -153,10 +159,11 @@ pub(crate) enum ParkReason {
     /// The message was postponed by this delay. The attempt does not count.
     Postponed(Duration),
     Dead,
-    /// The message may crash the process, so the store must count each attempt before it starts.
+    /// The message is suspected of crashing the process. Running it from the store limits the crashes, because the
+    /// store counts each attempt before the attempt starts.
     Suspect,
-    /// The message has not run yet. It must run from the store because it needs a lease, or has to wait for an earlier
-    /// message with its ordering key.
+    /// The message has not run yet, and must run from the store. For example, an earlier message with its ordering key
+    /// is still in the store, or the consumer is configured to run messages only under a lease from the store.
     Unattempted,
 }
 
@@ -173,25 +180,29 @@ pub(crate) enum BatchLimit {
 #[derive(Debug, Clone)]
 pub(crate) enum Progress {
     Untouched,
-    /// The claim found an existing record, possibly one written earlier in this same transaction.
+    /// The message's id is already recorded as processed, possibly by an earlier message in this same transaction.
     Duplicate(PayloadMatch),
     /// Another consumer is processing the message. Holds the store's estimate of how long that will take.
     InFlight(Option<Duration>),
     Claimed,
-    /// The transaction has tried to write the message's pending row.
+    /// The transaction has tried to save the message in the store, to run later or as a dead letter.
     Parked(ParkReason),
-    /// The handler was called and did not succeed, but the failure is not attributed to this message, as when a batch
-    /// handler fails without naming one.
+    /// The handler was called and did not succeed, but we do not blame this particular message. For example, a batch
+    /// handler failed without saying which message was at fault.
     Started,
     Handled,
     Failed(Error),
     LeaseLost,
-    /// The lease is gone because the message is already processed, for example by a commit whose response was lost.
+    /// The message was dequeued from the store, but turns out to be processed already. For example, an earlier commit
+    /// succeeded but its response was lost.
     AlreadySettled,
-    /// The transaction ended early, for example through a handler's own commit. A redelivery would lose the message or
-    /// repeat its effects.
+    /// A handler ended the transaction itself, for example with its own `COMMIT`, and left this message half processed.
+    /// A redelivery cannot fix that: it would be skipped as a duplicate, or would repeat effects.
     Stranded(Error),
-    /// The id already belongs to a message with a different payload, or the [`LateId`] already has a record.
+    /// The message must become a dead letter because its id is already recorded. There are two cases:
+    ///
+    /// - The recorded message had a different payload.
+    /// - This message arrived without an id, and the id that we derived on retry (its [`LateId`]) is the recorded one.
     Mismatch(Error),
     /// The broker has revoked the delivery, for example in a rebalance.
     Revoked,
@@ -213,12 +224,14 @@ impl Progress {
     }
 }
 
-/// The result of comparing a duplicate's payload fingerprint with the fingerprint in its record.
+/// Whether a duplicate has the same payload as the message that was first recorded under its id. We compare
+/// fingerprints, which are hashes of the payloads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PayloadMatch {
     Same,
     Different,
-    /// Either fingerprint is missing, or the record belongs to an enqueued message.
+    /// One of the two payload hashes is missing. Or the first message came from `Inbox::enqueue`, whose hash covers
+    /// different data and so is not comparable.
     NotCompared,
 }
 
@@ -293,12 +306,16 @@ impl JobState {
         matches!(self.prepared, Some(Stepped(Some(_))))
     }
 
-    /// Returns whether the job can run in another transaction, which requires that its step either has a result or may
-    /// still start.
+    /// Returns whether the job can run in another transaction.
+    ///
+    /// The handler needs the result of the route's step, a hook that runs before the transaction. A rerun is impossible
+    /// if the step produced no result and must never run twice.
     pub(crate) const fn can_rerun(&self) -> bool {
         self.prepared.is_some() || self.may_start_step
     }
 
+    /// Returns where the job may wait for a concurrency limit or rate limit. A job that is past its pre-transaction
+    /// phase waits in memory, because the store would not keep any result of that phase.
     pub(crate) const fn effective_wait_location(&self) -> WaitLocation {
         if self.prepared.is_some() {
             WaitLocation::Process
@@ -312,8 +329,8 @@ impl JobState {
         self.waiting_for == Some(WaitingFor::RateLimit) || self.stored_error().waits_for(WAITS_FOR_RESERVED_RUN)
     }
 
-    /// Returns whether the job keeps failing on conflicts or lack of space. Such jobs must leave half of the workers'
-    /// time to other jobs.
+    /// Returns whether the job keeps failing on conflicts or lack of space. After such a job fails, the scheduler
+    /// delays all such jobs for as long as the failed run took, so that they cannot monopolize the workers.
     pub(crate) fn should_yield(&self) -> bool {
         self.conflicts.is_backing_off() || self.waiting_for == Some(WaitingFor::Space)
     }
@@ -338,8 +355,8 @@ impl JobState {
         self.batch_limit = BatchLimit::Alone;
     }
 
-    /// Returns the index of the route concurrency limit from which the job needs a permit. Only `Task::Handle` needs
-    /// one.
+    /// Returns the concurrency limit that applies to the job, as an index into `Policies::concurrency_limits`. A job
+    /// that will not run its handler is not limited.
     pub(crate) fn concurrency_limit(&self) -> Option<usize> {
         self.policy
             .as_ref()?
@@ -362,7 +379,8 @@ impl JobState {
     }
 }
 
-/// Derives the id under which a message is dead-lettered if its own id already has a record with a different payload.
+/// Derives a new id for a message that reuses another message's id with a different payload. The message is
+/// dead-lettered under the new id. `fingerprint` is the hash of its payload.
 pub(crate) fn collision_id(id: MessageId, fingerprint: Fingerprint) -> Result<MessageId, Error> {
     MessageId::from_parts([id.to_string(), fingerprint.to_string()])
 }

@@ -4,7 +4,7 @@ use inbox_core::{Delivery, Fingerprint, MessageId};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Comparison {
-    /// Payloads are not compared, and records store no fingerprint.
+    /// Payloads are not compared, and no payload hash is recorded.
     Off,
     /// A differing duplicate is skipped like any other, but counted and logged.
     Warn,
@@ -13,7 +13,8 @@ pub(crate) enum Comparison {
 }
 
 impl Comparison {
-    /// Builds the [`Delivery`] to claim for a broker message, with the payload fingerprint that this mode needs.
+    /// Builds the [`Delivery`] under which a broker message is recorded as processed. Unless comparison is off, it
+    /// includes a hash of the payload to compare duplicates with.
     pub(crate) fn delivery(self, id: MessageId, payload: &[u8]) -> Delivery {
         match self {
             Self::Off => Delivery::new(id),

@@ -24,7 +24,7 @@ use crate::engine::options::rate::Rate;
 pub(crate) struct Policies {
     /// Finds the policy for a message. `None` if no route has settings of its own.
     pub(crate) selector: Option<Selector<Option<Arc<Policy>>>>,
-    /// The routes' rate limits, each with its scope: the stored text that identifies what is limited.
+    /// The routes' rate limits. Each string is the name under which the store tracks that limit.
     pub(crate) rate_limits: Vec<(String, Rate)>,
     pub(crate) concurrency_limits: Vec<ConcurrencyLimit>,
     pub(crate) max_timeout: Option<Duration>,
@@ -45,8 +45,8 @@ pub(crate) struct Options {
     /// The upper bound on the delay before a retry, including delays requested by a handler.
     pub(crate) max_retry_delay: Duration,
     pub(crate) wait_mode: WaitMode,
-    /// Whether an interrupted attempt is treated as a possible crash and counts against the message's attempts. `false`
-    /// for relays, which run no handler.
+    /// Whether we suspect a message of crashing the process if its lease expires during an attempt. That attempt then
+    /// counts toward the message's limit. `false` for an outbox relay, which only publishes and runs no handler.
     pub(crate) counts_crashes: bool,
     /// Whether a dead letter blocks later messages with its ordering key.
     pub(crate) blocks_keys: bool,
@@ -66,8 +66,9 @@ pub(crate) struct Options {
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
     /// Whether a broker message that matches no route counts as processed (`Routes::ignore_unknown`).
     pub(crate) ignores_unknown: bool,
-    /// Returns whether a handler runs in a message's transaction. Set only if some messages have no handler, because
-    /// they are ignored or their route has only a step.
+    /// Returns whether a message has a handler to run in its transaction. `None` if every message has one.
+    ///
+    /// A message has no handler if it is ignored, or if its route has only a hook that runs before the transaction.
     pub(crate) has_handler: Option<Selector<bool>>,
     pub(crate) shard: Option<Selector<usize>>,
     pub(crate) shard_version: Option<u32>,
@@ -96,15 +97,16 @@ pub(crate) enum Sources {
 pub(crate) enum StepMode {
     None,
     Plain,
-    /// A step that runs only under a lease.
+    /// A hook that runs only for messages leased from the store. A broker message is therefore stored first.
     Leased,
 }
 
-/// Whether a message waits for competing transactions and consumers before its attempt fails.
+/// Whether the consumer waits for other processes, for example for a conflicting transaction to release its lock, or
+/// for another consumer to pick up a message of an unknown type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitMode {
     Normal,
-    /// Sets those timeouts to zero. For the test kit, which has no competitors to wait for.
+    /// Never wait for another process. For the test kit, where no other process exists.
     Immediate,
 }
 
@@ -117,11 +119,11 @@ impl WaitMode {
     }
 }
 
-/// Whether the group's messages are processed by handlers or published by a relay.
+/// Whether the group's messages are processed by handlers, or published to a broker by an outbox relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum GroupKind {
     Handlers,
-    /// An outbox, with the id ordering that it uses for follow-up messages.
+    /// An outbox. The value is its `ordered_ids_from` setting, which determines the id format of new messages.
     Outbox(IdOrder),
 }
 
@@ -171,7 +173,10 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns whether each broker batch needs a record lookup outside its transaction, before the claim.
+    /// Returns whether each batch from the broker needs an extra query before its transaction.
+    ///
+    /// With `Comparison::DeadLetter`, a message that reuses an id is stored under a new id. The query looks for those
+    /// new ids, so that we recognize a redelivery of such a message.
     pub(crate) fn looks_up_before_claim(&self) -> bool {
         self.comparison == Comparison::DeadLetter && self.sources != Sources::Store
     }
@@ -189,14 +194,16 @@ impl Options {
         matches!(self.step, StepMode::Leased)
     }
 
-    /// Returns whether some messages run under a lease with only one attempt. A crash can dead-letter such a message as
-    /// soon as it has been dequeued.
+    /// Returns whether some messages run only under a lease from the store, and get just one attempt.
+    ///
+    /// Dequeuing counts as that attempt. If the process then crashes, the message becomes a dead letter even if it
+    /// never ran.
     pub(crate) const fn has_single_attempt_leases(&self) -> bool {
         self.is_leased() && (self.retry.attempts() == 1 || self.policies.has_single_attempt_route)
     }
 
-    /// Returns whether a step under this route policy must start at most once, which is the case if it is leased and
-    /// has only one attempt.
+    /// Returns whether a route's step (its hook before the transaction) must never start twice for one message. An
+    /// application asks for that by running steps under a lease and allowing only one attempt.
     pub(crate) fn is_step_at_most_once(&self, policy: Option<&Policy>) -> bool {
         let retry = policy.map_or(self.retry, |policy| policy.overrides.retry(self.retry));
         self.is_leased() && retry.attempts() == 1
@@ -215,14 +222,17 @@ impl Options {
         MIN_BYTE_LIMIT.max(self.prefetch_bytes / BATCHES_PER_PREFETCH)
     }
 
-    /// Returns how many extra messages may be fetched to replace those whose commit is still in progress. Zero if the
-    /// application set a prefetch, which is a strict limit.
+    /// Returns how many messages we may fetch beyond the prefetch limit while a batch commits, so that the fetch
+    /// overlaps with the commit. Zero if the application set `prefetch` itself, because we never exceed an explicit
+    /// limit.
     pub(crate) const fn commit_overlap(&self) -> usize {
         if self.prefetch.is_some() { 0 } else { self.batch }
     }
 
-    /// Returns how many extra messages may be prefetched while workers are idle because all ordering keys are busy.
-    /// Zero if the application set a prefetch, which is a strict limit.
+    /// Returns how many messages we may fetch beyond the prefetch limit to find work for idle workers.
+    ///
+    /// Messages with the same ordering key run one at a time, so every prefetched message may be stuck behind a running
+    /// one. Zero if the application set `prefetch` itself, because we never exceed an explicit limit.
     pub(crate) const fn look_ahead(&self) -> usize {
         const PER_WORKER: usize = 64;
         match (&self.ordering_key, self.prefetch) {
@@ -231,31 +241,36 @@ impl Options {
         }
     }
 
-    /// Makes steps run under a lease of this duration.
+    /// Makes each route's step (its hook before the transaction) run under a lease of this duration.
     pub(crate) fn lease_steps(&mut self, lease: Duration) {
         (self.step, self.lease) = (StepMode::Leased, lease.min(YEAR));
     }
 
-    /// Returns the batch size for messages from the store. It is 1 if there is a step, so that a slow step does not
-    /// delay other retries in its batch.
+    /// Returns the batch size for messages from the store.
+    ///
+    /// The size is 1 if any route has a step, a hook that runs before the transaction. One slow step would otherwise
+    /// delay the whole batch.
     pub(crate) fn store_batch(&self) -> usize {
         if self.step == StepMode::None { self.batch } else { 1 }
     }
 
-    /// Returns the base number of messages to dequeue per request. The store source asks for more if workers are idle
-    /// or fast.
+    /// Returns how many messages one request normally dequeues from the store. A request can be larger if many workers
+    /// are idle, or if batches finish quickly.
     pub(crate) fn take_size(&self) -> usize {
         if self.counts_crashes {
             self.batch.max(self.concurrency)
         } else {
-            // In a relay, a crash costs leased messages no attempt, so dequeue for all workers at once. One request is
-            // cheaper than several that must skip each other's rows.
+            // This is an outbox relay. Unlike in a consumer, a crash does not use up an attempt of every dequeued
+            // message, so large dequeues are safe. Dequeue a batch for every worker at once, which is cheaper than
+            // several requests that must skip each other's rows.
             self.batch.saturating_mul(self.concurrency)
         }
     }
 
-    /// Returns how many dequeued messages may wait for a worker. Zero if there is a step: steps can be slow, and
-    /// another consumer could start the message sooner.
+    /// Returns how many messages from the store may wait for a worker.
+    ///
+    /// Zero if any route has a step, a hook that runs before the transaction. Steps can be slow, so a message could
+    /// wait here for a long time while another consumer is free to run it.
     pub(crate) fn store_prefetch(&self) -> usize {
         if self.step == StepMode::None {
             self.take_size()

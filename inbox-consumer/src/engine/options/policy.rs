@@ -21,8 +21,10 @@ pub(crate) struct Policy {
     pub(crate) concurrency_limit: Option<usize>,
     /// An index into `Policies::rate_limits`.
     pub(crate) rate_limit: Option<usize>,
-    /// Whether the route has a step. Its rate limit then applies to the step instead of the handler, so that a finished
-    /// step's result is never discarded because of the limit.
+    /// Whether the route has a step, a hook that runs before the transaction.
+    ///
+    /// If so, the route's rate limit is checked before the step, and not again before the handler. The limit therefore
+    /// never makes us discard a finished step's result.
     pub(crate) has_step: bool,
 }
 
@@ -30,8 +32,8 @@ pub(crate) struct Policy {
 #[derive(Debug)]
 pub(crate) struct ConcurrencyLimit {
     pub(crate) max_running: usize,
-    /// The wait reason, stored as the error text of messages that wait in the store for this limit. Part of the stored
-    /// format.
+    /// The error text that we store on messages that wait in the store for this limit. We find those messages again by
+    /// this exact text, so it must not change between versions.
     pub(crate) reason: String,
 }
 

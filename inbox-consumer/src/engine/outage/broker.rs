@@ -13,7 +13,8 @@ use tokio::time::{Instant, sleep};
 use super::{LogThrottle, OUTAGE_THRESHOLD, Outage, OutageCounter, is_fatal, with_overdue_alarm};
 use crate::broker::erased::AnyBroker;
 
-/// Rate-limits the outage warning. A relay can fail on every batch if one of its destinations is full.
+/// The minimum time between outage warnings. Without it, an outbox relay that publishes to a full queue could warn on
+/// every batch.
 const WARNING_INTERVAL: Duration = Duration::from_millis(900);
 
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -31,8 +32,10 @@ pub(crate) struct BrokerHealth {
     warnings: LogThrottle,
 }
 
-/// A broker outage that lasts until a fetch succeeds. A failed ping also starts one, because the fetch in flight may
-/// keep hanging after pings have recovered.
+/// A broker outage that lasts until a fetch succeeds.
+///
+/// A failed fetch or a failed ping starts it. A successful ping is not enough to end it, because the current fetch may
+/// still be hanging.
 struct FetchOutage {
     since: Instant,
     latest: HealthSignal,
@@ -65,7 +68,8 @@ impl BrokerHealth {
         self.outages.any()
     }
 
-    /// Returns how long the broker has been down without a successful fetch.
+    /// Returns the time since a fetch or ping first failed. Zero if a fetch has succeeded since then, or the outage has
+    /// otherwise ended.
     pub(crate) fn fetch_outage_duration(&self) -> Duration {
         let failing = self.failing_fetches.lock();
         failing
@@ -83,8 +87,8 @@ impl BrokerHealth {
         }
     }
 
-    /// Awaits a fetch and records its result. Returns `Ok(None)` during an outage, and an error only if it is
-    /// [fatal](is_fatal).
+    /// Awaits a fetch and records its result. If the fetch fails, returns the error if it is [fatal](is_fatal), and
+    /// otherwise `Ok(None)`.
     pub(crate) async fn watch_fetch<R>(&self, fetch: impl Future<Output = Result<R>> + Unpin) -> Result<Option<R>> {
         let report = || self.record_fetch_failure(&no_response_error(FETCH_OUTAGE_THRESHOLD));
         // The async block defers creating the timer, so a fetch that is ready immediately never pays for one.
@@ -105,15 +109,15 @@ impl BrokerHealth {
     fn record_fetch_failure(&self, error: &Error) {
         self.warn(error);
         self.record_signal(HealthSignal::FailedFetch);
-        // Register the outage again from this task. If the ping task started it, a thread-local metrics recorder would
-        // not have seen the gauge.
+        // Replace the outage guard, so that this task raises the outage gauge. The ping task may have created the old
+        // guard on another thread, where a thread-local metrics recorder would not have seen it.
         if let Some(failing) = &mut *self.failing_fetches.lock() {
             failing.outage = self.begin_outage();
         }
     }
 
-    /// Records a failed fetch or ping, starting an outage if needed. Returns the previous signal, or `latest` if the
-    /// outage is new.
+    /// Records that a fetch or ping failed, and starts an outage if none is in progress. Returns the previous fetch or
+    /// ping result of this outage, or `latest` if the outage has just started.
     fn record_signal(&self, latest: HealthSignal) -> HealthSignal {
         let begin = || FetchOutage {
             since: Instant::now(),
@@ -126,8 +130,8 @@ impl BrokerHealth {
         )
     }
 
-    /// Records that the consumer is not fetching at the moment. No fetch can end the outage then, so a successful ping
-    /// ends it instead.
+    /// Called while the consumer is not fetching. Normally only a successful fetch ends a broker outage. With no fetch
+    /// to wait for, we end the outage if the latest ping succeeded.
     pub(crate) fn record_not_fetching(&self) {
         self.failing_fetches
             .lock()
@@ -136,7 +140,8 @@ impl BrokerHealth {
 
     /// Pings the broker, in an endless loop.
     pub(crate) async fn ping_loop(self: Arc<Self>, broker: Arc<AnyBroker>) {
-        // Pings hold a separate outage, because a fetch can succeed from the client's buffer while the broker is down.
+        // This guard reports the broker as down until a ping succeeds. A successful fetch must not clear it, because a
+        // fetch can be served from the client's buffer while the broker is down.
         let mut outage = None;
         loop {
             sleep(PING_INTERVAL).await;

@@ -22,21 +22,24 @@ pub(crate) use self::broker::BrokerHealth;
 pub(crate) use self::effects::EffectSnapshot;
 pub(crate) use self::store::StoreHealth;
 
-/// A request without a response for this long starts an outage. The request continues until its own timeout, which can
-/// be much longer.
+/// We report an outage once a request has had no response for this long. The request is not cancelled, and continues
+/// until its own timeout, which can be much longer.
 pub(crate) const OUTAGE_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Returns whether a store or broker error stops the consumer. Every other error is treated as an outage.
 ///
-/// Until a request has succeeded (`has_worked`), an error probably means a misconfiguration. After that, the settings
-/// are known to be right, and proxies and administrators cause errors that no list could anticipate. We then stop only
-/// if the server reports that the tables or the subscription are gone, because the application may recreate them when
-/// it restarts.
+/// `has_worked` is whether a request to that server has ever succeeded:
+///
+/// - If not, a non-retryable error probably means a misconfiguration, so we stop.
+/// - If so, the settings are right, and we wait out almost any error, because proxies and administrators cause too many
+///   kinds to list. We stop only if the tables or the subscription are gone, because the application may recreate them
+///   when it restarts.
 pub(crate) fn is_fatal(error: &Error, has_worked: bool) -> bool {
     if has_worked {
         matches!(error.kind(), ErrorKind::Schema | ErrorKind::Broker)
     } else {
-        // `TransactionEnded` is not fatal, because during an outage a transaction can exceed the server's timeout.
+        // `TransactionEnded` need not mean a misconfiguration. An outage can stall a transaction until the server times
+        // it out.
         !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded
     }
 }

@@ -1,8 +1,9 @@
 //! [`SpaceMonitor`]: guesses whether an out-of-space error means that the store is full, or that one message needs too
 //! much space.
 //!
-//! This is only a heuristic, because a successful handler may have written nothing. It therefore affects only warnings,
-//! readiness and how many messages start. Running out of space never uses up an attempt.
+//! If other handlers commit while one message keeps failing, we assume that this message is too large. The guess can be
+//! wrong, because those handlers may have written nothing. It therefore affects only warnings, readiness and how many
+//! messages start. Running out of space never uses up an attempt.
 
 use std::time::Duration;
 
@@ -18,8 +19,8 @@ use super::{EffectSnapshot, LogThrottle, OUTAGE_THRESHOLD};
 
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// A shortage ends after this long without a failure. Waiting messages retry more often than this, so by then they must
-/// have been processed elsewhere or discarded.
+/// We stop reporting a lack of space after this long without an out-of-space error. Affected messages retry more often
+/// than this, so a silence this long means that they were processed elsewhere or discarded.
 const SHORTAGE_TTL: Duration = Duration::from_secs(90);
 
 /// How often we warn about each message that seems too large. Warnings about different messages are at least
@@ -31,8 +32,11 @@ const MIN_MESSAGE_WARNING_GAP: Duration = Duration::from_secs(1);
 const MAX_TRACKED_MESSAGES: usize = 10_000;
 const MESSAGE_TTL: Duration = Duration::from_secs(15 * 60);
 
-/// While the store is out of space, this many extra messages may start at once, and then one per [`PROBE_INTERVAL`]. We
-/// may be unable to store their steps' results too, but only a new message can show that the store works.
+/// How many new messages may start right away while others wait in memory for free space. After that, one more may
+/// start per [`PROBE_INTERVAL`].
+///
+/// Only a new message can show whether the store works for other messages. We limit them because each may do its
+/// pre-transaction work and then be unable to store the result too.
 const PROBE_BURST: u32 = 8;
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -55,8 +59,8 @@ struct Failures {
     warned_at: Option<Instant>,
 }
 
-/// Keeps the outage gauge raised while messages that seem too large keep failing. Unlike a [`Shortage`], it does not
-/// end when other messages commit.
+/// Reports an outage in the metrics while a message keeps running out of space and seems too large for the store.
+/// Commits of other messages do not end the alert.
 struct Alert {
     last_failure: Instant,
     _gauge: meter::Outage,
@@ -71,8 +75,10 @@ struct Shortage {
     _gauge: meter::Outage,
 }
 
-/// How many distinct messages have failed during a shortage, excluding those that seem too large. Only `Several`
-/// suggests a full store, because a single message may still turn out to be too large.
+/// How many distinct messages have run out of space since a handler last committed. Messages that already seem too
+/// large for the store are not counted.
+///
+/// Only `Several` suggests a full store, because a single message may just be too large.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Affected {
     None,
@@ -172,8 +178,11 @@ impl SpaceMonitor {
         is_allowed
     }
 
-    /// Returns whether an extra message may start while the message `waiting` waits in memory for free space. If so,
-    /// counts it against the probe budget.
+    /// Returns whether to start one more message, to test whether the store has space for other messages. `waiting` is
+    /// a message that ran out of space and waits in memory.
+    ///
+    /// These tests are rate limited, unless `waiting` seems too large or a handler has committed since the last
+    /// failure.
     pub(crate) fn try_admit_probe(&self, waiting: MessageId) -> bool {
         if self.seems_too_large(waiting) {
             return true;
@@ -190,8 +199,8 @@ impl SpaceMonitor {
         *self.shortage.lock() = None;
     }
 
-    /// Returns whether the store seems to be full. Also clears the shortage and the alert once messages have stopped
-    /// failing.
+    /// Returns whether the store seems to be full. Also stops reporting a lack of space if no message has failed for
+    /// [`SHORTAGE_TTL`].
     pub(super) fn is_exhausted(&self) -> bool {
         self.alert
             .lock()

@@ -21,8 +21,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(5);
 /// How often the cause of an outage is logged.
 const WARNING_INTERVAL: Duration = Duration::from_secs(30);
 
-/// We ping the store after this long without a response. Polling for an operator's pause is more frequent, so most
-/// consumers never need to ping.
+/// We ping the store after this long without a response. Most consumers never need to ping, because they already query
+/// the store more often than this to see whether an operator has paused them.
 const IDLE_BEFORE_PING: Duration = Duration::from_secs(3);
 
 /// The time between two pings in an outage.
@@ -34,16 +34,16 @@ pub(crate) struct StoreHealth {
     /// The number of requests that wait for the end of an outage.
     waiters: AtomicUsize,
     last_response_at: Mutex<Instant>,
-    /// Outages held by requests that are retried until they succeed.
+    /// Counts the requests that have failed or are hanging, and have not succeeded since.
     request_outages: OutageCounter,
-    /// Outages held by messages whose transactions failed. Ignored while the group is paused, because messages are not
-    /// retried then.
+    /// Counts the messages whose latest transaction failed because of the store. We ignore this count while an operator
+    /// has paused the group, because no message is retried then, so the count could not drop.
     message_outages: OutageCounter,
     pub(crate) effects: EffectTracker,
     pub(crate) space: SpaceMonitor,
     warnings: LogThrottle,
-    /// Throttles the no-response warning separately, so that it does not suppress the warning for the error that
-    /// follows.
+    /// Throttles the "store has not answered" warning. A hanging request triggers that warning first, and fails with an
+    /// error later. With one shared throttle, the first warning would suppress the error.
     no_response_warnings: LogThrottle,
     shutdown: CancellationToken,
 }
@@ -95,8 +95,8 @@ impl StoreHealth {
         *self.last_response_at.lock() = Instant::now();
     }
 
-    /// Logs a store error that blocks a message, and starts an outage. Hold the returned guard until the message makes
-    /// progress.
+    /// Logs a store error that blocks a message. The store counts as down until the returned guard is dropped, so keep
+    /// the guard until the message makes progress.
     pub(crate) fn report(&self, error: &Error) -> Outage {
         self.warn(error);
         self.message_outages.begin(meter::store_outage(&self.group))
@@ -118,8 +118,8 @@ impl StoreHealth {
         }
     }
 
-    /// Awaits a request. Starts an outage in `outage` if the store is silent for [`OUTAGE_THRESHOLD`], and ends that
-    /// outage if the request succeeds.
+    /// Awaits a request, and reports an outage if no request to the store succeeds for [`OUTAGE_THRESHOLD`] meanwhile.
+    /// The guard for that outage is put in `outage`, which is cleared if the request succeeds.
     ///
     /// A slow request starts no outage while other requests succeed, because it is then just waiting for a lock or a
     /// pooled connection.
@@ -151,7 +151,7 @@ impl StoreHealth {
         }
     }
 
-    /// Waits until no request has succeeded for `duration`, counting from now at the earliest.
+    /// Waits until `duration` passes without a successful request. Each success restarts the wait.
     async fn wait_for_silence(&self, duration: Duration) {
         let mut since = Instant::now();
         loop {
@@ -236,7 +236,8 @@ impl StoreHealth {
     }
 }
 
-/// Makes the cheapest request that is sure to reach the server. Beginning a transaction may not.
+/// Makes the cheapest request that is sure to reach the server. Just beginning a transaction is not enough, because
+/// that may send nothing to the server.
 async fn ping(inbox: &AnyInbox) -> Result<()> {
     let Some(store) = inbox.store().pending() else {
         return inbox.probe().await;
