@@ -49,7 +49,8 @@ impl Engine {
         let mut background = start::background(&parts, &extensions)?;
         let error = OnceLock::new();
         let stop = |cause| {
-            // Ignore errors during shutdown. They only mean that we stopped waiting for the store.
+            // Keep only the error that triggers the shutdown. Later errors just mean that the shutdown interrupted a
+            // wait for the store.
             if !parts.shutdown.is_cancelled() {
                 let _ = error.set(cause);
                 parts.shutdown.cancel();
@@ -57,8 +58,8 @@ impl Engine {
         };
 
         let work = async {
-            // Fetch nothing until a store responds. Otherwise, every restart during a store outage would raise the
-            // messages' delivery counts.
+            // Fetch nothing until at least one shard's store responds. Otherwise, each restart during a store outage
+            // would fetch messages that it cannot process, and raise their delivery counts at the broker.
             let start = |shard_index| start::shard(&parts, &extensions, shard_index);
             let mut starts: FuturesUnordered<_> = (0..parts.shards.len()).map(start).collect();
             starts.next().await.transpose()?;
@@ -130,8 +131,8 @@ impl Stopping {
         let release = self.background.join_lease_holders();
         let close = async {
             if timeout(tenth_of_timeout, self.parts.acks.close()).await.is_ok() {
-                // Finalizers may have hundreds of checkpoints to write, so they get whatever the handlers left of the
-                // shutdown timeout.
+                // Wait for the background tasks' final writes. They may have to save the progress of hundreds of
+                // partitions, so they get all that is left of the shutdown timeout.
                 self.background.join_finalizers().await;
             }
         };

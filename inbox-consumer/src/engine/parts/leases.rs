@@ -53,8 +53,10 @@ impl Leases {
         }
     }
 
-    /// Records that an at-most-once step is starting under this lease. At shutdown we let the lease expire, because
-    /// releasing it would refund the attempt and let the step start again.
+    /// Keeps shutdown from releasing this lease. Call this before starting application code that must run at most once.
+    ///
+    /// Releasing a lease tells the store not to count the attempt, so that code could run again. We let the lease
+    /// expire instead.
     pub(crate) fn mark_spent(&self, lease: Lease) {
         if let Some(held) = self.held.lock().get_mut(&lease.id) {
             held.is_spent = true;
@@ -114,8 +116,10 @@ impl Leases {
         }
     }
 
-    /// Renews the leases if any has expired, as happens after an outage. Call this before dequeuing, or the consumer
-    /// would dequeue its own messages again and cost them an attempt.
+    /// Renews all leases if any has expired, as happens after an outage. Call this before each dequeue.
+    ///
+    /// The store hands out a message again once its lease has expired. Without the renewal, we would dequeue messages
+    /// that we still hold, and each would lose an attempt.
     pub(crate) async fn renew_if_expired(&self) -> Result<()> {
         let now = Instant::now();
         let has_expired = self.held.lock().values().any(|held| held.expires_at <= now);
@@ -124,7 +128,7 @@ impl Leases {
 
     async fn renew(&self) -> Result<()> {
         let mut leases: Vec<Lease> = self.held.lock().values().map(|held| held.lease).collect();
-        // Sort by id, which is the order in which stores lock the rows.
+        // Sort by id, to match the order in which stores lock these rows.
         leases.sort_unstable_by_key(|lease| lease.id);
         let Some(store) = self.inbox.store().pending().filter(|_| !leases.is_empty()) else {
             return Ok(());

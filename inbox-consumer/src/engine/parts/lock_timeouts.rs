@@ -10,9 +10,10 @@ use crate::engine::job::decision::TxOutcome;
 use crate::engine::job::log::{self, WARN_THRESHOLD, warning_count};
 use crate::engine::job::{Job, Progress};
 
-/// Adds up the lock timeouts of all messages. The per-message warning is not enough if many messages need the same
-/// lock: each new message delays the reruns of those that are backing off, so none reaches the warning threshold on its
-/// own.
+/// Adds up the time that all messages lose to lock timeouts, so that we can warn about a lock that is held for long.
+///
+/// Each message also logs a warning once its own retries have taken too long. But if many messages need the same lock,
+/// each gets so few retries that none reaches that threshold.
 #[derive(Default)]
 pub(crate) struct LockTimeouts(Mutex<Option<Streak>>);
 
@@ -20,7 +21,7 @@ pub(crate) struct LockTimeouts(Mutex<Option<Streak>>);
 #[derive(Clone, Copy)]
 struct Streak {
     last_at: Instant,
-    /// How long at least one worker has been waiting for a lock since the first timeout.
+    /// The time spent waiting for locks since the first timeout of the series. Concurrent waits count only once.
     waited: Duration,
 }
 
@@ -50,11 +51,13 @@ impl LockTimeouts {
         }
     }
 
-    /// Adds a timeout to the streak, and returns the streak's total wait before and after.
+    /// Records a lock timeout that took `elapsed`. Returns the total wait of the current series of timeouts, first
+    /// without this timeout and then with it.
     fn add(&self, elapsed: Duration) -> (Duration, Duration) {
         let (mut streak, now) = (self.0.lock(), Instant::now());
-        // The streak tolerates a gap of twice `elapsed` plus a margin, because after each timeout other messages get to
-        // run for as long as the timeout took.
+        // Continue the series if the previous timeout was recent. Even on one stuck lock, timeouts can be twice
+        // `elapsed` apart: the scheduler lets other messages run for `elapsed`, and then the retry waits for `elapsed`
+        // again. `WARN_THRESHOLD` is just a margin here.
         let (before, waited) = match streak.filter(|streak| now - streak.last_at <= 2 * elapsed + WARN_THRESHOLD) {
             Some(Streak { last_at, waited }) => (waited, waited + elapsed.min(now - last_at)),
             None => (Duration::ZERO, Duration::ZERO),

@@ -1,7 +1,7 @@
-//! [`LookupBatcher`]: coalesces several workers' record lookups into one query.
+//! [`LookupBatcher`]: lets several workers share one query that checks which message ids are already recorded.
 //!
-//! On PostgreSQL, a lookup costs nearly as much as a message's own transaction, however few ids it has. We therefore
-//! run one lookup at a time, and the next covers the ids of all workers that arrived meanwhile.
+//! On PostgreSQL, such a lookup costs nearly as much as processing a message, even for a single id. We therefore run
+//! one lookup at a time. Workers that arrive meanwhile add their ids to the next lookup.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -13,10 +13,12 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
-/// A worker with more ids than this sends its own query, because waiting would cost more than sharing saves.
+/// A worker with more ids than this sends its own query. Waiting to share a query with other workers would cost it more
+/// time than the sharing saves.
 const MAX_IDS_PER_CALLER: usize = 16;
 
-/// A query blocks the next one for at most this long, in case its connection hangs or the server rejects it.
+/// Queries run one at a time, but the next query waits at most this long for the current one. The current query may be
+/// stuck on a connection that hangs or that the server refuses.
 const QUERY_LOCK_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// After this time, a worker stops waiting for another worker's query and sends its own.
@@ -24,8 +26,8 @@ const MAX_SHARED_WAIT: Duration = Duration::from_millis(500);
 
 #[derive(Default)]
 pub(crate) struct LookupBatcher {
-    /// The lookup that has not started yet. Workers never join a running lookup, because it could miss a record
-    /// committed after it started.
+    /// The next query, to which workers add their ids. A worker never shares a query that is already running, because
+    /// that query could miss a recent commit.
     next: Mutex<Arc<Lookup>>,
     query_lock: tokio::sync::Mutex<()>,
 }

@@ -40,7 +40,7 @@ pub(crate) struct Parts {
     /// Never empty.
     pub(crate) shards: Vec<Shard>,
     pub(crate) commits: Commits,
-    /// Signaled when any shard's store sends a notification about a committed message.
+    /// Signaled when any shard's store notifies us that a new message is available to dequeue.
     pub(crate) notifications: Notify,
     pub(crate) broker_health: Arc<BrokerHealth>,
     /// `None` if no rate limit is configured.
@@ -56,15 +56,16 @@ pub(crate) struct Parts {
 
 pub(crate) struct Shard {
     pub(crate) inbox: AnyInbox,
-    /// The store's maintenance API, for purging. Set only if the consumer has a retention period, because other
-    /// consumers do not require their store to implement it.
+    /// The store's maintenance API, which purges old deduplication records. `None` unless the consumer has a retention
+    /// period, so that stores without this API can still be used.
     pub(crate) upkeep: Option<Inbox<AnyUpkeep>>,
     pub(crate) leases: Arc<Leases>,
     pub(crate) take_limit: TakeLimit,
-    /// Signaled when a dequeue finds no available message with an expired lease.
+    /// Signaled when a dequeue shows that the store has no message with an expired lease to hand out. If such a message
+    /// exists anyway, its row may be locked, and `waits::expired_leases` checks for that.
     pub(crate) no_expired_lease: Notify,
-    /// Signaled whenever this process adds a message with an id marker (one that arrived without an id) to a limit's
-    /// backlog.
+    /// Signaled when this process stores a message that has no id and must wait for a rate or concurrency limit. Such
+    /// messages are rare and need a separate query, which we seldom run without this signal.
     pub(crate) marked_backlog_changed: watch::Sender<()>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,

@@ -10,15 +10,22 @@ use crate::engine::options::policy::Policy;
 
 #[async_trait]
 pub(crate) trait RateLimiter: Send + Sync {
-    /// Consumes a permit and returns `None` if the message may run now. Otherwise, returns how the message should wait.
+    /// Returns `None` if the rate limits let the message run now, and counts the run against them. Otherwise, returns
+    /// how the message should wait.
     async fn decide(&self, job: &Job) -> Option<Decision>;
 
-    /// Refunds the permits of a message whose handler did not run, such as a duplicate. Permits that a pre-transaction
-    /// step may have used are not refunded.
+    /// Gives back the rate limit permits of a message whose handler did not run, such as a duplicate.
+    ///
+    /// Skips a limit that also covers a step (a hook that runs before the transaction), because the step may already
+    /// have done the rate-limited work.
     async fn refund(&self, policy: Option<&Policy>);
 
-    /// Suspends the rate limit that applies to `policy` for `delay`, holding back all messages under that limit.
-    /// Returns the wait reason and fallback delay to store for the message that requested the hold, or `None` if no
-    /// limit applies.
+    /// Stops all messages under a rate limit for `delay`, at a handler's request. Uses the route's limit from `policy`,
+    /// or else the consumer's limit. Returns `None` if there is neither.
+    ///
+    /// The handler's own message must then wait in the store. The result says what to store with it:
+    ///
+    /// - A text that names the limit, by which we find the message when the limit resumes.
+    /// - A fallback delay, in case no consumer resumes the message.
     async fn hold(&self, policy: Option<&Policy>, delay: Duration, reason: &str) -> Option<(String, Duration)>;
 }

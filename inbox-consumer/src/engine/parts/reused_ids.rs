@@ -15,8 +15,9 @@ use crate::engine::options::Comparison;
 /// The strings that Java, JavaScript and Python produce when they format a missing id.
 const PLACEHOLDERS: [&str; 3] = ["null", "undefined", "None"];
 
-/// Payload comparison state. Each shard has its own instance, because one shard's table may lack the `fingerprint`
-/// column.
+/// Detects reused ids by comparing a duplicate's payload hash (its fingerprint) with the hash stored for that id.
+///
+/// Each shard has its own instance, because one shard's table may lack the `fingerprint` column.
 pub(crate) struct ReusedIds {
     setting: Comparison,
     keeps_dead_letters: bool,
@@ -34,7 +35,7 @@ impl ReusedIds {
         }
     }
 
-    /// Disables payload comparison, because the store rejects records that have a fingerprint.
+    /// Stops storing and comparing payload hashes. Called when the store rejects a write to the `fingerprint` column.
     pub(crate) fn disable_fingerprints(&self, group: &ConsumerGroup, rejection: &Error) {
         self.stores_fingerprints.store(false, Ordering::Relaxed);
         tracing::warn!(
@@ -44,7 +45,7 @@ impl ReusedIds {
         );
     }
 
-    /// Returns how a message from the broker is compared with its record.
+    /// Returns what to do if `message` has the id of an earlier message but a different payload.
     pub(crate) fn comparison(&self, message: &Message) -> Comparison {
         match self.setting {
             _ if !self.stores_fingerprints.load(Ordering::Relaxed) => Comparison::Off,
@@ -53,14 +54,18 @@ impl ReusedIds {
         }
     }
 
-    /// Returns whether an earlier delivery of this message may have been dead-lettered under a derived id, because its
-    /// own id was reused.
+    /// Returns whether an earlier delivery of this message may be recorded under a different id.
+    ///
+    /// If a producer reuses an id for a different payload, we may dead-letter the second message. The dead letter gets
+    /// a *collision id*, which is derived from the reused id and the payload.
     pub(crate) fn may_have_collision_id(&self, job: &Job) -> bool {
         job.origin != Origin::Store && self.comparison(job.message()) == Comparison::DeadLetter
     }
 
-    /// Warns about a skipped duplicate if there is evidence that it is really a different message. Call this only after
-    /// the transaction ends, because the matching record may come from the same batch.
+    /// Warns if a message that we skipped as a duplicate looks like a different message with a reused id.
+    ///
+    /// Call this only after the transaction ends. The earlier message with that id may be in the same batch, and until
+    /// that batch commits, the skip is not final.
     pub(crate) fn check_skipped(&self, job: &Job) {
         let group = &job.pending.group;
         let message = job.message();
@@ -90,13 +95,16 @@ impl ReusedIds {
     }
 }
 
-/// Returns whether the producer sent a placeholder such as `null` instead of an id. We keep that id anyway: released
-/// versions have recorded such messages under it, so a new id would repeat their effects.
+/// Returns whether the producer sent a placeholder such as `null` instead of an id.
+///
+/// We still use the placeholder as the id, because earlier releases recorded such messages under it. With any other id,
+/// a redelivery would look new and be processed again.
 fn has_placeholder_id(message: &Message) -> bool {
-    // Compare the hashed ids too, because `IdSource::from_fn` does not keep the original text.
+    // An id from `IdSource::from_fn` comes without its original text. To recognize it, we compare it with the ids that
+    // the placeholders hash to.
     static IDS: LazyLock<[Option<MessageId>; 3]> = LazyLock::new(|| PLACEHOLDERS.map(|text| MessageId::new(text).ok()));
     let text = message.original_id.as_str();
-    // Only a CloudEvent can have the nil UUID as its id at this point.
+    // The nil UUID is normally rejected as an id. CloudEvents are the exception, so it can still occur here.
     let is_nil = Uuid::try_parse(text).is_ok_and(|uuid| uuid.is_nil());
     is_nil || PLACEHOLDERS.contains(&text) || IDS.contains(&Some(message.id))
 }

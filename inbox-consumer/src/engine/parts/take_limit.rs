@@ -1,7 +1,9 @@
 //! [`TakeLimit`]: limits the dequeue size so that dequeues stay fast on a slow store.
 //!
-//! A dequeue that times out is rolled back, which wastes all its work. A large dequeue also holds all ordering keys, so
-//! other processes scan the pending messages without finding any. Dequeues therefore grow only while they stay fast.
+//! We raise the limit only while dequeues stay fast, because an oversized dequeue does harm in two ways:
+//!
+//! - If it times out, it is rolled back and all its work is wasted.
+//! - It can lock every ordering key. Other processes then scan the queue and find nothing that they may dequeue.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -14,8 +16,10 @@ const SMALL_TAKE: u32 = 8;
 /// A dequeue that fails faster than this did not fail because of its size.
 const SLOW_FAILURE_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// Dequeues grow quickly until their latency reaches half of this, and then slowly until it reaches all of it. The
-/// request timeout is at least twice this long.
+/// The longest that a dequeue should take. The store's request timeout is at least twice this long.
+///
+/// We multiply the dequeue size while we expect the larger dequeue to take at most half this time. After that, we raise
+/// the size in small steps, and stop once dequeues take longer than this.
 const TARGET_LATENCY: Duration = Duration::from_secs(5);
 
 /// The maximum factor by which one fast response raises the limit.
@@ -26,7 +30,8 @@ pub(crate) struct TakeLimit(AtomicU32);
 
 impl TakeLimit {
     pub(crate) const fn new(options: &Options) -> Self {
-        // A relay starts small, because its usual dequeues are so large that the first could time out on a slow store.
+        // `counts_crashes` is false only for an outbox relay. A relay asks for very large dequeues, and on a slow store
+        // the first could time out. Its limit therefore starts small.
         let initial = if options.counts_crashes { u32::MAX } else { SMALL_TAKE };
         Self(AtomicU32::new(initial))
     }

@@ -1,13 +1,15 @@
-//! [`Throttle`]: runs fewer transactions at once while conflicts waste too much of their time.
+//! [`Throttle`]: runs fewer transactions at once while conflicts between them waste too much time.
 //!
 //! It uses additive increase and multiplicative decrease (AIMD), as TCP does.
 //!
-//! The throttle keeps a time budget. Conflict-free transactions add to it and conflicts draw from it, so rare conflicts
-//! change nothing. Once the budget is exhausted, each conflict halves the concurrency limit. While there is budget
-//! left, the limit grows by one after every `limit` conflict-free transactions. A conflict at a limit of one must be
-//! with another process, so the consumer backs off briefly to leave the rows to that process.
+//! The throttle keeps a budget of time that conflicts may waste. Each transaction without a conflict adds to the
+//! budget, and each conflict subtracts from it. Rare conflicts therefore change nothing.
 //!
-//! Only transactions are limited. Pre-transaction steps still run on all workers.
+//! - If the budget cannot cover a conflict, we halve the concurrency limit.
+//! - While there is budget left, we raise the limit by one after every `limit` transactions without a conflict.
+//! - At a limit of one, a conflict must be with another process. We back off briefly to let that process finish.
+//!
+//! The limit applies only to transactions. Application hooks that run before the transaction still use all workers.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -18,18 +20,22 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::engine::options::Options;
 
-/// A conflict costs this multiple of its transaction's duration, which limits conflicts to a fifth of the total time.
+/// One second spent in a conflicting transaction cancels out this many seconds of conflict-free transactions. With a
+/// factor of 4, we start to throttle once conflicts take more than a fifth of all transaction time.
 const CONFLICT_COST_FACTOR: f64 = 4.0;
 
-/// The budget is capped at this many seconds per allowed concurrent transaction, so that we react quickly to contention
-/// after a long quiet period.
+/// Conflict-free transactions build up a budget of time that conflicts may waste before we throttle. This caps the
+/// budget, in seconds per allowed concurrent transaction. Without a cap, we would react slowly to contention after a
+/// long quiet period.
 const MAX_CREDIT_SECS: f64 = 2.0;
 
-/// The budget can go negative by at most this many seconds, so that concurrency recovers quickly after long contention.
+/// Conflicts can overdraw their time budget by at most this many seconds. Conflict-free transactions must repay the
+/// debt before we raise concurrency again, so an unbounded debt would delay the recovery.
 const MAX_DEBT_SECS: f64 = 4.0;
 
-/// At a limit of one, a conflict causes a backoff of this multiple of the cost that the budget could not cover. That is
-/// enough for eight competing processes.
+/// Scales the backoff after a conflict when we are already down to one transaction at a time. We sleep for this
+/// multiple of the amount by which the conflict exceeded our time budget for conflicts. A factor of 8 leaves enough
+/// time for eight competing processes.
 const BACKOFF_FACTOR: f64 = 8.0;
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
@@ -48,14 +54,15 @@ struct State {
     workers: usize,
     /// From 1 to `workers`.
     limit: usize,
-    /// How many running transactions exceed a lowered limit. That many permits are discarded instead of returned to the
-    /// semaphore.
+    /// How many running transactions exceed the limit, because it was lowered after they began. When these transactions
+    /// end, their permits are discarded instead of returned to the semaphore.
     excess: usize,
-    /// How often the limit was lowered. A transaction that began before the latest decrease cannot trigger another.
+    /// How many times the limit has been lowered. We use this to recognize a transaction that began under an older,
+    /// higher limit. Its conflict says nothing about the current limit, so it must not lower the limit again.
     decreases: u64,
     /// The number of conflict-free transactions since the limit last changed.
     success_streak: usize,
-    /// The remaining time budget for conflicts, in seconds. Can be negative.
+    /// How many more seconds conflicts may waste before we lower the limit. Can be negative.
     balance: f64,
     last_start: Instant,
 }
@@ -140,7 +147,8 @@ impl Throttle {
 }
 
 impl ThrottlePermit<'_> {
-    /// Releases the permit of a conflict-free transaction, and adds its duration to the budget.
+    /// Releases the permit of a transaction that had no conflict. Adds the transaction's duration to the time that
+    /// future conflicts may waste, and may raise the concurrency limit.
     pub(crate) fn end_without_conflict(self) {
         let mut state = self.throttle.state.lock();
         let max_credit = MAX_CREDIT_SECS * f64::from(u32::try_from(state.limit).unwrap_or(u32::MAX));
@@ -160,7 +168,8 @@ impl ThrottlePermit<'_> {
         }
     }
 
-    /// Charges the conflict to the budget, halving the limit if necessary. Returns how long to back off.
+    /// Subtracts this conflict's cost from the time that conflicts may waste. If too little time was left, halves the
+    /// concurrency limit, or asks for a backoff if the limit is already one. Returns the backoff, which may be zero.
     fn charge_conflict(&self) -> Duration {
         let mut state = self.throttle.state.lock();
         let cost = CONFLICT_COST_FACTOR * self.started_at.elapsed().as_secs_f64();

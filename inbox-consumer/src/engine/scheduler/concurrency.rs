@@ -1,8 +1,11 @@
 //! [`ConcurrencyLimiter`]: limits how many messages of a route run at once.
 //!
-//! A job whose route is full becomes a *waiter*: it is delayed until a permit is free, for at most a second. If that
-//! second passes, or there are too many waiters, the job moves to the route's [backlog](crate::engine::backlog) in the
-//! store. A *refill* later makes backlog messages due again.
+//! A running job holds one of its route's *permits*. If no permit is free:
+//!
+//! 1. The job waits in memory for up to a second. We call it a *waiter*.
+//! 2. If the second passes, or there are too many waiters, the job moves to the store. The messages that wait there are
+//!    the route's [backlog](crate::engine::backlog).
+//! 3. When the route has room again, a *refill* request makes some backlog messages available to dequeue.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,16 +19,17 @@ use crate::engine::options::policy::ConcurrencyLimit;
 const MAX_WAIT: Duration = Duration::from_secs(1);
 const MAX_WAITERS: usize = 500;
 
-/// A refill from the backlog requests enough messages to keep a fast route busy for this long. A slow route gets only
-/// one message per free permit.
+/// When we bring back messages that wait in the store for a route's concurrency limit, we ask for enough to keep the
+/// route busy for this long. If a single run takes longer, we ask only for as many as can start now.
 const REFILL_WINDOW: Duration = Duration::from_millis(100);
 
-/// How long we expect the messages that a refill made due. After that, another process has probably dequeued them.
+/// After we make waiting messages in the store available to dequeue, we reserve room for them for this long. If they
+/// have not arrived by then, another process has probably dequeued them.
 const REFILL_ARRIVAL_TIMEOUT: Duration = Duration::from_millis(250);
 
 pub(crate) struct ConcurrencyLimiter {
     routes: Vec<LimitState>,
-    /// Whether the store supports pending messages. If not, there is no backlog and all jobs wait in memory.
+    /// Whether jobs that exceed a limit can be moved to the store to wait there. If not, they all wait in memory.
     pub(crate) has_store: bool,
 }
 
@@ -34,16 +38,18 @@ struct LimitState {
     reason: String,
     /// Each [`Permit`] holds a clone, so the reference count gives the number of running jobs.
     permits: Arc<()>,
-    /// The deadline of each waiter, keyed by its job's arrival number. An entry can outlive its job.
+    /// The jobs that wait in memory for this limit, as a map from arrival number to the deadline of the wait. An entry
+    /// may be stale, because its job may have left the scheduler.
     waiters: BTreeMap<u64, Instant>,
     /// A moving estimate of the time per run, or zero if unknown.
     run_duration: Duration,
-    /// Whether messages are thought to wait in the store.
+    /// Whether we believe that the store has messages that wait for this limit.
     has_backlog: bool,
-    /// Whether the route's latest message was allowed to wait in memory. If not, a refill requests only enough for the
-    /// free permits, because any surplus would go straight back to the store.
+    /// Whether the route's latest message was allowed to wait in memory. If not, we bring back only as many messages
+    /// from the store as can start at once. Any more would go straight back to the store.
     can_wait: bool,
-    /// How many messages refills have made due that have not arrived yet, and when we stop expecting them.
+    /// The messages that we have made available in the store but not yet dequeued: their count, and the time at which
+    /// we stop reserving room for them.
     expected: Option<(usize, Instant)>,
 }
 
@@ -52,7 +58,7 @@ pub(crate) struct Permit {
     _ref: Arc<()>,
 }
 
-/// How many messages a route can accept from its backlog, and whether the backlog is thought to have any.
+/// How many more messages a route has room for, and whether we believe that any are waiting in the store.
 pub(crate) struct SpareCapacity {
     pub(crate) messages: usize,
     pub(crate) has_backlog: bool,
@@ -88,8 +94,10 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// Returns whether the job's route is at its concurrency limit. A job that runs alone is exempt: it waits for all
-    /// other jobs anyway, and would lose its isolation flag in the backlog.
+    /// Returns whether the job must wait because its route is at its concurrency limit.
+    ///
+    /// Always `false` for a job that must run alone because it may cause crashes. Such a job waits for all other jobs
+    /// to finish anyway. If we moved it to the store to wait, we would forget that it must run alone.
     pub(super) fn is_full(&self, job: &Job) -> bool {
         let limit_index = job.concurrency_limit().filter(|_| job.batch_limit != BatchLimit::Alone);
         limit_index
@@ -100,8 +108,10 @@ impl ConcurrencyLimiter {
         self.routes.iter().any(|route| route.running() >= route.max_running)
     }
 
-    /// Handles a job whose route is full. Either registers the job as a waiter and returns its deadline, or sets its
-    /// task to [`Task::JoinBacklog`] and returns `None`.
+    /// Decides where a job waits while its route is at its concurrency limit:
+    ///
+    /// - In memory: returns the deadline of the wait.
+    /// - In the store: sets the job's task to [`Task::JoinBacklog`] and returns `None`.
     pub(super) fn wait_or_backlog(&mut self, job: &mut Job, now: Instant) -> Option<Instant> {
         let limit_index = job.concurrency_limit()?;
         let route = &mut self.routes[limit_index];
@@ -136,7 +146,8 @@ impl ConcurrencyLimiter {
         route.run_duration = elapsed.max((7 * route.run_duration + elapsed) / 8);
     }
 
-    /// Removes the oldest waiter, and returns its deadline and its job's arrival number.
+    /// Removes the oldest job from the wait list of a concurrency limit. Returns the deadline of its wait and its
+    /// arrival number, which together are its key in the scheduler's `delayed` map.
     pub(super) fn next_waiter(&mut self, limit_index: usize) -> Option<(Instant, u64)> {
         let (arrival, end) = self.routes[limit_index].waiters.pop_first()?;
         Some((end, arrival))
@@ -159,14 +170,14 @@ impl ConcurrencyLimiter {
         }
     }
 
-    /// Records that a refill has requested `messages` messages from the backlog.
+    /// Reserves room for `messages` waiting messages that we are asking the store to make available.
     pub(crate) fn record_refill_start(&mut self, limit_index: usize, messages: usize, now: Instant) {
         let route = &mut self.routes[limit_index];
         let earlier = route.expected.map_or(0, |(count, _)| count);
         route.expected = Some((earlier + messages, now + REFILL_ARRIVAL_TIMEOUT));
     }
 
-    /// Records that a refill found `shortfall` fewer messages than it requested.
+    /// Records that the store had `shortfall` fewer waiting messages than we asked for.
     pub(crate) fn record_refill_end(&mut self, limit_index: usize, shortfall: usize) {
         let route = &mut self.routes[limit_index];
         route.has_backlog = shortfall == 0;
@@ -185,8 +196,9 @@ impl LimitState {
         }
     }
 
-    /// Returns the number of waiters at which `job` goes to the backlog instead of waiting in memory. While a backlog
-    /// exists, this is zero for new messages, so that they cannot overtake the backlog.
+    /// Returns how many jobs may wait in memory before `job` has to wait in the store instead.
+    ///
+    /// For a new message, this is zero while older messages wait in the store. Otherwise, it would overtake them.
     fn max_waiters_for(&self, job: &Job) -> usize {
         if job.stored_error().waits_for(&self.reason) || job.has_reserved_run() {
             MAX_WAITERS

@@ -1,7 +1,8 @@
 //! [`DuplicateGuard`]: keeps a duplicate out of other batches while the first delivery of the message is running.
 //!
-//! The duplicate's claim would block until the first delivery commits, stalling its whole batch. With a few duplicates
-//! in each batch, the workers would effectively run serially.
+//! A transaction first inserts the ids of its messages. The duplicate's insert would block until the first delivery
+//! commits, which stalls the duplicate's whole batch. With a few duplicates in each batch, the workers would
+//! effectively run one at a time.
 
 use foldhash::HashSet;
 use inbox_core::MessageId;
@@ -32,8 +33,12 @@ impl DuplicateGuard {
         Some(job)
     }
 
-    /// Marks the jobs' ids as running, and returns them for [`finish`](Self::finish). Skips jobs from the store, which
-    /// has no duplicates, and jobs with an ordering key, which already wait for that key.
+    /// Marks the jobs' ids as running, and returns the ids to pass to [`finish`](Self::finish).
+    ///
+    /// Two kinds of job need no tracking:
+    ///
+    /// - Jobs from the store, because the store holds each id only once.
+    /// - Jobs with an ordering key, because a key never runs in two batches at once.
     pub(super) fn start(&mut self, jobs: &[Job]) -> Vec<MessageId> {
         if !self.is_enabled {
             return Vec::new();

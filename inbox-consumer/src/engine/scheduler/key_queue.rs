@@ -5,8 +5,10 @@ use std::collections::VecDeque;
 use super::load::{BySource, Load, Source};
 use crate::engine::job::Job;
 
-/// How many consecutive batches of a key's pending messages run before its new broker deliveries get a batch, which
-/// parks them behind the pending ones. This lets the key's queue in the store shrink, without new deliveries filling
+/// While an ordering key has older messages in the store, its new broker deliveries cannot run. They can only be
+/// appended to the store. We run up to this many batches of the older messages before we append the new deliveries.
+///
+/// Favoring the older messages lets the key's queue in the store shrink. The cap keeps the new deliveries from filling
 /// the prefetch buffer for long.
 const MAX_STORE_STREAK: u32 = 4;
 
@@ -14,9 +16,10 @@ const MAX_STORE_STREAK: u32 = 4;
 pub(super) struct KeyQueue {
     jobs: BySource<VecDeque<Job>>,
     load: BySource<Load>,
-    /// The number of batches from the store since the last one from the broker.
+    /// How many batches from the store this key has run in a row while a job from the broker was waiting.
     store_streak: u32,
-    /// The scheduler's arrival counter at the time the key was requeued after its last batch.
+    /// The sequence number that this key got when it went to the back of the scheduler's queue after its last batch.
+    /// Jobs and keys with lower numbers run first.
     pub(super) requeued_at: u64,
 }
 
@@ -60,8 +63,8 @@ impl KeyQueue {
         later
     }
 
-    /// Records a finished batch. Returns whether the key should wait for the next dequeue, which may return more of its
-    /// pending messages.
+    /// Records that this key has finished a batch. Returns `true` if the store may have more messages for the key, and
+    /// the key should wait for the next dequeue before it runs newer jobs from the broker.
     pub(super) fn finish_batch(&mut self, source: Source) -> bool {
         self.store_streak = match source {
             Source::Store if self.first(Source::Broker).is_some() => self.store_streak.saturating_add(1),

@@ -3,13 +3,14 @@
 //! Invariants:
 //!
 //! - Jobs with the same ordering key and source start in arrival order.
-//! - A key is in at most one running batch. Afterwards, it queues behind the other waiting keys and jobs.
-//! - A route never exceeds its [concurrency limit](concurrency), and its excess jobs block only their own keys.
-//! - No batch has to wait for another batch's claim on a [duplicate](duplicates).
-//! - A job that must run [alone](BatchLimit::Alone) does so.
-//! - The broker and the store share the workers evenly while both have jobs.
-//! - Jobs that are [backing off from conflicts](crate::engine::job::conflicts) or waiting for free space leave half of
-//!   the time to other jobs.
+//! - A key is in at most one running batch. After the batch, the key goes to the back of the queue.
+//! - A route never exceeds its [concurrency limit](concurrency). Jobs that wait for the limit block only their own
+//!   keys.
+//! - With batching, two batches never run [the same message](duplicates) at once, because one would block the other.
+//! - A job that may cause crashes runs [alone](BatchLimit::Alone).
+//! - Jobs from the broker and jobs from the store share the workers evenly while both are waiting.
+//! - Jobs that keep failing on [conflicts](crate::engine::job::conflicts) or a full disk leave half of the time to
+//!   other jobs.
 //! - An unavailable shard gets no new batches, and its running batches do not block other shards.
 //! - The number and total size of jobs are bounded, as long as the sources respect [`Scheduler::remaining_capacity`].
 
@@ -39,20 +40,25 @@ use self::running::Running;
 use crate::engine::job::{BatchLimit, Job, Prefetch, Task, WaitLocation, WaitingFor};
 use crate::engine::options::Options;
 
-/// Delayed jobs up to this load do not count toward the prefetch limit, so that other keys keep making progress.
+/// How many delayed jobs we may hold in addition to the prefetch limit. Without this allowance, delayed jobs could fill
+/// the prefetch buffer and keep us from fetching messages that can run now.
 const DELAYED_ALLOWANCE: Load = Load {
     messages: 10_000,
     bytes: 256 << 20,
 };
 
-/// Replaces the message count of [`DELAYED_ALLOWANCE`] for jobs from the store. It is lower because a crash costs each
-/// leased message an attempt.
+/// How many delayed jobs from the store we may hold in addition to the prefetch limit. This is lower than for broker
+/// deliveries, because if we crash, every message that we have dequeued loses one of its attempts.
 const MAX_DELAYED_FROM_STORE: usize = 1_000;
 
 /// Queues jobs and groups them into batches.
 ///
-/// Each ordering key in `keys` is in exactly one place: `ready`, `delayed`, `draining`, a [`Reservation`], or a
-/// [`DrainingKeys`] held by the caller.
+/// Each ordering key in `keys` is also in exactly one of these places, depending on its state:
+///
+/// - `ready`: the key waits for a worker.
+/// - `delayed`: the key's next job may not start yet.
+/// - A [`Reservation`]: the key is in a running batch.
+/// - `draining`, or a [`DrainingKeys`] held by the caller: the key waits for the result of a dequeue.
 pub(crate) struct Scheduler {
     workers: usize,
     batch: usize,
@@ -60,13 +66,14 @@ pub(crate) struct Scheduler {
     capacity: BySource<Load>,
     /// The load of all waiting and running jobs.
     held: BySource<Load>,
-    /// The sequence counter for queue order. Incremented whenever a job arrives or a key is requeued after a batch.
+    /// The last sequence number that we assigned. A job or key gets the next number when it joins the back of the
+    /// queue.
     arrivals: u64,
     keys: HashMap<Key, KeyQueue>,
     /// The ready queues by shard index. Only shards with ready jobs have an entry.
     ready: BySource<BTreeMap<usize, Ready>>,
     delayed: BTreeMap<(Instant, u64), Entry<Job>>,
-    /// Jobs that keep hitting conflicts or a full disk (see `should_yield`) do not start before this time.
+    /// Jobs that keep failing on conflicts or a full disk do not start before this time, so that other jobs get to run.
     yield_until: Option<Instant>,
     draining: DrainingKeys,
     running: Running,
@@ -87,9 +94,11 @@ enum Solo {
     Running(usize),
 }
 
-/// Ordering keys that just ran a batch from the store, and are held until the next dequeue shows whether they have more
-/// pending messages. Otherwise, a busy key would park new deliveries as fast as it processes old ones, and never get
-/// back to processing deliveries directly.
+/// Ordering keys that have just run a batch from the store, and are paused until the next dequeue returns.
+///
+/// The store may have more messages for such a key. If so, the key's new broker deliveries cannot run, and can only be
+/// appended to the store. Without the pause, a busy key would append new messages as fast as it processes old ones, and
+/// its queue in the store would never drain.
 #[derive(Default)]
 #[must_use = "pass it to `Scheduler::resume`"]
 pub(crate) struct DrainingKeys(Vec<Key>);
@@ -108,10 +117,10 @@ pub(crate) struct Reservation {
     ids: Vec<MessageId>,
     load: Load,
     batch_limit: BatchLimit,
-    /// The index of the concurrency limit that `permit` belongs to. If set, the batch has exactly one job.
+    /// The index of the route concurrency limit that this batch counts toward. If set, the batch has exactly one job.
     limit_index: Option<usize>,
-    /// The route's concurrency permit. The worker drops it before waiting for an unavailable shard, so that the route
-    /// can continue in other shards.
+    /// Counts this batch toward its route's concurrency limit. If the shard becomes unavailable, the worker drops the
+    /// permit early, so that the route can keep running in other shards.
     pub(crate) permit: Option<Permit>,
 }
 
@@ -121,17 +130,17 @@ impl Reservation {
     }
 }
 
-/// The result of a batch. Jobs that are in neither list have left the consumer.
+/// The result of a batch. Only the jobs in `requeued` return to the scheduler.
 pub(crate) struct FinishedBatch {
     pub(crate) reservation: Reservation,
     pub(crate) elapsed: Duration,
     /// Jobs that need another transaction.
     pub(crate) requeued: Vec<Job>,
-    /// Jobs from the store that were left unprocessed. Later jobs with the same keys must be released to the store, to
-    /// keep their order.
+    /// The positions of dequeued messages that went back to the store unprocessed. We must also give back any later
+    /// messages that we have dequeued for the same keys, or they would run out of order.
     pub(crate) unsettled: Vec<KeyPosition>,
-    /// Set if a job in the batch failed on a conflict or a full disk and must yield. Other jobs waited for its
-    /// transaction, so they have priority until this time.
+    /// Set if this batch spent a worker's time on a job that keeps failing on conflicts or a full disk. No such job may
+    /// start before this time, so that the other jobs get their turn.
     pub(crate) yield_until: Option<Instant>,
 }
 
@@ -197,7 +206,8 @@ impl Scheduler {
         }
     }
 
-    /// Returns how much more load `source` may add. `extra` raises the message limit, but not the byte limit.
+    /// Returns how many more messages and bytes we may accept from `source`. `extra` raises the message limit, but not
+    /// the byte limit.
     pub(crate) fn remaining_capacity(&self, source: Source, extra: usize) -> Load {
         let mut remaining = self.capacity[source];
         remaining.messages = remaining.messages.saturating_add(extra);
@@ -206,7 +216,7 @@ impl Scheduler {
         remaining
     }
 
-    /// Returns the load of the delayed jobs from `source` that are exempt from the prefetch limit.
+    /// Returns the count and size of the delayed jobs from `source` that do not count toward the prefetch limit.
     fn delayed_allowance(&self, source: Source) -> Load {
         let frees_prefetch = |job: &Job| match job.waiting_for {
             _ if Source::of(job) != source => false,
@@ -241,7 +251,7 @@ impl Scheduler {
         self.held[Source::Broker].messages + self.held[Source::Store].messages == 0
     }
 
-    /// Returns whether jobs of a source wait for a worker, or for their shard.
+    /// Returns whether any job from `source` is ready to run, even if its shard is currently unavailable.
     pub(crate) fn has_ready_jobs_from(&self, source: Source) -> bool {
         !self.ready[source].is_empty()
     }
@@ -314,8 +324,10 @@ impl Scheduler {
         Some(batch)
     }
 
-    /// Like [`next_batch`](Self::next_batch), but for shutdown: drops jobs that no worker has started. This keeps the
-    /// order, because unstarted jobs come last within their keys.
+    /// Like [`next_batch`](Self::next_batch), but for shutdown. Returns only jobs that a worker has started before, and
+    /// drops the others.
+    ///
+    /// Dropping jobs cannot break a key's order, because its started jobs always come before its unstarted jobs.
     pub(crate) fn next_started_batch(&mut self, now: Instant) -> Option<Batch> {
         loop {
             let mut batch = self.next_batch(now)?;
@@ -327,8 +339,10 @@ impl Scheduler {
         }
     }
 
-    /// Frees a batch's worker and keys. Returns the jobs that the caller must release to the store, because an earlier
-    /// message with their key was left unprocessed.
+    /// Frees the worker and the ordering keys of a finished batch.
+    ///
+    /// If the batch left a dequeued message unprocessed, later dequeued messages with that key must not overtake it.
+    /// Returns those later jobs, which the caller must give back to the store.
     pub(crate) fn finish(&mut self, finished: FinishedBatch) -> Vec<Job> {
         let Reservation {
             source,
@@ -354,8 +368,8 @@ impl Scheduler {
         }
 
         for mut job in finished.requeued {
-            // Move a yielding job to the back of the queue, as we do for keys. Otherwise, it would always run first and
-            // starve the other yielding jobs.
+            // A job that keeps failing on conflicts or a full disk goes to the back of the queue. Otherwise, it would
+            // always be retried first and starve other such jobs. (A job with a key moves back with its key.)
             if job.should_yield() && job.key().is_none() {
                 self.arrivals += 1;
                 job.arrival = self.arrivals;
@@ -386,8 +400,8 @@ impl Scheduler {
         followers
     }
 
-    /// Removes and returns the ready jobs from the store that no worker has started and that another consumer could run
-    /// instead.
+    /// Removes and returns dequeued jobs that are still waiting for their first worker, so that the caller can give
+    /// them back to the store. Keeps jobs that must stay in this process.
     pub(crate) fn remove_unstarted(&mut self) -> Vec<Job> {
         let can_release = |job: &Job| !job.has_started && job.wait_location != WaitLocation::Process;
         let mut removed = Vec::new();
@@ -410,20 +424,24 @@ impl Scheduler {
         removed
     }
 
-    /// Removes and returns the keys that are waiting for the result of the next dequeue.
+    /// Removes and returns the ordering keys that are paused until the next dequeue shows whether the store has more
+    /// messages for them.
     pub(crate) fn draining(&mut self) -> DrainingKeys {
         mem::take(&mut self.draining)
     }
 
-    /// Makes draining keys runnable again. Call this after adding the jobs that the dequeue returned.
+    /// Unpauses ordering keys that were waiting for a dequeue. Add the dequeued jobs first, so that they run before the
+    /// keys' newer jobs from the broker.
     pub(crate) fn resume(&mut self, keys: DrainingKeys) {
         for key in keys.0 {
             self.requeue_key(key);
         }
     }
 
-    /// Resumes the keys that started draining while a dequeue was in flight and received jobs from it. Waiting for
-    /// another dequeue is pointless, because the store skips a key while any of its messages is leased.
+    /// Unpauses the ordering keys that are waiting for a dequeue but already have jobs from the store.
+    ///
+    /// This happens if a key is paused while a dequeue is in flight, and that dequeue returns messages for the key.
+    /// Another dequeue would add nothing, because the store skips a key while we hold any of its messages.
     pub(crate) fn resume_refilled(&mut self) {
         let is_refilled = |key: &Key| self.keys[key].first(Source::Store).is_some();
         let (refilled, waiting) = mem::take(&mut self.draining.0).into_iter().partition(is_refilled);
@@ -439,8 +457,8 @@ impl Scheduler {
         if let Some(queue) = self.keys.get_mut(key) {
             let delay = queue.next().and_then(|next| Some((next.not_before?, next.arrival)));
             queue.insert(job);
-            // Re-evaluate the key's delay. A job from the store must not wait behind a delayed job from the broker,
-            // which may itself be waiting for the stored message.
+            // If the key is delayed, check whether it still should be. A new job from the store goes ahead of the key's
+            // jobs from the broker, so it must not inherit their delay. They may even be waiting for this job.
             if let Some(entry) = delay.and_then(|delay| self.delayed.remove(&delay)) {
                 self.enqueue(entry);
             }
@@ -451,7 +469,7 @@ impl Scheduler {
         self.enqueue(Entry::Key(key));
     }
 
-    /// Wakes the job that has waited longest for a permit of this concurrency limit.
+    /// Wakes the oldest job that is waiting for this concurrency limit.
     fn wake_waiter(&mut self, limit_index: usize) {
         while let Some(waiter) = self.limiter.next_waiter(limit_index) {
             let Some(mut entry) = self.delayed.remove(&waiter) else {
@@ -480,8 +498,8 @@ impl Scheduler {
         self.enqueue_at(entry, None);
     }
 
-    /// Puts an entry in the ready queue, or in the delayed queue if its next job has a `not_before` that is not known
-    /// to have passed. Removes a key that has no jobs left.
+    /// Puts a job or key in the ready queue, or in the delayed queue if it may not start yet. Without `now`, any
+    /// `not_before` time counts as being in the future. A key that has no jobs left is removed instead.
     fn enqueue_at(&mut self, entry: Entry<Job>, now: Option<Instant>) {
         let (job, rank) = match &entry {
             Entry::Job(job) => (job, job.arrival),
@@ -529,7 +547,8 @@ impl Scheduler {
             .iter_mut()
             .filter(|(shard, _)| self.running.is_available(**shard));
         let (&shard, ready) = shards.min_by_key(|(_, ready)| ready.first().map(|(rank, _)| rank))?;
-        // A batch locks its ordering keys, so take only a fair share and leave the rest to the other idle workers.
+        // No other worker can run a key while it is in this batch. Take only a fair share of the ready keys, so that
+        // the other idle workers get some too.
         let max_keys = ready.len().div_ceil(idle_workers);
         let mut batch = Batch::new(source, shard);
         batch.jobs.reserve(ready.len().min(self.batch));
@@ -598,8 +617,9 @@ impl Batch {
     }
 
     fn accepts(&self, job: &Job, max_bytes: usize, now: Instant) -> bool {
-        // Never mix parking and handling in a batch. A failed message must be stored first, so that the next message
-        // with its key finds the key blocked.
+        // To park a message is to save it in the store for later, for example after it failed. Never mix parking and
+        // handling in one batch. The failed message must be saved first, so that the next message with its ordering key
+        // sees it and waits behind it.
         let parks = |job: &Job| matches!(job.task, Task::Park(_));
         self.jobs.first().is_none_or(|first| {
             self.reservation.batch_limit.min(job.batch_limit) > BatchLimit::AtMost(self.jobs.len())

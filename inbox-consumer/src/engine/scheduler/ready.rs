@@ -7,20 +7,23 @@ use crate::engine::job::Job;
 
 pub(super) type Key = Arc<str>;
 
-/// A job without an ordering key, or an ordering key whose jobs wait in its own queue.
+/// An item in the scheduler's queue. A job without an ordering key is queued directly. Jobs with a key wait in a
+/// separate queue per key, and the key stands in for them here.
 pub(super) enum Entry<J, K = Key> {
     Job(J),
     Key(K),
 }
 
-/// A queue ordered by *rank*. An entry's rank is its next job's arrival number or, for a key, the number at which the
-/// key was last requeued if that is higher.
+/// A queue of jobs and ordering keys, sorted by a sequence number called the *rank*.
+///
+/// A job's rank is its arrival number. A key has the rank of its next job, but gets a new, higher rank after each
+/// batch, which sends it to the back of the queue.
 #[derive(Default)]
 pub(super) struct Ready {
     /// Jobs without a key. New jobs go at the back and requeued jobs near the front, both of which are cheap in a
     /// deque.
     jobs: VecDeque<Job>,
-    /// Keys by rank. This is a map because a key can be inserted at any position.
+    /// Ordering keys by their position in the queue. This is a map because a key can be inserted at any position.
     keys: BTreeMap<u64, Key>,
 }
 

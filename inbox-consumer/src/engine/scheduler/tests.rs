@@ -37,7 +37,7 @@ fn options(batch: usize, concurrency: usize) -> Options {
 enum Action {
     Add(Source, Option<usize>, usize),
     Start,
-    /// Ends a running batch. The second number chooses the job to which the result applies.
+    /// Ends a running batch. The fields select the batch, the job within it, and that job's outcome.
     Finish(usize, usize, Outcome),
     Wait,
     RemoveUnstarted,

@@ -1,11 +1,13 @@
-//! [`AgeCheck`]: notices deliveries whose records may have been purged.
+//! [`AgeCheck`]: warns about deliveries that are too old to be deduplicated.
 
 use std::time::{Duration, SystemTime};
 
 use inbox_core::{ConsumerGroup, Message};
 
-/// Warns once if a delivery that no checkpoint covers is older than the retention period, so that its record may have
-/// been purged. The message still runs, because we cannot tell it from an unprocessed message in a long backlog.
+/// Warns once if a delivery is older than the retention period.
+///
+/// We purge the ids of processed messages after that period, so we would not recognize such a delivery as a duplicate.
+/// We still process it, because it may simply be a new message from a long backlog.
 pub(crate) struct AgeCheck(Option<Duration>);
 
 impl AgeCheck {

@@ -32,8 +32,8 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time between two fetches if the broker is unavailable.
 const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// When idle workers make us prefetch extra messages to find other ordering keys, we spread that over about this many
-/// fetches.
+/// If workers are idle because all prefetched messages have busy ordering keys, we fetch beyond the prefetch limit to
+/// find other keys. Each such fetch requests the extra allowance divided by this number.
 const LOOK_AHEAD_FETCHES: usize = 16;
 
 type Deliveries = Vec<Fetched<AnyReceipt>>;
@@ -93,7 +93,8 @@ impl<'p> BrokerSource<'p> {
         match event {
             Event::Fetched(deliveries) => {
                 let checked = deliveries.iter().try_for_each(|fetched| self.check(fetched));
-                // Register the deliveries even if the check failed, so that shutdown nacks them.
+                // Register the deliveries even if one is invalid and stops the consumer. Shutdown can only nack
+                // deliveries that are registered.
                 self.admit(deliveries, scheduler);
                 checked?;
             }
@@ -133,8 +134,8 @@ impl<'p> BrokerSource<'p> {
         self.schedule(passed, scheduler);
     }
 
-    /// Schedules deliveries that no checkpoint covers. Only their records deduplicate them, so we warn if they are
-    /// older than the retention period.
+    /// Passes deliveries to the scheduler. Warns about a delivery that is older than the retention period: if it is a
+    /// duplicate, its id may already have been purged, and it would be processed again.
     fn schedule(&mut self, jobs: Vec<Job>, scheduler: &mut Scheduler) {
         for job in jobs {
             self.age_check.check(&job.pending.group, job.message());
@@ -142,7 +143,8 @@ impl<'p> BrokerSource<'p> {
         }
     }
 
-    /// Acks deliveries without running them, because a checkpoint shows that they are already finished.
+    /// Acks deliveries without running them. The group's saved progress (its checkpoint) shows that their positions in
+    /// the broker's log have already been processed.
     fn skip(&self, jobs: Vec<Job>) {
         let acks = jobs.into_iter().filter_map(|job| {
             self.parts.counts.skipped(&job);
@@ -154,7 +156,8 @@ impl<'p> BrokerSource<'p> {
         self.parts.acks.reply(acks.collect());
     }
 
-    /// Returns how much to fetch now, or `None` if a request is not worth its round trip yet.
+    /// Returns how much to fetch now. Returns `None` if there is too little room to justify a request, or if the stores
+    /// are not ready.
     fn limit(&self, scheduler: &Scheduler) -> Option<FetchLimit> {
         let Parts {
             options,
@@ -180,8 +183,8 @@ impl<'p> BrokerSource<'p> {
         let wanted = if capacity.messages >= min_fetch {
             capacity.messages.min(options.batch.max(options.prefetch()))
         } else {
-            // The prefetch buffer has too little room. If workers are idle, fetch beyond it to find messages with other
-            // ordering keys.
+            // The prefetch buffer is full or nearly so. If workers are idle anyway, the buffered messages probably wait
+            // for busy ordering keys. Fetch a few more, in the hope of finding other keys.
             capacity_with(look_ahead).messages.min(look_ahead / LOOK_AHEAD_FETCHES)
         };
         let messages = wanted.max(self.gate.replay_capacity());
@@ -212,7 +215,8 @@ async fn fetch(parts: &Parts, limit: FetchLimit) -> Result<Deliveries> {
 fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl FnOnce(R) -> DeliveryNumber) -> Job {
     let options = &parts.options;
     let mut message = fetched.message;
-    // A store that keeps pending messages counts the attempts. With any other store, use the broker's count.
+    // If the store can hold failed messages, retries come from the store, so a broker delivery is always attempt 1.
+    // Otherwise, retries are redeliveries, and the broker's delivery count is the attempt number.
     message.attempt = if parts.supports_pending() {
         1
     } else {
@@ -225,7 +229,9 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
         .transpose();
     let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
     let invalid = match (key.as_ref().err().or(shard.as_ref().err()), fetched.invalid) {
-        // Keep both errors. The stored text must still show a missing id, or a retry would not check for duplicates.
+        // The key or shard function failed, and the message is also invalid, for example because it has no id. Keep
+        // both errors. A retry of the dead letter checks for duplicates only if the stored error mentions the missing
+        // id.
         (Some(error), Some(invalid)) => Some(Error::new(error.kind(), error.details()).with_source(invalid)),
         (error, invalid) => error.cloned().or(invalid),
     };

@@ -1,5 +1,7 @@
-//! [`Gate`]: the engine's interface to checkpoints. Every delivery goes through the gate before the scheduler, so that
-//! redeliveries of finished messages can be skipped.
+//! [`Gate`]: filters out deliveries that were already processed, before they reach the scheduler.
+//!
+//! The gate is the engine's interface to checkpoints. A checkpoint is a database row that says which positions of a
+//! broker partition the consumer group has finished.
 
 use std::task::{Context, Poll};
 
@@ -17,21 +19,23 @@ use crate::engine::source::standby::Role;
 pub(crate) type StartGate = fn(&Parts, &watch::Receiver<Result<Role>>, &mut Background) -> Box<dyn Gate>;
 
 pub(crate) trait Gate: Send {
-    /// Returns whether this shard's checkpoints are ready for the consumer to fetch.
+    /// Returns whether the gate is ready to check deliveries for this shard. We fetch nothing until the gate is ready
+    /// for every available shard.
     fn is_ready(&self, shard: usize) -> bool;
 
     /// Returns whether the gate needs to know if each delivery was acked or nacked.
     fn tracks_outcomes(&self) -> bool;
 
-    /// Returns the load of the deliveries that the gate is holding back. It counts toward the prefetch limit.
+    /// Returns how many messages and bytes to count toward the prefetch limit for the deliveries that the gate holds
+    /// back.
     fn load(&self) -> Load;
 
-    /// Returns how many messages the next fetch may request regardless of the prefetch limit, because they are replays
-    /// that will be skipped.
+    /// Returns how many messages the next fetch may request regardless of the prefetch limit. This is nonzero while the
+    /// broker resends messages that we have already processed, which we expect to ack without running them.
     fn replay_capacity(&self) -> usize;
 
-    /// Accepts the deliveries of a fetch and returns those that can be scheduled now. The gate holds the rest until
-    /// [`GateEvent::Released`].
+    /// Takes the deliveries of a fetch, and returns those that can run now. The gate keeps the others, for example to
+    /// check whether they were already processed, and returns them later in [`GateEvent::Released`].
     fn admit(&mut self, deliveries: Vec<(Option<LogPosition>, Job)>) -> Vec<Job>;
 
     /// Returns `None` if there will be no more events. An error stops the consumer.
@@ -41,10 +45,12 @@ pub(crate) trait Gate: Send {
 pub(crate) enum GateEvent {
     /// A shard has become [ready](Gate::is_ready).
     Ready,
-    /// The gate has released deliveries that it held. Those in `passed` must run, and those in `skipped` are already
-    /// finished.
+    /// The gate has finished checking deliveries that it held back. The jobs in `passed` go to the scheduler. The jobs
+    /// in `skipped` were already processed, and only need an ack.
     Released { passed: Vec<Job>, skipped: Vec<Job> },
-    /// Messages that were reread from the broker because the database lost their commits. Each sender is signaled when
-    /// its message is acked, and dropped otherwise.
+    /// Acked messages that must run again because the database lost their commits, for example in a restore. We have
+    /// reread them from the broker.
+    ///
+    /// Each message comes with a channel. Signal it when the message is acked again, and otherwise drop it.
     Lost(Vec<(Fetched<u64>, oneshot::Sender<()>)>),
 }

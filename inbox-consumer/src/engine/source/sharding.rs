@@ -22,7 +22,10 @@ pub(crate) fn shard_of(select: Option<&Selector<usize>>, shard_count: usize, mes
     Ok(shard)
 }
 
-/// Fails if a switch to ordered ids would move a message to another shard, which does not have its record.
+/// Fails if the message's shard depends on which form of its id we use.
+///
+/// While a group migrates to sortable ids, each message has an old and a new id. If the shard function maps them to
+/// different shards, a duplicate could go to the shard that has never seen the message, and run again.
 pub(crate) fn check_switch<R>(
     select: Option<&Selector<usize>>,
     shard_count: usize,

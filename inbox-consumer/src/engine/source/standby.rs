@@ -1,8 +1,10 @@
-//! [`Election`]: uses a lease to elect one active consumer among the ordered consumers that share a subscription. The
-//! others stand by.
+//! [`Election`]: elects the one consumer that fetches from a subscription. The others stand by.
 //!
-//! Ordering does not depend on this lease, so a consumer that loses it can still finish the messages that it holds. The
-//! lease only keeps consumers from waiting for each other's deliveries.
+//! With some brokers, consumers that share a subscription and need messages in order would keep blocking each other.
+//! They therefore compete for a lease in the store, and only the holder fetches.
+//!
+//! The lease is only an optimization, and message order is safe without it. A consumer that loses the lease can still
+//! finish the messages that it has fetched.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! [`Chained`]: holds the transactions that were opened as part of a commit, until workers pick them up.
+//! [`Chained`]: holds empty transactions until workers pick them up. The store began each of them in the same round
+//! trip as the previous commit.
 
 use std::time::Duration;
 
@@ -10,8 +11,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::engine::store::{AnyInbox, AnyTx};
 
-/// An unused transaction is rolled back within twice this time. A worker normally picks it up immediately, unless other
-/// workers got all the ready messages or the worker has to wait for something else.
+/// How long an open transaction may wait for a worker before we roll it back. We check periodically, so the actual wait
+/// can be twice as long.
 const UNUSED_TTL: Duration = Duration::from_millis(10);
 
 #[derive(Default)]
@@ -27,7 +28,8 @@ impl Chained {
         self.added.notify_one();
     }
 
-    /// Removes and returns the newest transaction, so that surplus older ones expire.
+    /// Removes and returns the newest transaction. If we hold more transactions than the workers need, the oldest then
+    /// stay unused and expire.
     pub(super) fn take(&self) -> Option<AnyTx> {
         self.unused.lock().pop().map(|(_, tx)| tx)
     }
@@ -37,6 +39,9 @@ impl Chained {
     }
 
     /// Rolls back transactions that no worker picks up in time. Never returns.
+    ///
+    /// A worker normally picks a transaction up at once. A transaction is left over if other workers got all the ready
+    /// messages, or if its worker has to wait for something else.
     pub(super) async fn expire_loop(&self, inbox: &AnyInbox) {
         loop {
             self.added.notified().await;

@@ -1,4 +1,4 @@
-//! [`EarlyBegin`]: opens one transaction on another connection, while a commit waits for the disk.
+//! [`EarlyBegin`]: begins a worker's next transaction on a second connection, while the current one is committing.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
-//! [`Commits`]: overlaps other work with the time that a commit spends waiting for the disk.
+//! [`Commits`]: does useful work while a commit waits for the disk.
 //!
-//! That is the cheapest time to fetch from the broker, because a later fetch would compete with the next batch's
-//! statements. We also open the [next] transaction then.
+//! During a commit, we fetch more messages from the broker and open the [next] transaction. Fetching after the commit
+//! would be slower, because the fetch would compete with the next batch's database statements.
 
 mod chained;
 mod early_begin;
@@ -30,8 +30,10 @@ impl Commits {
         }
     }
 
-    /// Awaits `commit`, and meanwhile counts its `messages` broker deliveries as committing so that their replacements
-    /// can be fetched. Not cancel safe, but only cancelled when the consumer exits.
+    /// Awaits `commit`, the commit of a transaction with `messages` broker deliveries. These deliveries are almost
+    /// done, so we let the fetch loop know that it can already fetch more.
+    ///
+    /// Not cancel safe, but only cancelled when the consumer exits.
     pub(crate) async fn run<T>(&self, messages: usize, commit: impl Future<Output = T>) -> T {
         if messages > 0 {
             self.messages.fetch_add(messages, Ordering::Relaxed);

@@ -1,8 +1,12 @@
 //! [`NextTransactions`]: opens the next transaction of a busy consumer while the previous one commits.
 //!
-//! Acquiring a connection and beginning a transaction account for two of a message's five round trips. A store that can
-//! chain a new transaction to the commit avoids both. Otherwise, we hide their latency by beginning early on another
-//! connection. Nothing is claimed early, so handlers still see all earlier commits.
+//! A message takes five database round trips. Two of them only acquire a connection and begin the transaction. We save
+//! that time in one of two ways:
+//!
+//! - If the store supports it, we *chain*: one request commits and begins the next transaction.
+//! - Otherwise, we begin the next transaction on a second connection during the commit.
+//!
+//! The new transaction stays empty until a worker uses it, so its handler still sees all earlier commits.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,11 +22,12 @@ use crate::engine::options::{Options, StepMode};
 use crate::engine::store::{AnyInbox, AnyTx};
 
 pub(crate) struct NextTransactions {
-    /// The idle timeout for transactions that are opened ahead, long enough for any route. `None` if each worker must
-    /// begin its own transaction.
+    /// The server-side idle timeout for transactions that we begin before a worker needs them. We do not know yet which
+    /// handler will run, so it is long enough for any. `None` if we never begin transactions in advance.
     idle_limit: Option<Duration>,
     is_wanted: AtomicBool,
-    /// Whether the store has ever chained a transaction.
+    /// Whether the store has ever begun the next transaction as part of a commit. If so, commits no longer need to
+    /// begin one on a second connection.
     store_chains: AtomicBool,
     chained: Chained,
     early_begin: EarlyBegin,
@@ -30,9 +35,11 @@ pub(crate) struct NextTransactions {
 
 impl NextTransactions {
     pub(super) fn new(shards: &[&AnyInbox], options: &Options) -> Self {
-        // Do not open transactions ahead with several shards (we cannot know which is next), with a step (the
-        // transaction would sit idle during it), or with a lookup before the claim (it needs a second connection, and a
-        // pooler may have none left).
+        // Do not begin a transaction in advance if:
+        // - There are several shards. We cannot know which shard the next batch needs.
+        // - The application has a hook that runs before the transaction (a step). The transaction would sit idle.
+        // - Each batch starts with a lookup outside the transaction. That lookup needs a second connection, and a
+        //   connection pooler may have none left.
         let is_used_at_once = options.step == StepMode::None && !options.looks_up_before_claim();
         let idle_limit = match shards {
             [only] if is_used_at_once && only.store().can_begin_early() => {
@@ -54,12 +61,12 @@ impl NextTransactions {
         self.is_wanted.store(is_wanted, Ordering::Relaxed);
     }
 
-    /// Returns the idle timeout for the next transaction, or `None` if none should be opened ahead.
+    /// Returns the idle timeout for the next transaction, or `None` if we should not begin that transaction in advance.
     fn wanted(&self) -> Option<Duration> {
         self.idle_limit.filter(|_| self.is_wanted.load(Ordering::Relaxed))
     }
 
-    /// Commits, and prepares the next transaction if one is wanted.
+    /// Commits `tx`. If another batch is ready to run, also tries to begin that batch's transaction.
     pub(crate) async fn commit(&self, inbox: &AnyInbox, tx: AnyTx) -> Result<()> {
         let Some(idle_limit) = self.wanted() else {
             return for_consumers::commit(inbox, tx).await;
@@ -74,7 +81,8 @@ impl NextTransactions {
         Ok(())
     }
 
-    /// Rolls back a transaction that has found only duplicates, and prepares the next one if one is wanted.
+    /// Rolls back `tx`, whose messages all turned out to be duplicates. If another batch is ready to run, tries to
+    /// begin that batch's transaction meanwhile.
     pub(crate) async fn roll_back(&self, inbox: &AnyInbox, tx: AnyTx) -> Result<()> {
         if self.wanted().is_some() {
             self.early_begin.start();

@@ -1,5 +1,7 @@
-//! Warns if a deployment has changed the ordering key of a pending message. Later messages use the new key, so they do
-//! not wait for the pending message.
+//! Warns if a stored message would get a different ordering key today, because a deployment changed the key function.
+//!
+//! The stored message keeps its old key, while related messages that arrive later get the new key. They do not wait for
+//! the stored message, and can overtake it.
 
 use inbox_core::store::internal::cut_text;
 use inbox_core::stored_ordering_key;

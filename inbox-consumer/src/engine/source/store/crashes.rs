@@ -1,14 +1,15 @@
 //! [`crash_verdict`]: a pure function that decides how to run a dequeued message, given the crashes it was involved in.
 //!
-//! An attempt is *interrupted* if its lease expires. It still counts, because we cannot know whether it had started.
-//! One interruption is an ordinary crash or deployment. After a second, the message may be the cause, so it runs alone.
-//! It can become a dead letter only if that isolated run is interrupted too, which protects the messages that merely
-//! ran alongside it.
+//! If a message's lease expires, its process has probably crashed, and we call the attempt *interrupted*. The attempt
+//! still counts, because we cannot know whether it had started. We escalate as follows:
 //!
-//! A leased step (a pre-transaction hook that runs under a lease) never starts more often than the attempt limit
-//! allows, so one crash can leave a message with only its last attempt. That message waits to run alone, and a second
-//! crash during the wait would use up the attempt. The other leased messages from the same crash are therefore delayed
-//! so that it runs first.
+//! 1. One interruption is an ordinary crash or deployment. The message runs again as usual.
+//! 2. After a second interruption, the message may be the cause. It runs alone, with no other message in progress.
+//! 3. The message can become a dead letter only if it is also interrupted while running alone. This protects messages
+//!    that merely ran alongside the real cause.
+//!
+//! We grant extra attempts if these stages need them. The exception is a consumer whose pre-transaction hook runs under
+//! a lease (`is_leased`), because that hook must never start more often than the attempt limit allows.
 
 use inbox_core::{PendingMessage, PendingState};
 
@@ -23,8 +24,8 @@ pub(super) enum Verdict {
     Run,
     /// The message was interrupted once. Run it alongside other messages.
     RunAgain,
-    /// The message was interrupted once. Before running it again, return it to the store with an interruption marker in
-    /// its error, to distinguish this interruption from earlier failures.
+    /// The message was interrupted once. Write that into its stored error before running it again. The attempt count
+    /// includes ordinary failures, so without this note we could not recognize a second interruption.
     MarkInterrupted,
     RunAlone,
     Dead,
@@ -46,14 +47,16 @@ pub(super) fn crash_verdict(pending: &PendingMessage, attempts: u32, is_leased: 
         };
     }
 
-    // Older versions stored suspected crash causes without an error text. They are `Running` on their first attempt.
+    // A *suspect* is a message that we moved to the store because the broker kept redelivering it, so it may cause
+    // crashes. Its error text says so. Older versions stored no such text, but only a suspect can be `Running` before
+    // its first attempt.
     let is_suspect = error.is_suspect() || attempt == 1;
     let has_only_crashed = pending.error.is_empty();
     let last_attempt = if is_leased {
         attempts
     } else if is_suspect {
-        // Allow at least two attempts. The message may have been merely waiting to run when another suspect crashed the
-        // process.
+        // This message may cause crashes, but give it at least two attempts. During the first, it may have been merely
+        // waiting for its turn when another message crashed the process.
         attempts.max(2)
     } else if has_only_crashed {
         attempts.max(THIRD_ATTEMPT)

@@ -22,8 +22,10 @@ pub(super) struct Intake<'p> {
 
 pub(super) enum IntakeResult {
     Job(Job),
-    /// The message goes straight back to the store with an interruption marker. Interrupted messages are dequeued
-    /// alone, so no later message with its ordering key has to be released.
+    /// The message's last attempt was interrupted, probably by a crash. It goes straight back to the store, with a note
+    /// about the interruption in its error.
+    ///
+    /// A dequeue returns such a message by itself, so we hold no later message with its key that could overtake it.
     Interrupted(Postponed),
 }
 
@@ -66,7 +68,10 @@ impl<'p> Intake<'p> {
                 job.isolate();
             }
             Verdict::MarkInterrupted => {
-                // After this time, all leases of the crashed process have expired.
+                // With leased steps (pre-transaction hooks), the attempt limit is strict. The same crash may have left
+                // another message with only its last attempt. That message must run alone, and a second crash while it
+                // waits would use up the attempt. Delay this message so that the other runs first. After one renewal
+                // interval, all leases of the crashed process have expired.
                 let delay = if options.is_leased() {
                     self.parts.shards[job.shard].leases.renewal_interval()
                 } else {
@@ -88,11 +93,14 @@ impl<'p> Intake<'p> {
         IntakeResult::Job(job)
     }
 
-    /// Fails if the message is stored in the wrong shard. A redelivery would go to the right shard, find no record
-    /// there and be processed again.
+    /// Fails if the message is stored in a different shard than the shard function now selects.
+    ///
+    /// If we processed it here, only this shard would record its id. A redelivery would go to the other shard, look new
+    /// there, and be processed again.
     fn check_shard(&self, job: &Job) -> Result<(), Error> {
         let Parts { options, shards, .. } = self.parts;
-        // Enqueued messages and timers belong to the shard whose transaction created them, whatever the selector says.
+        // The shard function applies only to broker messages. A message that the application enqueued, or that a timer
+        // created, belongs to the shard whose transaction created it.
         let is_from_timer = || job.message().origin.is_empty() && job.message().due_at().is_some();
         if options.sources == Sources::Store || is_from_timer() {
             return Ok(());
