@@ -18,8 +18,10 @@ use crate::engine::source::store::listen_loop;
 use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
 use crate::engine::waits::{clock_steps, expired_leases};
 
-/// Rejects invalid settings and warns about questionable ones. The returned guard registers which source this consumer
-/// reads, so keep it while the consumer runs.
+/// Rejects invalid settings and warns about questionable ones.
+///
+/// Keep the returned guard while the consumer runs. It records which broker source the consumer reads, so that we can
+/// warn if another consumer of the same group in this process reads a different one.
 pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<Option<Reading>> {
     let options = &parts.options;
     let needs_pending = options.ordering_key.is_some()
@@ -97,25 +99,27 @@ pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], shar
     Ok(())
 }
 
-/// Probes the store, but tolerates an out-of-space error, because processing the pending messages may be what frees up
-/// space.
+/// Checks that the store works. A store that rejects all writes for lack of space still passes, because processing its
+/// pending messages may be what frees up space.
 async fn startup_probe(inbox: &AnyInbox) -> Result<()> {
     let rejection = match with_store_timeout(inbox, inbox.probe()).await {
         Err(error) if is_out_of_space(inbox, &error) => error,
         probed => return probed,
     };
-    // The probe may have run out of space before checking the schema version, so check that separately.
+    // The probe may have failed before it got to the schema version, so run `ready`, which checks that. We start only
+    // if `ready` also fails for lack of space. Any other result fails the probe.
     match with_store_timeout(inbox, inbox.store().ready()).await {
         Err(error) if is_out_of_space(inbox, &error) => Ok(()),
         ready => ready.and(Err(rejection)),
     }
 }
 
-/// Verifies that a rollback undoes a claim.
+/// Verifies that the store's transactions work: claims a test message id, rolls back, and checks that the claim is
+/// gone.
 ///
-/// With the default payload comparison (`Comparison::Warn`) and a broker, the test claim includes a fingerprint. The
-/// application did not ask for fingerprints in that case, so if the store accepts the claim only without one, we
-/// disable them instead of failing to start.
+/// By default (`Comparison::Warn`), a consumer with a broker stores a *fingerprint*, a hash of the payload, with each
+/// claim. The test claim then includes one too. If the store accepts the claim only without a fingerprint, we turn
+/// fingerprints off instead of failing to start, because the application never asked for them.
 async fn verify_rollback(shard: &Shard, options: &Options) -> Result<()> {
     let Shard { inbox, health, .. } = shard;
     let plain = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));
@@ -133,8 +137,10 @@ async fn verify_rollback(shard: &Shard, options: &Options) -> Result<()> {
     }
 }
 
-/// Returns a channel with the consumer's role. Starts a leader election if the broker keeps order for only one client
-/// at a time. Otherwise, the role is always active.
+/// Returns a channel that tells whether this consumer is active or standing by.
+///
+/// Some brokers keep messages in order only if a single client reads them. For those, this starts a leader election
+/// among the consumers. With any other broker, the consumer is always active.
 pub(crate) fn election(
     parts: &Parts,
     order: &DeliveryOrder,

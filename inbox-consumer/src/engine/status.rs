@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use crate::engine::options::{Options, YEAR};
 
-/// A consumer counts as stuck once a handler call, or the gap between two reports from the main loop, exceeds the
-/// handler timeout by this much.
+/// A consumer counts as stuck if a call into application code outlasts the longest handler timeout by this much. It
+/// also counts as stuck if its main loop is silent for that long.
 const GRACE_PERIOD: Duration = Duration::from_secs(10);
 
 /// What a [`Consumer`](crate::Consumer) or a [`Relay`](crate::Relay) is doing.
@@ -36,7 +36,8 @@ pub enum Status {
     StoreUnavailable,
     /// The consumer is waiting for its broker. A relay detects this only when it has something to publish.
     BrokerUnavailable,
-    /// A handler is still blocking its thread ten seconds after its [timeout](crate::Consumer::handler_timeout).
+    /// A handler is still blocking its thread ten seconds after the longest [timeout](crate::Consumer::handler_timeout)
+    /// of any route, or the consumer has been unresponsive for that long.
     Stuck,
     /// The consumer is shutting down.
     Stopping,
@@ -121,7 +122,7 @@ impl LiveStatus {
         self.0.lock().shutdown_timeout = timeout;
     }
 
-    /// Starts tracking a run. Dropping the returned guard sets the status to [`Status::Stopped`].
+    /// Called when the consumer starts running. Dropping the returned guard sets the status to [`Status::Stopped`].
     pub(crate) fn run(&self, options: &Options) -> RunningGuard {
         self.0.lock().stuck_after = options.max_timeout().min(YEAR) + GRACE_PERIOD;
         self.set_shutdown_timeout(options.shutdown_timeout);

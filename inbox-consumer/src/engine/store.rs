@@ -19,8 +19,8 @@ pub(crate) async fn begin_own(inbox: &AnyInbox) -> Result<AnyTx> {
     with_store_timeout(inbox, internal::begin_own(inbox.store())).await
 }
 
-/// Returns the subset of `ids` that may have a record, querying in chunks. If the store does not support this lookup,
-/// returns all of them.
+/// Returns those of `ids` that the store may have recorded as already seen, querying in chunks. If the store does not
+/// support this lookup, returns all of `ids`.
 pub(crate) async fn may_have_records(
     inbox: &AnyInbox,
     group: &ConsumerGroup,

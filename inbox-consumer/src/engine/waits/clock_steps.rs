@@ -1,9 +1,11 @@
-//! Warns when the store's clock jumps backward (a *step*), which delays every message stored before the jump by that
-//! much.
+//! Warns when the store's clock jumps backward (a clock *step*). Due times are absolute, so after a jump of one hour,
+//! every message that was already waiting runs an hour late.
 //!
-//! We only warn and never correct anything. A future timestamp may be a single bad row, and other processes may use
-//! longer leases. Stores also keep only a message's due time, not its original delay. An operator therefore has to
-//! decide which messages run now.
+//! We only warn, and leave it to an operator to decide which messages run now. We could not correct the times safely:
+//!
+//! - A timestamp in the future may be a single bad row rather than a clock jump.
+//! - A lease that expires far in the future may belong to a process that uses longer leases.
+//! - Stores keep only a message's due time, not its original delay, so we cannot tell which delays are intended.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -21,12 +23,12 @@ use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 /// Smaller clock jumps are not reported, because the delay would be over before an operator could act.
 const MIN_REPORTED_STEP: Duration = Duration::from_secs(90);
 
-/// The warning also covers messages that would have been due within this time after the clock jump, which includes most
-/// retries.
+/// The warning about a clock jump covers the messages that were already due when the clock jumped, or due within this
+/// margin. The margin includes most messages that were waiting for a retry.
 const DUE_MARGIN: Duration = Duration::from_secs(60);
 
-/// A check may scan all pending messages, so the interval until the next is this multiple of its duration, within the
-/// bounds below.
+/// After a check, we wait this many times as long as the check took, within the bounds below. That limits the load on
+/// the store, because a check may scan all pending messages.
 const CHECK_INTERVAL_FACTOR: u32 = 50;
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 const MAX_CHECK_INTERVAL: Duration = Duration::from_secs(90);
@@ -76,15 +78,16 @@ struct ClockMonitor<'p> {
     store: &'p dyn Pending<Tx = AnyTx>,
     /// The last reading of the store's clock, and our own time at that reading.
     last_reading: Option<(SystemTime, Instant)>,
-    /// The last warning covered the messages that are due before this time.
+    /// The time that the store's clock had reached before the last reported jump, plus [`DUE_MARGIN`]. We remember it
+    /// so that we do not detect the same jump again.
     reported_until: SystemTime,
     delayed: Option<DelayedMessages>,
 }
 
 /// The messages that are delayed by a backward clock jump.
 struct DelayedMessages {
-    /// The most recently created delayed message. Each check rereads only this message, and rescans the others once it
-    /// changes or becomes due.
+    /// The most recently created of the delayed messages. To avoid a full scan on every check, we watch only this
+    /// message. We scan again when it is gone, is due, or has a new due time.
     newest: PendingMessage,
     counts: Counts,
     warned_at: Instant,
@@ -95,7 +98,8 @@ struct DelayedMessages {
 struct Counts {
     /// The number of messages [delayed by the clock jump](is_late).
     late: u64,
-    /// The number of other messages that the CLI command suggested in the warning would run early.
+    /// The number of messages that the jump did not delay, but that `inbox pending retry --due-before` would also run
+    /// now. The warning suggests that command, so it mentions this side effect.
     others: u64,
 }
 
@@ -120,14 +124,16 @@ impl ClockMonitor<'_> {
         if let Some((time, read_at)) = self.last_reading.filter(|(time, _)| future < *time) {
             return Ok(Some(time + read_at.elapsed()));
         }
-        // A jump from before this process started shows up only as messages created in the future.
+        // Our own readings show no jump, but the clock may have jumped before this process started. Messages stored
+        // before such a jump have creation times that now lie in the future, so look for those.
         if !self.has_active_message_from(future.max(self.reported_until)).await? {
             return Ok(None);
         }
         let mut newest = now;
         self.for_each_active(|pending| newest = newest.max(pending.created_at))
             .await?;
-        // Read the clock again, because it may have jumped forward since the first reading.
+        // Read the clock again. If it jumped forward during the scan, new messages would seem to be from the future
+        // when compared with the old reading.
         let now = GroupState::of(self.inbox).now().await?;
         Ok((now + MIN_REPORTED_STEP < newest).then_some(newest))
     }
@@ -185,8 +191,8 @@ impl ClockMonitor<'_> {
         let found = with_store_timeout(self.inbox, self.store.find_pending(&delayed.newest.key())).await?;
         let due = found.and_then(|pending| pending.available_at);
         if due != delayed.newest.available_at || due <= Some(now) {
-            // Rescan instead of assuming that the delay is over. The suggested CLI command does not free messages
-            // leased by a crashed process.
+            // The one message that we watch is no longer delayed, but others may be, so scan again. For example, an
+            // operator's `inbox pending retry` frees waiting messages, but not those leased by a crashed process.
             self.find_delayed(now, self.reported_until).await?;
         } else if delayed.warned_at.elapsed() >= WARNING_INTERVAL {
             delayed.warned_at = Instant::now();
@@ -218,11 +224,12 @@ impl ClockMonitor<'_> {
     }
 }
 
-/// Returns whether a message was created before the clock jumped back (its creation time is in the future), and still
-/// has a due time or lease based on the old clock.
+/// Returns whether a backward clock jump is delaying this message. That requires two things: its creation time is in
+/// the future, so it was stored before the jump, and its due time or lease expiry still follows the old clock.
 fn is_late(pending: &PendingMessage, now: SystemTime, until: SystemTime) -> bool {
     let is_delayed = match pending.state {
-        // A live process renews its lease by the current clock, which moves the expiry before the creation time.
+        // A lease that is renewed after the jump follows the new clock, so it expires before the message's (future)
+        // creation time. A later expiry means that the lease still follows the old clock.
         PendingState::Running => pending.available_at > Some(pending.created_at),
         _ => is_due_between(pending, now + DUE_MARGIN, until),
     };

@@ -1,9 +1,12 @@
 //! Warns about a message whose lease expired long ago, but which dequeues keep skipping because its row is locked.
 //!
-//! An expired lease alone is normal. It cannot be renewed while a handler's transaction locks the row, and after a
-//! crash the message may be waiting for a worker, for a pause to end, or for an earlier message with its ordering key.
-//! A message therefore counts as *stuck* only if it is first in its key, its lease has been unchanged for longer than
-//! handlers may run, and a dequeue has just skipped it.
+//! An expired lease alone is normal. A lease cannot be renewed while a handler's transaction locks the row. After a
+//! crash, the message may also be waiting for a free worker, for an operator to resume the group, or for an earlier
+//! message with the same ordering key. A message therefore counts as *stuck* only if all of these hold:
+//!
+//! - No earlier message has the same ordering key.
+//! - Its lease has not been renewed for longer than handlers may run.
+//! - A dequeue has just skipped it.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -119,8 +122,11 @@ impl StuckLeaseMonitor<'_> {
         Ok(running)
     }
 
-    /// Returns how long `leases` leases can legitimately go unrenewed. In the worst case they all belong to one batch,
-    /// whose transaction locks the rows until every handler has run.
+    /// Returns how long a healthy consumer may go without renewing a lease. `leases` is the number of unrenewed leases
+    /// that we have found.
+    ///
+    /// A lease cannot be renewed while a transaction locks its row. In the worst case, all these messages are in one
+    /// transaction, which keeps the locks until it has run the handler for each of them.
     fn max_unchanged_time(&self, leases: usize) -> Duration {
         let calls = match self.options.group {
             GroupKind::Handlers => leases.min(self.options.store_batch()),

@@ -9,8 +9,8 @@ use crate::engine::job::log::{self, WARN_THRESHOLD, warning_count};
 use crate::engine::job::{Job, Progress};
 use crate::engine::options::Options;
 
-/// Warns if a job that is backing off from conflicts has crossed another warning threshold. `before` is its total
-/// backoff before the latest conflict.
+/// Logs a warning now and then while a job keeps conflicting with other transactions. `before` is the job's total
+/// backoff time before the latest conflict. Comparing it with the new total shows whether a warning is due.
 pub(crate) fn record_conflict(job: &Job, before: Duration) {
     let waited = job.conflicts.backoff_duration();
     if warning_count(waited) > warning_count(before) {
@@ -22,8 +22,11 @@ pub(crate) fn record_conflict(job: &Job, before: Duration) {
     }
 }
 
-/// Tracks a job that reruns after `delay` because another transaction has claimed its message, and warns if that
-/// persists. Some stores report the message as in flight instead of waiting for the lock.
+/// Adds `delay` to the time that a job has waited for another transaction that is processing the same message. Warns if
+/// the wait gets too long.
+///
+/// This applies to stores that report such a message as *in flight* instead of blocking on the lock. The job then tries
+/// again after `delay`.
 pub(crate) fn record_delay(job: &mut Job, delay: Duration, options: &Options) {
     if !matches!(job.progress, Progress::InFlight(_)) {
         return;
@@ -32,7 +35,8 @@ pub(crate) fn record_delay(job: &mut Job, delay: Duration, options: &Options) {
     // The other consumer's handler may legitimately run for this long.
     let permitted = job.timeout(options.handler_timeout);
     let before = job.in_flight_for.saturating_sub(permitted);
-    // A long delay is only the store's estimate, and must not cause a warning by itself.
+    // `delay` is only the store's estimate of how long the other transaction will take. Cap it, so that one high
+    // estimate does not trigger a warning before we have waited at all.
     job.in_flight_for += delay.min(WARN_THRESHOLD);
     if warning_count(job.in_flight_for.saturating_sub(permitted)) > warning_count(before) {
         log::warn!(job, "the message stays in flight in another transaction; trying again");

@@ -14,13 +14,16 @@ use crate::engine::parts::Shard;
 use crate::engine::parts::rate_limiter::RateLimiter;
 use crate::engine::store::{AnyInbox, begin_own, with_store_timeout};
 
-/// A message in a concurrency limit's backlog becomes due after this delay if no consumer promotes it sooner, for
-/// example because a deployment removed the limit.
+/// How long we postpone a message whose route is at its concurrency limit. Normally, a consumer makes the message due
+/// much sooner, once the route has capacity. This delay matters only if no consumer does, for example because a
+/// deployment removed the limit.
 const FALLBACK_DELAY: Duration = Duration::from_secs(10 * 60);
 
-/// Shorter fallback delays for backlog messages that the default `Pending::bring_forward` does not find: retries, and
-/// any message in a store without checkpoints.
+/// Replaces [`FALLBACK_DELAY`] for a message that is past its first attempt. Some stores cannot make such a message due
+/// early (the default `Pending::bring_forward` skips it), so it may have to wait out the whole delay.
 const RETRY_FALLBACK_DELAY: Duration = Duration::from_secs(60);
+/// Replaces [`FALLBACK_DELAY`] if the store does not implement `Checkpoints`. The default `Pending::bring_forward`
+/// needs that trait to make a message due early, so every message may have to wait out the whole delay.
 const NO_CHECKPOINTS_FALLBACK_DELAY: Duration = Duration::from_secs(5);
 
 /// Removes the jobs that must wait from `jobs`, and returns each with the decision on how it waits.
@@ -54,8 +57,11 @@ pub(super) async fn admit(
     waiting
 }
 
-/// Returns whether the job lost its lease before its step ran, as can happen while it waits for a rate limit. Such a
-/// job must not consume a rate limit permit, because permits for steps are never refunded.
+/// Returns whether the job lost its lease before its step (the route's hook that runs before the transaction) started.
+/// That can happen during a wait for a rate limit.
+///
+/// Such a job will not run, so it must not count against the rate limit. For a route with a step, we never give that
+/// capacity back.
 fn lost_lease_before_step(shard: &Shard, job: &Job) -> bool {
     let needs_step = job.prepared.is_none() && job.policy.as_ref().is_some_and(|policy| policy.has_step);
     needs_step
@@ -73,8 +79,12 @@ fn fallback_delay(shard: &AnyInbox, job: &Job) -> Duration {
     }
 }
 
-/// Returns the ordering keys of new deliveries on limited routes, whose earlier messages may be waiting in the store.
-/// We check these keys up front so that a blocked message neither consumes a rate limit permit nor runs its step.
+/// Returns the ordering keys to look up in the store before the batch runs, to see whether an earlier message blocks
+/// them.
+///
+/// The transaction makes the same check, but by then a blocked message would already have counted against its rate
+/// limit, or run its route's pre-transaction step. We check early only for new broker deliveries on routes with a rate
+/// or concurrency limit, because those limits leave earlier messages waiting in the store.
 fn keys_to_check(jobs: &[Job]) -> Vec<String> {
     let is_new = |job: &&Job| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
     let has_backlog = |job: &&Job| {

@@ -27,7 +27,8 @@ pub(crate) struct WorkerOutput {
     pub(crate) finished: FinishedBatch,
     pub(crate) due_times: DueTimes,
     pub(crate) postponed: Vec<Postponed>,
-    /// Remaining work on the batch's unsettled messages, which the main loop drives without occupying a worker.
+    /// Finishes the messages of the batch that are still in progress, such as a relay's slow publishes. The main loop
+    /// polls this future, so that the worker is free for the next batch.
     pub(crate) follow_up: Option<BoxFuture<'static, Result<DueTimes>>>,
 }
 
@@ -47,7 +48,7 @@ pub(crate) enum NextConsumer {
     Another,
 }
 
-/// Polling hints about the messages that a worker has left in the store.
+/// Tells the main loop when to poll the store next, based on the messages that a worker has just stored or postponed.
 #[derive(Debug, Default)]
 pub(crate) struct DueTimes {
     /// The delays after which messages become due.
@@ -209,8 +210,8 @@ impl<'p> ResultCollector<'p> {
             Requeue::ConflictBackoff(elapsed) => self.back_off(&mut job, elapsed),
             Requeue::AfterInterruption => {
                 job.interruptions += 1;
-                // One interruption is an ordinary outage. After a second, the message may be the cause, so run it
-                // alone.
+                // The store became unavailable during this message's transaction. Once is an ordinary outage. If it
+                // happens again, the message itself may be bringing the store down, so run it alone.
                 if job.interruptions > 1 {
                     job.isolate();
                 }
@@ -220,8 +221,8 @@ impl<'p> ResultCollector<'p> {
         self.requeued.push(job);
     }
 
-    /// Delays a conflicting job so that other messages run first. Also limits its batch size to one, so that another
-    /// conflict cannot roll back their work.
+    /// Delays a job whose transaction conflicted, so that other messages run first. The job then gets a transaction of
+    /// its own, so that its next conflict does not roll back the work of other messages.
     fn back_off(&mut self, job: &mut Job, elapsed: Duration) {
         let (now, waited_before) = (Instant::now(), job.conflicts.backoff_duration());
         job.not_before = Some(now + job.conflicts.back_off(elapsed));
@@ -273,8 +274,9 @@ impl<'p> ResultCollector<'p> {
         }
         if let Some(Delay::HoldBack(_)) = reason.delay() {
             if let Some(limiter) = &self.parts.rate_limiter {
-                // Put the message in the rate limit's backlog with the others that are held back, so that all of them
-                // resume together if an operator ends the hold.
+                // The handler asked to suspend its whole rate limit, for example after an HTTP 429. Store this message
+                // in the same way as the others that wait for that limit. If an operator lifts the suspension early,
+                // they then all resume together.
                 if let Some((reason, fallback_delay)) =
                     limiter.hold(job.policy.as_deref(), delay, &job.pending.error).await
                 {
@@ -293,13 +295,16 @@ impl<'p> ResultCollector<'p> {
         self.defer(job, reason, delay).await
     }
 
-    /// Returns the error text to store for a message that waits for a limit. The text replaces the message's error, so
-    /// it must keep any missing-id or likely-duplicate marker. If there is a marker, this also resets the backoff of
-    /// the backlog searches for marked messages.
+    /// Returns the text to store in the error field of a message that waits for a rate or concurrency limit.
+    ///
+    /// The text overwrites the previous error. That error may start with a marker, which records that the message
+    /// arrived without an id or is a likely duplicate. We still need the marker, so we put it in front of `reason`.
     fn wait_reason(&self, job: &Job, reason: String) -> String {
         let Some(marker) = id_marker_to_keep(&job.pending) else {
             return reason;
         };
+        // Waiting messages with a marker are rare, so we seldom search the store for them. Signal that there is one
+        // now.
         self.shard.marked_backlog_changed.send_replace(());
         StoredError::marked(marker, &reason)
     }
@@ -317,8 +322,9 @@ impl<'p> ResultCollector<'p> {
 
     /// Delays a message until the store may have free space.
     ///
-    /// We prefer to store the message, so that operators can discard it if it fills the disk by itself. It stays in
-    /// memory if it cannot be stored, or if storing it would lose its step's result and make the step run again.
+    /// The message preferably waits in the store, where an operator can discard it if it is what fills the disk. It
+    /// waits in memory if it cannot be stored. It also stays in memory if its route's pre-transaction step has produced
+    /// a result, because that result is not stored and the step would have to run again.
     async fn await_space(&mut self, mut job: Job, error: &Error, delay: Duration, elapsed: Duration) -> Result<()> {
         self.shard.health.space.warn(&job.pending, &job.span, error);
         let can_be_stored = self.parts.supports_pending() && !matches!(job.progress, Progress::Parked(_));
@@ -336,8 +342,8 @@ impl<'p> ResultCollector<'p> {
         Ok(())
     }
 
-    /// Delays a message in the store without using an attempt. Falls back to a nack if the store does not support
-    /// pending messages.
+    /// Makes a message wait in the store for `delay`, without counting an attempt. If the store cannot keep messages,
+    /// nacks the message instead.
     async fn defer(&mut self, mut job: Job, reason: String, delay: Duration) -> Result<()> {
         let inbox = &self.shard.inbox;
         job.pending.error = reason;
@@ -364,8 +370,10 @@ impl<'p> ResultCollector<'p> {
         self.requeue(job, Requeue::Unchanged);
     }
 
-    /// Retries a message whose pending row the store rejected. A message with an ordering key cannot be nacked, so it
-    /// stays in memory and blocks that key.
+    /// Handles a message that we tried to save in the store for later, but whose row the store rejected.
+    ///
+    /// Usually we nack the message, so that the broker redelivers it. A message with an ordering key stays in memory
+    /// and is retried from there, because after a nack, later messages with that key would overtake it.
     fn not_stored(&mut self, mut job: Job, error: &Error) {
         self.parts.counts.not_stored(&job, error);
         let options = &self.parts.options;
@@ -373,8 +381,9 @@ impl<'p> ResultCollector<'p> {
         (job.interruptions, job.conflicts) = (0, Conflicts::default());
         job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
         let delay = match job.task {
-            // Run the suspected crash cause directly, in isolation. After a nack it would never run, because every
-            // redelivery would be a suspect again and fail to be parked.
+            // This message may have crashed a process, so we wanted to store it before running it, but the store
+            // rejected it. After a nack, every redelivery would take the same path, and the message would never run.
+            // Run it now instead, with nothing else in progress.
             Task::Park(ParkReason::Suspect) if !options.is_leased() => {
                 job.task = Task::Handle;
                 job.isolate();

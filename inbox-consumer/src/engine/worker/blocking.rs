@@ -1,7 +1,7 @@
 //! Detects handlers that block their thread past their timeout. We cannot cancel such a handler, but the database
 //! server eventually aborts its idle transaction.
 //!
-//! If the transaction still commits, no harm was done and the message counts as processed.
+//! If the handler returns before that happens and the transaction commits, the message counts as processed.
 
 use std::future::poll_fn;
 use std::time::Duration;
@@ -31,7 +31,8 @@ pub(super) fn watch<F: Future + Unpin>(
     })
 }
 
-/// Reports a lost transaction as a timeout of the handler that blocked its thread past `timeout`.
+/// Handles a transaction that was lost while a handler blocked its thread past `timeout`. Blames the failure on that
+/// handler instead of on the store.
 pub(super) fn fail_with_timeout(jobs: &mut [Job], timeout: Duration, cause: Error) -> TxOutcome {
     let text = format!(
         "the handler blocked its thread, took longer than {timeout:?}, and lost its transaction; move that work to \

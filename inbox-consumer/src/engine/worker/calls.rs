@@ -1,5 +1,7 @@
-//! Calls the application's steps and handlers with their timeouts. The generic functions here are compiled again for
-//! every handler closure.
+//! Calls the application's handlers and steps (hooks that run before the transaction), and enforces their timeouts.
+//!
+//! The generic functions here are compiled again for every handler closure, so their size affects the application's
+//! build time.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -18,20 +20,24 @@ use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, AnyTx};
 use crate::engine::worker::guard::{TIMEOUT_HINT, classify, guarded};
 
-/// The application's steps and handlers. This is a generic bound because a trait object could not express that the
-/// futures are `Send` only if the application's are.
+/// The application's code: its handlers, and its steps (hooks that run before the transaction).
+///
+/// We use this trait as a generic bound, so that our futures are `Send` exactly when the application's futures are. A
+/// trait object would have to either always or never require `Send`.
 pub(crate) trait Application {
     /// Returns the maximum number of messages in one call of [`handle`](Self::handle).
     fn messages_per_call(&self) -> usize;
 
-    /// Runs the pre-transaction steps. An implementation that has steps passes the calls to [`run_steps`].
+    /// Runs the application's step, a hook that precedes the transaction, for each message. Does nothing by default. An
+    /// application that has a step implements this by calling [`run_steps`].
     async fn prepare(&self, _: Vec<StepCall<'_>>) {}
 
-    /// Runs the handler. `messages` is never empty, and `stepped` is the step result of the first message.
+    /// Runs the handler. `messages` is never empty. `stepped` is what the pre-transaction hook
+    /// ([`prepare`](Self::prepare)) produced for the first message.
     async fn handle(&self, tx: &mut AnyTx, messages: &[&Message], stepped: &Stepped) -> Result<(), BoxError>;
 }
 
-/// The application's step before the transaction.
+/// A hook that the application runs for a message before the transaction begins.
 pub(crate) trait Step {
     async fn run(&self, message: &Message) -> Result<Stepped, BoxError>;
 }
@@ -42,7 +48,7 @@ pub(crate) struct StepCall<'w> {
     pub(super) job: &'w mut Job,
 }
 
-/// Runs the step for all messages at the same time.
+/// Runs `step`, the application's pre-transaction hook, for all messages concurrently.
 pub(crate) async fn run_steps(step: &impl Step, calls: Vec<StepCall<'_>>) {
     let mut running = Vec::with_capacity(calls.len());
     for call in calls {
@@ -51,7 +57,8 @@ pub(crate) async fn run_steps(step: &impl Step, calls: Vec<StepCall<'_>>) {
     join_all(running).await;
 }
 
-/// Runs the step for one message. For a message from the store, the step is cancelled if the lease is lost.
+/// Runs `step`, the application's pre-transaction hook, for one message. If the message was leased from the store and
+/// we lose the lease, the hook is cancelled.
 async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
     let shard = &parts.shards[job.shard];
     let lease = job.message().lease();
@@ -77,8 +84,8 @@ async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
     }
 }
 
-/// Runs the handler for the claimed messages. Stops at the first error, or on reaching a message that an earlier
-/// handler in this transaction cancelled.
+/// Runs the handler for each message that this transaction has claimed, and stops at the first error. A handler can
+/// cancel other messages, such as timers. We also stop on reaching a message that was cancelled in that way.
 pub(super) async fn run_handlers(
     application: &impl Application,
     parts: &Parts,
@@ -126,8 +133,10 @@ impl<'j> HandlerCall<'j> {
         jobs: &'j [&mut Job],
     ) -> Result<Self, Abort> {
         if cancels.any(|key| jobs.iter().any(|job| job.pending.key() == *key)) {
-            // An earlier handler cancelled this message, but a savepoint rollback may have undone that, so skipping
-            // could lose the message. Abort and run them in separate transactions, where the store decides.
+            // An earlier handler in this transaction cancelled this message, so we must not just run it. We cannot just
+            // skip it either: that handler may have undone the cancellation by rolling back to a savepoint, and the
+            // message would be lost. Abort, and rerun the two messages in separate transactions. The store then shows
+            // whether this message still exists.
             return Err(Abort::Messages);
         }
         let span = if let [job] = jobs {
@@ -135,7 +144,8 @@ impl<'j> HandlerCall<'j> {
         } else {
             tracing::info_span!("batch", group = %inbox.group(), messages = jobs.len())
         };
-        // Using the first job is enough, because only single-message calls can have a route or a step.
+        // The first job stands for all. Only a call with a single message can have a route-specific timeout or a result
+        // from a pre-transaction step.
         let timeout = jobs[0].timeout(parts.options.handler_timeout);
         inbox.store().limit_statements(tx, timeout);
         Ok(Self {

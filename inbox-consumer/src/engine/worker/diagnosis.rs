@@ -48,19 +48,20 @@ pub(super) async fn diagnose(
     };
     let outcome = check_blocking_handler(inbox, jobs, outcome).await;
     for job in &mut *jobs {
-        // The store was working moments ago, so a message that ran may have caused the error itself. If the store
-        // really did just fail, a probe or a later transaction will show that.
+        // If another handler committed just before this transaction began, the store was working, so this message's
+        // handler may have caused the error itself. We then do not mark the store as down. If it really is down, a
+        // health check or a later transaction will show that.
         let may_be_cause = job.progress.has_run() && snapshot.has_recent_effect();
         job.outage = match &outcome {
             TxOutcome::Rejected(error) => Some(health.report(error)),
             TxOutcome::Busy(_) if may_be_cause => None,
-            // The claim succeeded, so the lock is not held by another consumer processing the same message. Report the
-            // repeated timeout as a store problem.
+            // This job keeps timing out on a lock or a connection. It had already claimed its message id, so it is not
+            // merely waiting for another consumer that has the same message. Report a store problem.
             TxOutcome::Busy(error) if was_run_or_parked(job) && job.conflicts.is_backing_off() => {
                 Some(health.report(error))
             }
-            // Mark the store as down only after a repeated failure. One lost connection is not an outage, and the probe
-            // detects most real outages.
+            // Mark the store as down only if this job's previous transaction hit a store problem too. One lost
+            // connection is not an outage, and the health check below detects most real outages.
             TxOutcome::Outage(error) if job.outage.is_some() && !may_be_cause => Some(health.report(error)),
             TxOutcome::Outage(_) => Some(Outage::gauge_only(meter::store_outage(inbox.group()))),
             _ => None,
@@ -85,10 +86,11 @@ pub(super) async fn diagnose(
         }
     }
     match (out_of_space_error, outcome) {
-        // The worker has just waited out the outage, so the store may have space again. Rerun first.
+        // The store was unavailable, and we have just waited for it to recover. Even if the cause was a full disk,
+        // there may be space now. The first time that this happens, simply rerun the transaction.
         (_, outcome @ TxOutcome::Outage(_)) if jobs.iter().all(|job| job.interruptions == 0) => Ok(outcome),
-        // A successful probe does not rule out a full disk: the inbox's tables can have free space while the
-        // application's cannot grow.
+        // Trust an out-of-space error even if the store passes its health check. That check writes only to the inbox's
+        // own tables, which can have room while the application's tables cannot grow.
         (Some(error), TxOutcome::AbortedByMessage | TxOutcome::Failed(_) | TxOutcome::Outage(_))
             if jobs.iter().any(has_written) =>
         {
@@ -99,8 +101,9 @@ pub(super) async fn diagnose(
     }
 }
 
-/// Reclassifies an apparent outage as a handler timeout, if a handler blocked its thread past its timeout and the store
-/// responds to a probe.
+/// Checks whether an apparent store outage was really caused by a handler that blocked its thread past its timeout. The
+/// database aborts a transaction that stays idle for too long, which looks like an outage to us. If a handler did block
+/// and the store is healthy, returns a handler timeout instead of `outcome`.
 async fn check_blocking_handler(inbox: &AnyInbox, jobs: &mut [Job], outcome: TxOutcome) -> TxOutcome {
     match (outcome, jobs.iter().find_map(|job| job.exceeded_timeout)) {
         (TxOutcome::Outage(error), Some(timeout)) if !error.may_have_effects() => {
@@ -113,25 +116,31 @@ async fn check_blocking_handler(inbox: &AnyInbox, jobs: &mut [Job], outcome: TxO
     }
 }
 
-/// Records which message ran out of space. Records nothing for a larger batch, which must be split first.
+/// Records that a message's transaction ran out of disk space. If the batch has several messages, records nothing,
+/// because we only learn which one is at fault by rerunning them in smaller batches.
 fn record_out_of_space(shard: &Shard, jobs: &mut [Job], error: Error, snapshot: EffectSnapshot) -> TxOutcome {
     let [job] = jobs else {
         return TxOutcome::OutOfSpace(error);
     };
-    // The space monitor decides whether this is an outage, based on how other messages fare.
+    // Do not report an outage here. Either the store is full or this one message needs too much space, and
+    // `health.space` decides which by watching whether other messages succeed.
     job.outage = None;
     shard.health.space.record_out_of_space(&job.pending, snapshot);
     TxOutcome::OutOfSpace(error)
 }
 
-/// Returns whether the job may have written to the store. A failed step does not count: it runs outside the
-/// transaction, so its errors come from another service.
+/// Returns whether the job may have written to the store, by running its handler or by being saved for later.
+///
+/// Returns `false` if the job failed in its step, the hook that runs before the transaction. An out-of-space error from
+/// a step comes from some other service.
 fn has_written(job: &Job) -> bool {
     was_run_or_parked(job) && (job.prepared.is_some() || matches!(job.progress, Progress::Parked(_)))
 }
 
-/// Returns the abort's error if it means that the store is out of space, unless the error also requests a delay or may
-/// have left effects.
+/// Returns the error that aborted the transaction, if it means that the store is out of space.
+///
+/// Returns `None` if the error needs its own handling: the handler asked for a specific delay, or some of the message's
+/// writes may have been committed.
 fn out_of_space_error<'a>(inbox: &AnyInbox, abort: &'a Abort) -> Option<&'a Error> {
     let error = match abort {
         Abort::Store(error) => error,
@@ -151,12 +160,12 @@ async fn diagnose_store_error(shard: &Shard, jobs: &[Job], error: Error) -> Resu
         kind if kind.is_retryable() => TxOutcome::Outage(error),
         _ if !has_run && shard.health.is_fatal(&error) => return Err(error),
         _ if with_store_timeout(&shard.inbox, shard.inbox.probe()).await.is_err() => TxOutcome::Outage(error),
-        // A message's content cannot cause a privilege error before any handler has run, or a driver error before the
-        // messages are claimed.
+        // These errors cannot be a message's fault. A privilege error could only be if a handler had run, and a driver
+        // error only if the transaction had got as far as claiming a message.
         ErrorKind::Denied if !has_run => TxOutcome::Rejected(error),
         ErrorKind::Store if is_untouched => TxOutcome::Rejected(error),
-        // The probe succeeded, so the privilege may have been restored. If the message itself causes the error, its
-        // repeated interruptions eventually fail the attempt.
+        // We were denied access, but the health check above passed, so the privilege may be back. Treat this as a short
+        // outage and rerun. If the message itself causes the error, its attempt fails after a few such reruns.
         ErrorKind::Denied => TxOutcome::Outage(error),
         _ => TxOutcome::Failed(error),
     })
@@ -171,7 +180,8 @@ async fn diagnose_busy(Shard { inbox, health, .. }: &Shard, error: Error) -> Res
         with_store_timeout(inbox, inbox.probe())
     };
     match health.retry_until_shutdown(probe).await? {
-        // Give up during shutdown, because each rerun could block on the lock again and delay the exit.
+        // The consumer is shutting down. Give up instead of rerunning the transaction, which could block on the same
+        // lock again and delay the exit.
         None => Err(error),
         Some(()) if probes.into_inner() > 1 => Ok(TxOutcome::Locked),
         Some(()) => Ok(TxOutcome::Busy(error)),

@@ -42,15 +42,18 @@ use crate::engine::scheduler::{
 };
 use crate::engine::worker::{DueTimes, NextConsumer, WorkerOutput};
 
-/// One dequeue gets at most the prefetch byte limit divided by this, so that the next dequeue can overlap with
-/// processing.
+/// The prefetch byte limit is split among this many dequeues. If one dequeue could use up the whole limit, the next
+/// could not run while the workers process those messages.
 const TAKES_PER_BYTE_LIMIT: usize = 4;
 
-/// Dequeues grow beyond the workers' capacity while most messages are just being postponed. If such a dequeue returns
-/// slow, runnable messages instead, we release those that have not started after this time.
+/// How long surplus messages may wait for a worker before we return them to the store.
+///
+/// To skip past many throttled messages, we dequeue more than the workers can handle, expecting to postpone most of
+/// them. If the messages turn out to be runnable and slow, they would sit here while other consumers could run them.
 const OVERSIZED_TAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A store may cut a dequeue short after a payload larger than this, even if more messages are due.
+/// A store may end a dequeue early once it has picked a payload larger than this. A short result with such a payload
+/// therefore does not prove that nothing else is due.
 const SMALL_PAYLOAD: usize = 64 << 10;
 
 pub(crate) struct StoreSource<'p> {
@@ -67,11 +70,12 @@ pub(crate) struct StoreSource<'p> {
     /// The shard and lease of the latest message that had to run alone because it may cause crashes.
     suspect: Option<(usize, Lease)>,
     requests: FuturesUnordered<BoxFuture<'p, Result<Event<'p>>>>,
-    /// The backlog refills, one per concurrency limit, that have no request in flight.
+    /// One [`Refill`] per concurrency limit, which wakes the messages that wait in the store for that limit. A `Refill`
+    /// leaves this list while its request is in flight.
     refills: Vec<Refill<'p>>,
     wakeups: SelectAll<BoxStream<'static, Wakeup>>,
-    /// Whether a dequeue is in flight. We send one at a time, because any dequeue can return a message that must run
-    /// alone.
+    /// Whether a dequeue is in flight. We send one at a time, because a dequeue may return a message that is suspected
+    /// of crashing the process. We must then stop dequeuing until that message is done.
     is_taking: bool,
     /// The shard that the next dequeue tries first.
     next_shard: usize,
@@ -85,7 +89,7 @@ pub(crate) enum Event<'p> {
     Recovered(Taken),
     /// Messages are back in the store.
     Returned(DueTimes),
-    /// A batch of postponed messages was returned to the shard with this index.
+    /// A request to postpone messages has finished. Holds the shard's index, and when the messages become due again.
     Postponed(usize, DueTimes),
     Released {
         shard: usize,
@@ -95,7 +99,8 @@ pub(crate) enum Event<'p> {
     LocalWakeup(Wakeup),
     /// The store sent a notification about a new message.
     Notified,
-    /// A backlog refill finished, and found this many fewer messages than it requested.
+    /// A request to wake messages that wait in the store for a concurrency limit has finished. The number is how many
+    /// messages were requested but not found.
     Refilled(Refill<'p>, usize),
 }
 
@@ -159,7 +164,8 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    /// Makes backlog messages due for each route whose concurrency limit has spare capacity.
+    /// Wakes messages that wait in the store because their route was at its concurrency limit. For each limit that has
+    /// spare capacity again, starts a request that makes some of those messages due now.
     pub(crate) fn refill(&mut self, limiter: &mut ConcurrencyLimiter, now: Instant) {
         for mut refill in mem::take(&mut self.refills) {
             let capacity = limiter.spare_capacity(refill.limit_index, now);
@@ -186,7 +192,7 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    /// Gives new jobs to the scheduler.
+    /// Handles an event from [`next`](Self::next). Dequeued messages go to the scheduler as jobs.
     pub(crate) fn receive(&mut self, event: Event<'p>, scheduler: &mut Scheduler) {
         let (parts, now) = (self.parts, Instant::now());
         match event {
@@ -240,13 +246,15 @@ impl<'p> StoreSource<'p> {
             follow_up,
         } = output;
         if finished.reservation.source == Source::Store {
-            // Dequeue again right away. The next messages of this batch's keys are now due, and others may have arrived
-            // without a notification.
+            // Dequeue again right away if more messages may be due. Finishing a message unblocks the next one with the
+            // same ordering key. Also, unless the last dequeue showed that notifications work, new messages may have
+            // arrived unnoticed.
             if finished.reservation.has_keys() || !postponed.is_empty() || !self.polling.has_won_race() {
                 due_times.due.push(Duration::ZERO);
             }
-            // Ignore this batch's duration after a conflict, because it includes the backoff. Smaller dequeues would
-            // add requests while the store is contended.
+            // The slower the batches, the fewer messages we dequeue at once. A batch that had a transaction conflict
+            // looks slow only because of its backoff, so ignore its duration. Otherwise, we would send more, smaller
+            // dequeues to a store that is already contended.
             if postponed.is_empty() && !finished.requeued.iter().any(|job| job.conflicts.has_any()) {
                 self.take_size.record_batch_duration(finished.elapsed);
                 self.postponements.record_run();
@@ -266,8 +274,8 @@ impl<'p> StoreSource<'p> {
         self.release_all(scheduler.finish(finished));
     }
 
-    /// Releases a batch to the store instead of running it, along with the later messages of its keys. Does not count
-    /// as an attempt.
+    /// Returns a batch's messages to the store without running them or counting an attempt. Later messages with the
+    /// same ordering keys go back too, so that they do not run out of order.
     pub(crate) fn release_batch(&mut self, Batch { jobs, reservation }: Batch, scheduler: &mut Scheduler) {
         let mut finished = FinishedBatch::new(reservation, Duration::ZERO);
         finished.unsettled = jobs.iter().filter_map(KeyPosition::of).collect();
@@ -315,7 +323,8 @@ impl<'p> StoreSource<'p> {
             1
         };
         let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
-        // Request enough for all idle workers. Dequeues run one at a time, so one dequeue per worker would starve them.
+        // Request enough messages for all idle workers at once. Only one dequeue is in flight at a time, so with a
+        // separate dequeue for each worker, most workers would sit waiting.
         let for_idle_workers = scheduler.idle_workers().saturating_mul(options.store_batch());
         let to_run = capacity.messages.min(size.max(for_idle_workers));
         let to_postpone = if options.has_single_attempt_leases() {
@@ -351,8 +360,9 @@ impl<'p> StoreSource<'p> {
         };
         let has_capacity = self.parts.shards[taken.shard].take_limit.limit(take.limit) > 1;
         let is_small = pending.message.payload.len() < take.bytes.min(SMALL_PAYLOAD);
-        // Other messages may still be due if this one was interrupted (those are returned alone), or if there are
-        // several shards (a dequeue stops at the first that has messages).
+        // Getting a single message does not prove that nothing else is due in two more cases:
+        // - The message's previous lease expired. The store returns such a message by itself.
+        // - There are several shards. A dequeue stops at the first shard that has messages.
         let has_seen_all = pending.state == PendingState::Waiting && self.parts.shards.len() == 1;
         if has_capacity && is_small && has_seen_all {
             TakeResult::OnlyDueMessage
@@ -410,8 +420,8 @@ impl<'p> StoreSource<'p> {
             .sum()
     }
 
-    /// Returns whether we still hold a message suspected of causing crashes. We stop dequeuing meanwhile, because a
-    /// crash would cost every leased message an attempt.
+    /// Returns whether we still lease a message that is suspected of crashing the process. We do not dequeue while we
+    /// do. If the process crashed again, every other leased message would lose one of its attempts too.
     fn has_suspect(&self, now: Instant) -> bool {
         self.suspect
             .is_some_and(|(shard, lease)| self.parts.shards[shard].leases.expires_at(lease, now).is_some())

@@ -1,8 +1,9 @@
 //! [`NotificationBackoff`]: decides when to dequeue after a store notification, such as PostgreSQL's `NOTIFY`. It does
 //! no I/O and reads no clock.
 //!
-//! A notification reaches every instance, but only one wins the race for the message. An instance that loses backs off,
-//! and serves all notifications from that period with a single dequeue. The latest winner keeps dequeuing immediately.
+//! A notification reaches every instance. All of them race to dequeue the message, but only one gets it. To save
+//! requests, an instance that loses backs off, and then sends a single dequeue for all notifications that arrived
+//! meanwhile. The winner keeps dequeuing immediately.
 
 use std::time::Duration;
 
@@ -10,15 +11,17 @@ use tokio::time::Instant;
 
 const MIN_BACKOFF: Duration = Duration::from_millis(8);
 
-/// Bounds how long a message waits if the instance that has been winning the dequeue races stops responding to
-/// notifications.
+/// The longest that we delay a dequeue after a notification. We delay in the hope that another instance dequeues the
+/// message. If none does, the message is late by at most this much.
 pub(super) const MAX_BACKOFF: Duration = Duration::from_millis(250);
 
-/// A successful dequeue divides the backoff by this instead of resetting it. Otherwise, each lucky win would be
-/// followed by another series of empty dequeues.
+/// A dequeue that finds messages divides the backoff by this, instead of resetting it to zero. An instance that usually
+/// loses messages to other instances sometimes gets one by luck. After a reset, it would waste several empty dequeues
+/// to build its backoff up again.
 const BACKOFF_DIVISOR_PER_HIT: u32 = 4;
 
-/// For this long after losing a race for a message, we assume that other instances (*peers*) are dequeuing too.
+/// If a dequeue after a notification is empty, another instance (a *peer*) probably got the message first. We then
+/// assume for this long that we have peers.
 const PEER_TTL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +34,7 @@ pub(super) enum WorkerState {
 
 #[derive(Default)]
 pub(super) struct NotificationBackoff {
-    /// When the first notification since the start of the last dequeue arrived.
+    /// The arrival time of the oldest notification for which we have not started a dequeue yet.
     notified_at: Option<Instant>,
     /// When the last dequeue started, if it followed a notification.
     racing_since: Option<Instant>,
@@ -41,9 +44,10 @@ pub(super) struct NotificationBackoff {
     /// Until this time, a notification may be for a message that this process enqueued itself.
     own_commit_until: Option<Instant>,
     has_peers_until: Option<Instant>,
-    /// Whether an empty dequeue after a notification is evidence of another instance. False until the first race, and
-    /// whenever a dequeue that followed no notification finds messages, because we may then have dequeued a message
-    /// ourselves before its notification arrived.
+    /// Whether an empty dequeue after a notification means that another instance got the message.
+    ///
+    /// That is not so if our own poll found the message before its notification arrived. The flag is therefore cleared
+    /// when a dequeue finds messages without having been notified. It also starts out `false`.
     empty_take_implies_peer: bool,
 }
 
@@ -64,14 +68,15 @@ impl NotificationBackoff {
     /// Returns when to dequeue in response to outstanding notifications, or `None` if there are none.
     pub(super) fn next_take(&self, workers: WorkerState) -> Option<Instant> {
         let notified_at = self.notified_at?;
-        // Delay dequeuing when we have no capacity. Otherwise, the instance that dequeued last would keep leasing
-        // messages that an idle instance could run.
+        // If we could not start the new message right away, delay the dequeue (*yield*) so that an idle instance gets
+        // there first. Otherwise, a busy instance would keep leasing messages that only sit in its memory.
         let should_yield = match workers {
             _ if self.expects_own_commit(notified_at) => false,
             WorkerState::SomeIdle => false,
             WorkerState::AtConcurrencyLimit => self.has_peers(notified_at),
-            // Yield even without evidence of peers, since an instance that always wins never sees any. If there are
-            // none, the delay costs only the prefetch.
+            // Delay even if we know of no other instance. We notice other instances only by losing a message to them,
+            // which never happens if we are always fastest. If we really are alone, we merely prefetch later, since no
+            // worker is free anyway.
             WorkerState::AllBusy => true,
         };
         Some(if should_yield {
@@ -98,8 +103,8 @@ impl NotificationBackoff {
         };
         self.backoff = (2 * self.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
         self.backoff_until = Some(started_at + self.backoff);
-        // An early poll may have dequeued our own message before its notification arrived, so this is no evidence of
-        // another instance.
+        // This process recently enqueued a message and polled for it. That poll may have got the message before its
+        // notification arrived. The empty dequeue then does not mean that another instance exists.
         if self.expects_own_commit(started_at) {
             return;
         }
@@ -109,7 +114,8 @@ impl NotificationBackoff {
         self.empty_take_implies_peer = true;
     }
 
-    /// Backs off so that another instance wins the next race, because this one could not process what it dequeued.
+    /// Delays our reaction to notifications, so that another instance gets the next message first. Called when this
+    /// instance could not process a message that it dequeued.
     pub(super) fn yield_to_peers(&mut self, now: Instant) {
         if self.has_peers(now) && !self.expects_own_commit(now) {
             self.backoff = MAX_BACKOFF;
@@ -117,11 +123,14 @@ impl NotificationBackoff {
         }
     }
 
-    /// Stops yielding to other instances until `until`, so that a saturated route or an unknown message type does not
-    /// delay locally enqueued messages for other routes.
+    /// Records that this process has enqueued a message, whose notification may arrive any time before `until`.
     ///
-    /// The backoff after empty dequeues still applies. Otherwise, if all instances enqueue, each notification would
-    /// cost one dequeue per instance.
+    /// An instance that is busy, or cannot handle some message type, normally delays its dequeues so that other
+    /// instances go first. That would also delay our own message, which we may be able to run. We therefore skip that
+    /// delay before `until`.
+    ///
+    /// We still back off after empty dequeues. Otherwise, if all instances enqueued, all of them would dequeue after
+    /// every notification.
     pub(super) const fn expect_own_commit(&mut self, until: Instant) {
         self.own_commit_until = Some(until);
     }

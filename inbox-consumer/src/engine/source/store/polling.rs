@@ -14,8 +14,9 @@ use crate::engine::worker::DueTimes;
 /// Roughly the time from enqueuing a message to its commit, if the transaction does nothing else.
 const MIN_POLL_DELAY: Duration = Duration::from_millis(3);
 
-/// When messages arrive without notifications, we aim for this many polls per arrival. The poll rate thus follows the
-/// traffic, and adds no load when nothing arrives.
+/// When polls keep finding messages that no notification announced, we poll this many times per gap between such finds.
+/// For example, one message per second leads to a poll every 100 ms. When the traffic stops, polling slows down to the
+/// configured interval.
 const POLLS_PER_HIT: u32 = 10;
 
 const MAX_DUE_TIMES: usize = 256;
@@ -31,8 +32,8 @@ pub(crate) enum TakeTrigger {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TakeResult {
     Empty,
-    /// No messages, but one may be queued behind an ordering key that this consumer holds. This does not count as
-    /// losing a race to another instance.
+    /// No messages, while this consumer has messages with ordering keys in progress. A new message may simply be
+    /// blocked behind one of those, so we do not conclude that another instance got it first.
     EmptyWhileHoldingKeys,
     /// One message, and we know that no other was due, because the store would have returned it too.
     OnlyDueMessage,
@@ -45,9 +46,9 @@ pub(super) enum TakeResult {
 enum NextTake {
     /// The last dequeue was empty. Poll at this time, or earlier on a hint that a message is due.
     Poll(Instant),
-    /// The last dequeue followed a notification and returned the only due message. We expect a notification for the
-    /// next message too, so just poll at this time. The poll comes early, in case the handler enqueues a message
-    /// without a notification.
+    /// The last dequeue followed a notification and returned the only due message. Notifications evidently work, so we
+    /// wait for the next one, and otherwise poll at this time. That is sooner than a regular poll, in case the
+    /// message's handler enqueues another message without a notification.
     AfterWonRace(Instant),
     /// The last dequeue returned one message after an idle period. There is probably no other, and an immediate dequeue
     /// would slow down that message's handler. Dequeue at this time, or earlier on a hint.
@@ -68,7 +69,7 @@ pub(super) struct Polling {
     last_wakeup: Option<Instant>,
     /// When a dequeue that followed a notification last came back empty.
     last_lost_race: Option<Instant>,
-    /// When a poll last found messages, and the interval since the successful poll before that.
+    /// When a routine poll last found messages, and how long before that the previous such poll was.
     last_hit: Option<(Instant, Duration)>,
     backoff: NotificationBackoff,
 }
@@ -91,7 +92,8 @@ impl Polling {
 
     /// Returns whether there is no sign of a due message in the store.
     pub(super) fn is_idle(&self, now: Instant) -> bool {
-        // Ignore notifications while backing off after a lost race. Another instance probably has the message.
+        // Ignore notifications while we are backing off. We back off because other instances have been getting the
+        // messages first, and one of them probably has this message too.
         let is_notified = self
             .backoff
             .next_take(WorkerState::SomeIdle)
@@ -127,7 +129,8 @@ impl Polling {
         }
     }
 
-    /// Records the start of a dequeue, which serves all hints that are due by `now`.
+    /// Records the start of a dequeue. It finds whatever is due by `now`, so we drop the reminders to dequeue at or
+    /// before that time.
     pub(super) fn record_take_start(&mut self, now: Instant) {
         self.due.retain(|time| now < *time);
         self.wakeup_take_at.take_if(|time| *time <= now);
@@ -166,14 +169,15 @@ impl Polling {
         }
     }
 
-    /// Returns whether the last dequeue followed a notification and returned the only due message. If so, notifications
-    /// work and there is no need to dequeue again right away.
+    /// Returns whether the last dequeue followed a notification and returned the only due message. If so, we can rely
+    /// on a notification for the next message, and need not dequeue again right away.
     pub(super) const fn has_won_race(&self) -> bool {
         matches!(self.next, NextTake::AfterWonRace(_))
     }
 
-    /// Randomizes the next poll after we hand a message back for another instance. If that instance always polled just
-    /// after us, it would never get the message.
+    /// Randomizes the time of the next poll. Called when we return a message to the store for another instance to
+    /// process. With fixed intervals, we might always poll just before that instance, and get the message back every
+    /// time.
     pub(super) fn jitter_next_poll(&mut self, now: Instant) {
         let half = self.interval / 2;
         self.jittered_poll = Some(now + RetryPolicy::never().with_pauses(half, half).pause_after(1));
@@ -196,18 +200,20 @@ impl Polling {
         }
     }
 
-    /// Schedules a dequeue for a message that this process enqueued. Both kinds of `Wakeup` also shorten the following
-    /// polls, because a `Committed` may have overwritten another transaction's `Enqueued` in the channel.
+    /// Schedules a dequeue for a message that this process enqueued.
     pub(super) fn wake(&mut self, wakeup: Wakeup, now: Instant) {
         let time = match wakeup {
             Wakeup::Enqueued => now + MIN_POLL_DELAY,
             Wakeup::Committed => now,
         };
         self.wakeup_take_at = Some(self.wakeup_take_at.map_or(time, |earlier| earlier.min(time)));
+        // Poll more often for a while, because the enqueuing transaction may not have committed yet. Do so even for
+        // `Committed`: the channel keeps only its latest value, so `Committed` may have overwritten the `Enqueued` of
+        // another transaction that is still open.
         self.last_wakeup = Some(now);
         self.jittered_poll = None;
-        // If the application commits directly through its driver, we learn of the commit only from the store's
-        // notification.
+        // The application may commit directly through its database driver, in which case no `Wakeup::Committed`
+        // follows. We then learn of the commit only from the store's notification, so be ready to react to it.
         self.backoff.expect_own_commit(now + self.interval);
     }
 
@@ -217,11 +223,15 @@ impl Polling {
         self.backoff.notify(now);
     }
 
-    /// Returns the delay until the next poll after an empty dequeue. The delay is short after a local enqueue, whose
-    /// commit may still be coming, and while messages keep arriving without notifications.
+    /// Returns the delay until the next poll. That is the poll interval, or less in these cases:
     ///
-    /// After losing a race to another instance, the delay starts at [`MAX_BACKOFF`] and grows, because the winner may
-    /// release the message without a notification. While notifications keep coming, their dequeues replace these polls.
+    /// - This process recently enqueued a message, and its transaction may be about to commit.
+    /// - Recent polls found messages that no notification announced.
+    /// - Another instance recently beat us to a message. It may return that message to the store, which sends no
+    ///   notification. This delay starts at [`MAX_BACKOFF`], so frequent notifications trigger a dequeue first and the
+    ///   poll costs nothing extra.
+    ///
+    /// Each shortened delay grows back to the poll interval over time.
     fn poll_delay(&self, now: Instant) -> Duration {
         let after_wakeup = self.last_wakeup.map(|wakeup| 3 * (now - wakeup));
         let after_hit = self.last_hit.map(|(last, gap)| gap.max(now - last) / POLLS_PER_HIT);

@@ -1,8 +1,9 @@
-//! [`PostponeBatcher`]: postpones messages that cannot run yet in bulk, with one dequeue and one update for many
-//! messages. It does no I/O.
+//! [`PostponeBatcher`]: collects dequeued messages that cannot run yet, so that one request can postpone many of them.
+//! It does no I/O.
 //!
-//! A dequeue cannot filter by route. To reach a message behind many throttled ones, we have to dequeue and postpone
-//! them all.
+//! A dequeue cannot filter by route. If many messages of a throttled route are first in line, we have to dequeue and
+//! postpone them all to reach the messages behind them. To get through them faster, we also dequeue more at once while
+//! most messages are being postponed.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,10 +12,12 @@ use inbox_core::Lease;
 
 use crate::engine::worker::{NextConsumer, Postponed};
 
-/// Bounds the enlarged dequeues, because a crash costs every leased message an attempt.
+/// The most messages that we dequeue at once to skip past throttled ones. The number is limited because, if the process
+/// crashes, every message that it has leased loses one of its attempts.
 const MAX_TAKE_SIZE: usize = 256;
 
-/// Dequeues grow only while we postpone more than this many messages for each one that runs.
+/// We dequeue more at once while most messages only get postponed. Each postponed message raises that dequeue size by
+/// one, and each batch that runs lowers it by this much.
 const POSTPONED_PER_RUN: usize = 3;
 
 /// Messages with the same wait reason, which are postponed in one request.
@@ -88,7 +91,8 @@ impl PostponeBatcher {
         in_flight + waiting.values().map(|batch| batch.leases.len()).sum::<usize>()
     }
 
-    /// Estimates how many of the next due messages will have to be postponed too, for sizing the next dequeue.
+    /// Returns how many messages to dequeue in order to skip past throttled ones. The number grows as messages are
+    /// postponed, and shrinks as batches run.
     pub(super) const fn take_size(&self) -> usize {
         self.take_size
     }

@@ -1,4 +1,7 @@
-//! [`Refill`]: makes messages in a route's backlog due when the route's concurrency limit has spare capacity.
+//! [`Refill`]: wakes messages that wait in the store for a route's concurrency limit.
+//!
+//! When a route is at its limit, its excess messages are stored with a due time in the future. They form the route's
+//! *backlog*. Once the route has spare capacity again, a refill makes some of them due now.
 
 use tokio::time::Instant;
 
@@ -6,8 +9,8 @@ use crate::engine::backlog::Backlog;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::SpareCapacity;
 
-/// An empty backlog is searched once per this many poll intervals. Concurrency limits are per process, so only polling
-/// reveals messages that another process left in the backlog.
+/// Even if no message seems to be waiting in the store for a concurrency limit, we check about once per this many poll
+/// intervals. Another process may have left messages there, and nothing tells us when it does.
 const POLLS_PER_SEARCH: u32 = 2;
 
 pub(crate) struct Refill<'p> {
@@ -32,7 +35,8 @@ impl<'p> Refill<'p> {
         refills
     }
 
-    /// Returns whether a refill is worth it now.
+    /// Returns whether to search the store for waiting messages now. The route must have spare capacity, and at least
+    /// one search must be possible: its shard is available and it is not backing off.
     pub(super) fn is_wanted(&mut self, capacity: &SpareCapacity, now: Instant) -> bool {
         let mut can_search = false;
         for (shard, backlog) in &mut self.backlogs {
@@ -42,7 +46,8 @@ impl<'p> Refill<'p> {
         can_search && capacity.messages > 0
     }
 
-    /// Makes up to `wanted` backlog messages due. Returns `self` for reuse, and the shortfall.
+    /// Makes up to `wanted` of the messages that wait for the concurrency limit due now. Returns `self` for reuse, and
+    /// how many of the `wanted` messages were not found.
     pub(super) async fn run(mut self, wanted: usize) -> (Self, usize) {
         let mut remaining = wanted;
         for (shard, backlog) in &mut self.backlogs {
@@ -51,7 +56,8 @@ impl<'p> Refill<'p> {
                 remaining -= backlog.promote(count).await as usize;
             }
         }
-        // Rotate the backlogs, so that no shard has to wait until another's backlog is empty.
+        // Start with a different entry next time. Otherwise, the messages that wait in later shards would not be woken
+        // until the first shard had none left.
         self.backlogs.rotate_left(1);
         (self, remaining)
     }

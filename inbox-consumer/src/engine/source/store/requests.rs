@@ -84,15 +84,19 @@ async fn request(shard: &Shard, mut take: Take) -> Result<Vec<PendingMessage>> {
     result
 }
 
-/// Returns whether a dequeue's result shows that no message with an expired lease was available. A non-empty result
-/// shows that only with `isolates_interrupted`, which makes the store return such messages first.
+/// Returns whether a dequeue's result proves that the store had no message with an expired lease to hand out.
+///
+/// An empty result proves it. With `isolates_interrupted`, the store returns a message with an expired lease before any
+/// other, so a result that starts with an ordinary waiting message proves it too.
 fn finds_no_expired_lease(take: Take, messages: &[PendingMessage]) -> bool {
     let first = messages.first();
     first.is_none_or(|first| take.isolates_interrupted && first.state == PendingState::Waiting)
 }
 
-/// Starts renewing the leases of dequeued messages. Fails if the messages belong to an outbox relay. That error stops
-/// the consumer, and the shutdown releases the leases.
+/// Starts renewing the leases of dequeued messages.
+///
+/// Fails if a consumer has dequeued outbox messages, which only a relay may process. The error stops the consumer, and
+/// its shutdown releases the leases.
 fn hold_leases(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
     let leases = messages.iter().map(|pending| pending.message.lease());
     parts.shards[shard].leases.hold(leases);
@@ -120,8 +124,8 @@ pub(super) async fn postpone(shard: &Shard, reason: String, batch: PostponeBatch
         shard.leases.forget(lease);
     }
     let mut due_times = DueTimes::default();
-    // Do not schedule a poll for messages meant for another instance. By polling exactly when they are due, we would
-    // always get them back.
+    // Schedule a poll for when the messages become due, unless we want another instance to get them. If we polled at
+    // exactly that moment, we would always get them back ourselves.
     if batch.next_consumer == NextConsumer::Any {
         due_times.due.push(batch.delay);
     }

@@ -10,15 +10,17 @@ use crate::engine::options::{Options, StepMode};
 /// One dequeue should keep the handlers busy for about this long.
 const TARGET_DURATION: Duration = Duration::from_millis(40);
 
-/// Fast handlers do not grow a dequeue beyond this size, because a crash costs every leased message an attempt. A
-/// dequeue can still be larger for other reasons, such as a large configured batch size.
+/// However fast the handlers are, we do not grow a dequeue beyond this size. If the process crashes, every message that
+/// it has leased loses one of its attempts. Other settings, such as a large batch size, can still lead to a larger
+/// dequeue.
 const MAX_TAKE_SIZE: usize = 128;
 
-/// A relay's dequeues may grow to this multiple of their usual size, because a crash costs its messages no attempts.
+/// An outbox relay's dequeues may grow to this multiple of their base size, even beyond [`MAX_TAKE_SIZE`]. A relay can
+/// afford to lease more messages, because a crash does not count against their attempt limit.
 const RELAY_GROWTH_FACTOR: usize = 3;
 
-/// One dequeue should keep a relay busy for about this long. Relay batches are large, so publishing one can take all of
-/// [`TARGET_DURATION`] even with a nearby broker.
+/// One dequeue should keep an outbox relay busy for about this long. [`TARGET_DURATION`] would be too short, because
+/// publishing a single large batch can take that long, even to a nearby broker.
 const RELAY_TARGET_DURATION: Duration = Duration::from_millis(200);
 
 pub(super) struct TakeSize {
@@ -40,7 +42,8 @@ impl TakeSize {
             let grown = options.take_size().saturating_mul(RELAY_GROWTH_FACTOR);
             (MAX_TAKE_SIZE.max(grown), RELAY_TARGET_DURATION)
         };
-        // The extra messages of two dequeues can be waiting at once, so each gets half of an explicit prefetch limit.
+        // Respect the application's prefetch limit, if it set one. A dequeue may exceed its base size by only half of
+        // that limit, because messages from two dequeues can be waiting in memory at once.
         let allowed =
             (options.prefetch).map_or(usize::MAX, |messages| options.take_size().saturating_add(messages / 2));
         Self {

@@ -4,8 +4,9 @@
 //! We return such a message to the store without using an attempt, and dead-letter it only if no instance has
 //! recognized its type for an hour.
 //!
-//! Messages that came from a broker do not get this grace period. If one is ignored even though it failed earlier, its
-//! route was probably removed, so we log a warning.
+//! This grace period applies only to enqueued messages, not to stored messages that came from a broker. With
+//! `ignore_unknown`, those are skipped if no route matches. We warn if such a message has failed before, because it
+//! then probably had a route that has since been removed.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,8 +26,8 @@ const UNKNOWN_TYPE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
 
-/// The initial delay for a message of unknown type. It is short so that every instance's next poll can find the
-/// message, even if only one instance knows the type.
+/// How long we first postpone a message whose type this instance does not know. The delay is short so that the message
+/// is due again by the time another instance, which may know the type, polls.
 const FAST_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// A consumer uses [`FAST_RETRY_DELAY`] for this long after it first sees a message, and for at most
@@ -37,8 +38,9 @@ const MAX_FAST_RETRIES: usize = 32;
 /// We warn once a message has waited this long for a route. This is also the minimum interval between those warnings.
 const WARN_THRESHOLD: Duration = Duration::from_secs(60);
 
-/// Only this many distinct message types are named in stored wait reasons. Each distinct reason needs its own write
-/// when postponing a batch, and every message could have a different subject.
+/// When we postpone a message of unknown type, its stored error text names the type. We do that for only this many
+/// distinct types, and use a generic text for the rest. Only messages with identical text can be postponed in one
+/// request, and every message could have a different type.
 const MAX_NAMED_TYPES: usize = 4;
 
 const NO_ROUTE: &str = "no route matches this enqueued message";
@@ -51,7 +53,8 @@ pub(super) struct UnknownTypes {
 }
 
 impl UnknownTypes {
-    /// Returns the task for a message from the store, if it was enqueued and this consumer does not know its type.
+    /// Decides what to do with an enqueued message whose type this consumer does not know: postpone it for another
+    /// consumer, or fail it if it has waited too long. Returns `None` for any other message.
     pub(super) fn task(&mut self, options: &Options, job: &Job) -> Option<Task> {
         let (describe, message) = (options.unknown_type.as_ref()?, job.message());
         if !is_enqueued(options, message) {
@@ -78,7 +81,8 @@ impl UnknownTypes {
         } else {
             (waited / 4).clamp(MIN_BACKOFF, MAX_BACKOFF)
         };
-        // Add jitter. Otherwise, the message would always become due just before this same consumer's next poll.
+        // Add jitter. With a fixed delay, the message could always become due just before our own next poll, and would
+        // never reach a consumer that knows its type.
         let delay = RetryPolicy::never().with_pauses(delay, delay).pause_after(1);
         let problem = if self.may_name_type(&problem) {
             &problem
