@@ -1,6 +1,7 @@
 //! [`GroupHistory`]: detects whether a consumer group has run before.
 //!
-//! A record alone does not prove that, because enqueuing a message writes its record before any consumer has run it.
+//! Finding a deduplication record does not prove that it has. The application can enqueue a message directly, which
+//! writes the message's record before any consumer has run.
 
 use std::time::Duration;
 
@@ -16,7 +17,8 @@ use crate::group::retention::Retention;
 /// How many of the oldest pending messages to inspect.
 const SAMPLE_SIZE: u32 = 1_000;
 
-/// The timeout for searching the records for a processed message. Applies only if the backlog fills the whole sample.
+/// How long to search for a processed message if the group has `SAMPLE_SIZE` or more pending messages. The search has
+/// to skip the records of pending messages, so it can be slow in such a group.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(8);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,8 +45,9 @@ impl GroupHistory {
         } else {
             search.await?
         };
-        // The group counts as new only if the application enqueued all its pending messages. Any other pending message
-        // could be either a broker delivery that this group parked, or a copy of another group's message.
+        // A message that the application enqueued can be pending before any consumer has run. Other pending messages
+        // are ambiguous: a consumer of this group may have stored them, or they may have been copied from another
+        // group. We therefore report `New` only if we saw every pending message, and all of them were enqueued.
         let are_all_enqueued = !has_backlog && pending.iter().all(|pending| looks_enqueued(&pending.message));
         Ok(match has_processed {
             Some(true) => Self::HasRun,
@@ -61,7 +64,8 @@ async fn oldest_pending(inbox: &AnyInbox) -> Result<Vec<PendingMessage>> {
     }
 }
 
-/// Returns whether a consumer has handled this message. Postponing counts no attempt, but leaves its reason in `error`.
+/// Returns whether a consumer has ever tried to process this message. A postponed message can still have zero attempts,
+/// so we also check `error`, which holds the reason for postponing it.
 fn was_attempted(pending: &PendingMessage) -> bool {
     pending.message.attempt > 0 || !pending.error.is_empty()
 }

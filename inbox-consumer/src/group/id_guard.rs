@@ -1,8 +1,12 @@
 //! Prevents a consumer from starting with message ids that would not match the group's existing records.
 //!
-//! Two processes deduplicate against each other if they claim at least one common id for each message. That fails only
-//! if one claims just the unordered id and the other just the ordered id. A group therefore migrates through a
-//! *switching* phase, in which it claims both.
+//! A message's id has two possible formats. An *unordered* id is a plain hash. An *ordered* id starts with the
+//! message's sequence number or timestamp. A process that uses only one format cannot see records in the other, and
+//! would process duplicates again. A group therefore migrates through a *switching* phase, in which it records both
+//! ids.
+//!
+//! The table shows what happens when a consumer starts. `first` is the lowest message number that gets an ordered id.
+//! `end` is the number from which messages get *only* an ordered id.
 //!
 //! | group's stored setting | unordered consumer | switching consumer | ordered consumer |
 //! | --- | --- | --- | --- |
@@ -32,11 +36,12 @@ const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.s
 /// How many pending messages are read at once.
 const PAGE_SIZE: u32 = 1_000;
 
-/// Rejects a consumer whose id ordering is incompatible with its group's. Otherwise, stores the consumer's setting.
+/// A startup check that the consumer's id format (plain hashes, or ids ordered by message number) is compatible with
+/// the format that its group has stored. Updates the stored format as the group migrates.
 pub(crate) struct IdGuard {
     /// `None` for a consumer without a broker.
     ids: Option<Ids>,
-    /// Caches whether any shard of a sharded consumer has already run with unordered ids.
+    /// Caches [`any_shard_has_run`], which queries every shard, so that each shard's check does not repeat it.
     has_used_shard: OnceCell<bool>,
 }
 
@@ -108,7 +113,8 @@ impl IdGuard {
 
 #[async_trait]
 impl Extension for IdGuard {
-    /// If another process changes the stored id setting concurrently, the check fails with a conflict and is retried.
+    /// Compares the consumer's id format with the one stored in this shard. Starts over if another process changes the
+    /// stored format during the check.
     async fn check_shard(&self, parts: &Parts, shard_index: usize) -> Result<()> {
         let shard @ Shard { inbox, health, .. } = &parts.shards[shard_index];
         if let GroupKind::Outbox(follow_ups) = parts.options.group {
@@ -153,7 +159,8 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
             );
             return Ok(());
         }
-        // Ordered ids require the checkpoints table. If it is missing, no consumer with ordered ids can have started.
+        // The table that stores the group's id format is missing or unsupported. A consumer with ordered ids cannot
+        // start without that table, so the group must be using unordered ids, like us.
         Err(error) if is_refusal(&error) => return Ok(()),
         read => read?,
     };
@@ -168,8 +175,11 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
     }
 }
 
-/// Warns if an outbox's `ordered_ids_from` setting has changed. Stopping the relay would not help, because consumers,
-/// not relays, create the follow-up ids.
+/// Warns if an outbox's `ordered_ids_from` setting, which determines the ids of outgoing messages, has changed since a
+/// relay last started.
+///
+/// Refusing to start would not help. The relay only publishes messages, and the consumers that enqueue them have
+/// already assigned their ids.
 async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
     let group = inbox.group();
     let read = match GroupState::of(inbox).ids().await {
@@ -194,18 +204,18 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
          receivers process them again after a restore. All processes need the same setting before causes reach its number"
     );
     match store_order(inbox, &read, configured).await {
-        // If the new setting cannot be stored, the warning just repeats at each start.
+        // Start even if we cannot store the new setting. The only consequence is that the next start warns again.
         Err(error) if is_refusal(&error) || is_out_of_space(inbox, &error) => Ok(()),
         result => result,
     }
 }
 
-/// Loads the group's history in a shard that was using unordered ids. Fails with a conflict if the shard's stored
-/// setting has changed in the meantime.
+/// Checks whether the group has run in this shard with unordered (plain hash) ids. Fails with a conflict if the shard's
+/// stored id format is no longer unordered.
 async fn unordered_history(parts: &Parts, shard: &Shard) -> Result<GroupHistory> {
     let history = GroupHistory::load(&shard.inbox, Retention::of(&parts.options, shard).as_ref()).await?;
-    // Reread the setting: the activity that we found may come from a process with ordered ids that started
-    // concurrently.
+    // Read the stored id format again. A process with ordered ids may have started since our caller read it, and we
+    // must not mistake that process's records for unordered ones.
     let read = GroupState::of(&shard.inbox).ids().await?;
     if read.get()?.order != IdOrder::Unordered {
         return Err(conflict_error());
@@ -213,11 +223,12 @@ async fn unordered_history(parts: &Parts, shard: &Shard) -> Result<GroupHistory>
     Ok(history)
 }
 
-/// Returns whether any shard of a sharded consumer has run with unordered ids. Unreachable shards are checked later,
-/// when they respond.
+/// Returns whether the group has run with unordered (plain hash) ids in any shard. Ignores unreachable shards, which
+/// get their own check once they respond.
 ///
-/// Without this check, an empty shard could store the ordered setting before another shard rejects it. The empty shard
-/// would then reject the rollback to unordered ids.
+/// Suppose that a consumer with ordered ids is deployed by mistake, and we checked each shard separately. An empty
+/// shard would accept the consumer and store "ordered", while a used shard would reject it. After the deployment is
+/// reverted, the empty shard would reject the old consumer, so neither version could start.
 async fn any_shard_has_run(parts: &Parts) -> bool {
     if parts.shards.len() == 1 {
         return false;
@@ -239,8 +250,11 @@ fn check_numbers(inbox: &AnyInbox, first: u64, configured: IdOrder) -> Result<()
     )))
 }
 
-/// Checks that the switching phase has lasted a full retention period. Until then, messages from before the switch
-/// still have only an unordered record, and their numbers may lie beyond the range that is recorded under both ids.
+/// Fails if the group has not yet recorded both id formats, ordered and unordered, for a full retention period.
+///
+/// A message that was processed before that phase has a record only under its unordered id. Once the phase ends, we may
+/// look up only its ordered id, and would process a duplicate again. After one retention period, those old records are
+/// no longer needed.
 fn check_switch_age(
     inbox: &AnyInbox,
     read: &Rows<IdOrderRow>,
@@ -272,7 +286,8 @@ fn check_switch_age(
 
 async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> {
     check_pending_messages(inbox, ids, end).await?;
-    // Versions up to 0.1.4 do not update the stored id setting, so we cannot detect them and can only warn.
+    // A process on version 0.1.4 or earlier may still be recording unordered ids. Those versions do not store their id
+    // format, so we cannot detect such a process and can only warn.
     tracing::warn!(
         group = %inbox.group(), end,
         "the group ends its switch to ordered ids; version 0.1.4 and earlier must get no message from this number on. If \
@@ -281,8 +296,12 @@ async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> 
     Ok(())
 }
 
-/// Fails if a pending message has an unordered id and a number at or above `end`. Pending messages outlive the
-/// retention period, and a duplicate would claim only the ordered id, so both it and the retry would run.
+/// Fails if a pending message (such as a retry or a dead letter) would lose its protection against duplicates when the
+/// migration to ordered ids ends.
+///
+/// Messages numbered `end` or higher will be looked up only by their ordered id. If such a message is pending under its
+/// old, unordered id, a duplicate would look new, and both would run. Waiting out the retention period does not help,
+/// because pending messages outlive it.
 async fn check_pending_messages(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> {
     let group = inbox.group();
     let Some(store) = inbox.store().pending() else {

@@ -1,8 +1,11 @@
 //! [`KeepRecords`]: applies the consumer's retention to stores whose records expire by TTL.
 //!
-//! New records need the right TTL from the first claim, but extending existing records can take minutes. The consumer
-//! therefore makes two concurrent `keep_records_for` calls, and starts as soon as either returns. A store such as Redis
-//! lets only one of the calls extend the existing records, and that call continues in the background.
+//! `keep_records_for` does two things. It sets the TTL for new records, which must happen before we process any
+//! message. It also extends the TTL of existing records, which can take minutes.
+//!
+//! To avoid waiting that long, we make two calls at once. A store such as Redis lets only one of them extend the
+//! existing records, so the other returns quickly. The consumer starts at that point, and the slow call continues in
+//! the background.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,15 +23,16 @@ use crate::group::retention::Retention;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// How long shutdown waits for the background `keep_records_for` call, so that short-lived processes extend records
-/// too.
+/// How long shutdown waits for the background call that extends the TTL of existing records. Without this wait, a
+/// short-lived process might always exit before extending them.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A call of [`Upkeep::keep_records_for`].
 type RetentionCall = BoxFuture<'static, Result<()>>;
 
 pub(crate) struct KeepRecords {
-    /// For each shard, the `keep_records_for` call that was still running when the startup check finished.
+    /// For each shard, the call that may still be extending the TTL of existing records. Startup does not wait for the
+    /// call, and leaves it here for a background task to finish.
     unfinished: Vec<Arc<Mutex<Option<RetentionCall>>>>,
 }
 
@@ -91,8 +95,8 @@ fn apply_retention(retention: &Retention<'_>) -> RetentionCall {
     Box::pin(async move { upkeep.store().keep_records_for(upkeep.group(), duration).await })
 }
 
-/// Drives a `keep_records_for` call to completion, retrying transient errors. After a permanent error, the next purge
-/// tries again.
+/// Waits for `call` to extend the TTL of existing records, and retries transient errors. Gives up after a permanent
+/// error, because the periodic purge task makes the same call anyway.
 async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &CancellationToken) {
     let group = retention.upkeep.group();
     let extend = async {

@@ -1,8 +1,11 @@
 //! Markers that stop a consumer from running on an outbox's group. The consumer would process the outgoing messages,
 //! and they would never be published.
 //!
-//! Every outbox message carries a marker header. A relay also writes a marker record, which identifies the group while
-//! the outbox is empty. Both are part of the stored format.
+//! There are two markers, and both are part of the stored format:
+//!
+//! - Every outbox message carries a marker header.
+//! - The relay, which publishes the outbox, writes a deduplication record with a fixed id. This marker record
+//!   identifies the group even while the outbox is empty.
 
 use async_trait::async_trait;
 use inbox_core::for_consumers::{self};
@@ -18,14 +21,17 @@ use crate::engine::store::{AnyInbox, begin_own, is_out_of_space, with_store_time
 /// The suffix of an outbox's group name.
 pub(crate) const SUFFIX: &str = "-outbox";
 
-/// The marker header. Older relays publish it instead of removing it, so its value is the outbox's group name, which
-/// keeps it from matching in a receiver's group.
+/// The header that marks a stored message as belonging to an outbox. Its value is the outbox's group name.
+///
+/// Older versions do not remove the header before publishing, so a receiver may store a message that still has it. The
+/// group name tells that receiver that the header is not about its own group.
 const HEADER: &str = "Inbox-Outbox";
 
-/// How many of the oldest pending messages a consumer checks for the marker header at startup.
+/// How many of the oldest pending messages a consumer inspects at startup, to detect that its group is an outbox.
 const SAMPLE_SIZE: u32 = 10;
 
-/// At startup, marks a relay's group as an outbox, and rejects a consumer whose group is an outbox.
+/// A startup check that keeps ordinary consumers off an outbox's group. In a relay, which publishes the outbox, it
+/// marks the group. In a consumer, it fails if the group is marked.
 pub(crate) struct OutboxGuard;
 
 #[async_trait]
@@ -52,8 +58,8 @@ pub(crate) fn remove(message: &mut Message) {
     message.headers.remove(HEADER);
 }
 
-/// Writes the marker record, but ignores a full store: the relay must still start, because publishing frees space. The
-/// marker headers on the backlog keep consumers away in the meantime.
+/// Marks the group as an outbox, unless the store is full. The relay must start even then, because publishing frees
+/// space. Consumers can still recognize the outbox by a header on each unpublished message.
 async fn mark_group_unless_full(inbox: &AnyInbox) -> Result<()> {
     match mark_group(inbox).await {
         Err(error) if is_out_of_space(inbox, &error) => Ok(()),
@@ -64,7 +70,7 @@ async fn mark_group_unless_full(inbox: &AnyInbox) -> Result<()> {
 /// Writes the marker record that identifies this group as an outbox.
 async fn mark_group(inbox: &AnyInbox) -> Result<()> {
     let mut tx = begin_own(inbox).await?;
-    // Claim directly on the store, because `Inbox` would count the marker as a message.
+    // Call the store directly, because `Inbox::try_claim` would count the marker in its message statistics.
     match with_store_timeout(
         inbox,
         inbox.store().try_claim(&mut tx, inbox.group(), marker_id()?.into()),

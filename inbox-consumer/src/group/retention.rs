@@ -18,13 +18,16 @@ use crate::engine::store::{AnyInbox, with_store_timeout};
 /// The maximum interval between purges.
 const PURGE_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
-/// After downtime, we assume that all of a group's processes restart within this window. More recent activity may
-/// belong to the same restart, so it does not shorten the measured idle time.
+/// How long we assume that it takes for all of a group's processes to restart after downtime.
+///
+/// When we measure how long the group was down, we ignore activity within this window. It may come from a process that
+/// restarted just before this one.
 const RESTART_WINDOW: Duration = Duration::from_secs(10 * 60);
 
 /// Deletes old records.
 pub(crate) struct PurgeTasks {
-    /// For each shard, how long the group had been idle at startup. Unset if the query failed.
+    /// For each shard, how long the group had been idle when this consumer started. The first purges keep records that
+    /// much longer. Unset if the query failed.
     idle: Vec<Arc<OnceLock<Duration>>>,
 }
 
@@ -82,7 +85,8 @@ impl<'s> Retention<'s> {
         self.duration
     }
 
-    /// Returns whether the group has a record without a pending message, or `None` if the store rejects the query.
+    /// Returns whether the group has finished any message, or `None` if the store rejects the query. `record_ages`
+    /// skips messages that are still pending, so a zero age means that none has finished.
     pub(crate) async fn has_processed_messages(&self, inbox: &AnyInbox) -> Result<Option<bool>> {
         match with_store_timeout(inbox, self.upkeep.store().record_ages(inbox.group())).await {
             Err(error) if is_refusal(&error) => Ok(None),
@@ -90,8 +94,11 @@ impl<'s> Retention<'s> {
         }
     }
 
-    /// Returns how long the group has been idle. For up to ten minutes after startup, purges measure record age from
-    /// the start of the idle period, because the broker may still redeliver messages processed just before it.
+    /// Returns how long the group has been idle.
+    ///
+    /// After a long downtime, all records look old enough to purge, but the broker may still redeliver the last
+    /// messages that were processed. For up to ten minutes after startup, purges therefore keep records longer by the
+    /// idle time.
     async fn idle_time(&self, inbox: &AnyInbox, has_log: bool) -> Result<Duration> {
         let newest = self.upkeep.store().newest_record_age(inbox.group()).await?;
         let Some(store) = inbox.store().checkpoints().filter(|_| has_log) else {
@@ -108,12 +115,10 @@ impl<'s> Retention<'s> {
     }
 }
 
-/// Returns how long the group has been idle, judging by its closed checkpoints (those with no running consumer and no
-/// unfinished deliveries). The age of the newest record can understate this, because another process may have just
-/// started.
+/// Estimates how long the group has been down, from its checkpoints (its stored positions in the broker's log).
 ///
-/// Running consumers write canaries (marker records). A checkpoint that stayed closed while they did so is no longer in
-/// use, so the result is limited to the age of the last canary before this restart.
+/// A consumer *closes* its checkpoint when it stops cleanly, so we use the age of the oldest closed checkpoint. The age
+/// of the newest record could be too low, because another process may have just restarted and written one.
 fn checkpoint_idle_time(table: &CheckpointTable<'_>) -> Result<Duration> {
     let age = |time| table.now().duration_since(time).unwrap_or_default();
     let checkpoints = table.checkpoints()?;
@@ -124,6 +129,9 @@ fn checkpoint_idle_time(table: &CheckpointTable<'_>) -> Result<Duration> {
         .map(|checkpoint| age(checkpoint.complete_at))
         .max()
         .unwrap_or_default();
+    // A checkpoint can also be old because it is no longer used, while the rest of the group kept running. Running
+    // consumers write canaries (marker records), so the downtime began no earlier than the last canary before this
+    // restart.
     let canaries = table.notes()?.canaries;
     let last_work = canaries
         .iter()

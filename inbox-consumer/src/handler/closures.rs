@@ -105,7 +105,8 @@ where
     P: AsyncFnOnce(&Message) -> Result<T, AnyError> + Clone,
 {
     async fn run(&self, message: &Message) -> Result<Stepped, BoxError> {
-        // Drop results that are no longer needed first, because one of them may hold a lock that this step needs.
+        // First drop the results of earlier calls that no message needs any more. A result may hold a lock, such as a
+        // mutex guard, that this call would otherwise wait for.
         self.results.drop_unused();
         let result = self.step.clone()(message).await.map_err(|error| error.0)?;
         Ok(self.results.insert(result))

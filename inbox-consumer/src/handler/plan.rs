@@ -13,10 +13,11 @@ use crate::timers::schedule::Schedule;
 pub struct Plan {
     pub(crate) has_steps: bool,
     pub(crate) lease: Option<Duration>,
-    /// Set if the routes define ordering keys, or if a route opts out of ordering.
+    /// Chooses a message's ordering key. `None` if the routes never override the consumer's own key function.
     pub(crate) order: Option<Selector<Order>>,
     pub(crate) has_keys: bool,
-    /// Returns a description of a message that matches no route, and otherwise `None`.
+    /// A function that describes a message for logs and errors if no route matches it. It returns `None` for other
+    /// messages.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
     pub(crate) ignores_unknown: bool,
     pub(crate) has_handler: Option<Selector<bool>>,
@@ -40,7 +41,8 @@ impl GroupName {
     }
 }
 
-/// A route's choice of ordering key for a message: the consumer's key, no key, or the route's own.
+/// Which ordering key a route gives a message: the one from the consumer's own key function (`Inherit`), none at all,
+/// or a specific key.
 #[derive(Clone)]
 pub(crate) enum Order {
     Inherit,

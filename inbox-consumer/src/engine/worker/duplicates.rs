@@ -1,5 +1,8 @@
-//! Detects likely duplicates among messages that were stored without an id, by claiming the id that the current id
-//! source derives for them (their [`LateId`]).
+//! Detects likely duplicates among retried messages that arrived without an id.
+//!
+//! Such messages are stored as dead letters, and two of them may be the same event. By the time an operator retries
+//! one, the consumer may have been reconfigured so that it can derive an id for the message: the [`LateId`]. The retry
+//! claims that id too, so only one of the duplicates runs.
 
 use std::time::Duration;
 
@@ -13,8 +16,10 @@ use crate::engine::job::{BatchLimit, Job, Progress, Task, log};
 use crate::engine::options::Comparison;
 use crate::engine::parts::{Parts, Shard};
 
-/// The result of claiming a late id. If its ordered and unordered forms give different results, the variant declared
-/// later wins.
+/// The result of claiming a [`LateId`], the id that we derive on retry for a message that arrived without one.
+///
+/// While the group migrates between id formats, we claim that id in both formats and use the greater status. The order
+/// of the variants therefore matters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum LateIdStatus {
     New,
@@ -27,15 +32,18 @@ impl LateIdStatus {
         let statuses = claims.into_iter().map(|claim| match claim {
             Ok(Claim::New) => Self::New,
             Ok(Claim::InFlight(in_flight)) => Self::InFlight(in_flight.retry_after),
-            // A per-claim error also means that a record exists: one with a different payload, or an unfinished one.
+            // An error for a single claim also means that the id has a record. Either the record is for a different
+            // payload, or a handler left it unfinished by running its own `COMMIT`.
             Ok(Claim::Duplicate(_)) | Err(_) => Self::Recorded,
         });
         statuses.max().unwrap_or(Self::New)
     }
 }
 
-/// Derives the [`LateId`] of a dequeued message that was stored without an id. Warns if the message could still repeat
-/// an effect, or cause an unrelated message to be skipped.
+/// If the job's message was stored because it had no id, tries to derive one with the consumer's current configuration.
+/// Saves the result in `job.late_id`.
+///
+/// Warns if no id can be derived, because duplicates of the message then go undetected.
 pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningBudget) {
     if !lacks_id(&job.pending) {
         if may_have_had_blank_id(&job.pending) {
@@ -49,8 +57,9 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningB
         return;
     };
     let comparison = parts.shards[job.shard].reused_ids.comparison(&current.message);
-    // If the late id really belongs to another message, fingerprints report that when the other message arrives.
-    // Without fingerprints, all we can do is warn now.
+    // The id that we just derived may really belong to a different message. Once we record the id, that message will
+    // look like a duplicate. A consumer that compares payloads reports the mismatch when that message arrives.
+    // Otherwise the message is silently skipped, so warn now.
     if comparison == Comparison::Off && warnings.try_acquire() {
         log::warn!(
             job,
@@ -76,8 +85,11 @@ fn warn_unchecked_duplicates(job: &Job, warnings: &mut WarningBudget) {
     );
 }
 
-/// Fails likely duplicates before their pre-transaction step runs. The transaction's claims would detect them only
-/// after the step.
+/// Fails each job whose [`LateId`] (an id derived on retry) already has a record, because the job is probably a
+/// duplicate.
+///
+/// The batch's transaction makes the same check. That is too late for a route's step, which runs before the
+/// transaction.
 pub(super) async fn fail_before_steps(shard: &Shard, jobs: &mut [Job]) {
     for job in jobs {
         let needs_step = matches!(job.task, Task::Handle) && job.prepared.is_none();
@@ -85,15 +97,17 @@ pub(super) async fn fail_before_steps(shard: &Shard, jobs: &mut [Job]) {
         let Some(late_id) = job.late_id.as_ref().filter(|_| needs_check) else {
             continue;
         };
-        // If the probe fails, leave the decision to the transaction's claim.
+        // If the probe fails, carry on. The batch's transaction checks the id again.
         if matches!(probe(shard, late_id).await, Ok(LateIdStatus::Recorded)) {
             job.task = Task::Fail(late_id.likely_duplicate_error(false));
         }
     }
 }
 
-/// Dead-letters a likely duplicate instead of letting it wait for a limit. The original's record could be purged during the
-/// wait, and the duplicate would then run.
+/// Replaces a decision to wait for a rate or concurrency limit with a dead letter, if the job is probably a duplicate.
+///
+/// We only know that the job is a duplicate because the original message has a record. That record could be purged
+/// while the job waits, and the job would then run.
 pub(super) async fn fail_before_waiting(shard: &Shard, job: &Job, decision: Decision) -> Decision {
     let (Some(late_id), Decision::Backlog(..) | Decision::DelayInStore(..)) = (&job.late_id, &decision) else {
         return decision;
@@ -104,22 +118,26 @@ pub(super) async fn fail_before_waiting(shard: &Shard, job: &Job, decision: Deci
     decision
 }
 
-/// Claims the late id and rolls back. We use real claims so that the result matches the later transaction's, which also
-/// counts the record of a pending message.
+/// Checks whether `late_id` already has a record, by claiming it and rolling back.
+///
+/// We claim instead of querying so that the result matches the claim in the batch's transaction. In particular, a claim
+/// also finds the record of a message that is still waiting for a retry.
 async fn probe(shard: &Shard, late_id: &LateId) -> Result<LateIdStatus> {
     let (tx, claims) = for_consumers::begin_limited(&shard.inbox, &late_id.deliveries, Duration::ZERO).await?;
     for_consumers::roll_back(&shard.inbox, tx).await?;
     Ok(LateIdStatus::from_claims(claims))
 }
 
-/// Returns the additional deliveries that a batch must claim for its jobs' late ids.
+/// Returns the extra ids that the batch must claim for messages that arrived without an id. See [`LateId`].
 pub(super) fn deliveries(jobs: &[Job]) -> Vec<Delivery> {
     let late_ids = jobs.iter().filter_map(|job| job.late_id.as_ref());
     late_ids.flat_map(|late_id| &late_id.deliveries).copied().collect()
 }
 
-/// Stops claimed messages from running if their late id is in flight or already has a record. `claims` are the results
-/// for [`deliveries`], in order.
+/// Keeps a job from running if another message has already claimed its [`LateId`], the id that we derive on retry for a
+/// message that arrived without one.
+///
+/// `claims` has one result for each entry that [`deliveries`] returned, in the same order.
 pub(super) fn apply_claims(jobs: &mut [Job], mut claims: impl Iterator<Item = Result<Claim>>) {
     let is_alone = jobs.len() == 1;
     for job in jobs {
@@ -135,8 +153,9 @@ pub(super) fn apply_claims(jobs: &mut [Job], mut claims: impl Iterator<Item = Re
             LateIdStatus::Recorded if is_alone => {
                 Progress::Mismatch(late_id.likely_duplicate_error(job.has_step_result()))
             }
-            // This transaction may have written the record itself and is about to roll back. Rerun the message in its
-            // own batch to find out.
+            // The record may be uncommitted: another message in this batch may have just claimed the same id, and that
+            // claim is about to be rolled back. Rerun this message alone, so that any record it finds is a committed
+            // one.
             LateIdStatus::Recorded => {
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
                 Progress::Untouched

@@ -13,7 +13,8 @@ use crate::engine::options::Comparison;
 use crate::engine::parts::Shard;
 use crate::engine::store::with_store_timeout;
 
-/// Updates each job's progress according to what the prematurely ended transaction stored for it.
+/// Works out what was stored for each job after the transaction ended early, for example through a handler's own
+/// `COMMIT`. Updates each job's progress to match.
 pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Result<TxOutcome> {
     let (end, supports_pending) = (error.early_end(), shard.inbox.store().pending().is_some());
     let mut processed = Vec::new();
@@ -21,8 +22,8 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
         let Some(progress) = job.progress.handler_progress() else {
             continue;
         };
-        // If the store cannot tell what was committed, check for a record. Only messages that have one need an
-        // operator's attention.
+        // `end` is `None` if the store cannot tell whether the transaction committed. In that case, look for the
+        // message's record. Only a message that has a record needs to become a dead letter for an operator to check.
         if end.is_none() && !(supports_pending && is_processed(shard, job).await?) {
             continue;
         }
@@ -36,7 +37,8 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
             }
             Remains::NotRun if error.has_traces() => Progress::Stranded(not_run_error().with_traces()),
             Remains::NotRun => Progress::Stranded(not_run_error()),
-            // The pending row still exists, so the normal failure path can dead-letter it.
+            // The message was dequeued from the store, and the rollback restored its row there. The normal failure path
+            // can turn that row into a dead letter.
             Remains::MayHaveEffects { has_record: false } if job.origin == Origin::Store => {
                 Progress::Failed(with_effects())
             }
@@ -58,8 +60,11 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
     })
 }
 
-/// Clears the unfinished flag on the records of a stored message's alias ids. Otherwise, a delivery under an alias
-/// would create a second dead letter.
+/// Marks the records of a dead letter's aliases as processed. Aliases are the ids that differently configured consumers
+/// derive for the same message.
+///
+/// A handler's own `COMMIT` can leave those records flagged as unfinished. A redelivery that found such a record would
+/// be stored as a second dead letter.
 pub(super) async fn mark_aliases_processed(shard: &Shard, aliases: Aliases) -> Result<()> {
     let deliveries: Vec<_> = aliases.deliveries(Delivery::new).collect();
     mark_processed(shard, &deliveries).await

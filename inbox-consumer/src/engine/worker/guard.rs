@@ -12,10 +12,11 @@ use crate::engine::job::conflicts::is_contention;
 use crate::engine::store::AnyInbox;
 use crate::panics::panic_error;
 
-/// Appended to the error of a step or handler that timed out.
+/// Appended to the error when a handler, or the step that runs before its transaction, times out.
 pub(super) const TIMEOUT_HINT: &str = "; if it needs that long, raise `handler_timeout`";
 
-/// Runs a step, a handler or a publisher in `span`.
+/// Runs application code in `span`, and cancels it after `limit`. A timeout or a panic becomes an error. `advice` is
+/// appended to the timeout's error message.
 pub(crate) async fn guarded<R>(
     limit: Duration,
     advice: &'static str,
@@ -34,8 +35,11 @@ pub(crate) async fn guarded<R>(
     }
 }
 
-/// Converts a step's or handler's error into an inbox error. A retryable error is wrapped as a handler failure, because
-/// it may come from a service other than the store. Only conflicts and lock timeouts stay retryable.
+/// Converts an error from application code into an inbox error.
+///
+/// A temporary error, such as a lost connection, does not show that our store is down, because the code may have called
+/// another service. We therefore wrap it as an ordinary handler failure. The exception is contention with another
+/// transaction, which stays retryable.
 pub(crate) fn classify(inbox: &AnyInbox, error: BoxError) -> Error {
     let error = inbox.handler_error(error);
     if error.is_retryable() && !is_contention(&error) {

@@ -1,5 +1,7 @@
-//! Handles a producer reusing one id for different payloads. The later message is dead-lettered under a *collision id*,
-//! derived from the reused id and the payload's fingerprint.
+//! Handles a producer that sends two different payloads with the same id.
+//!
+//! The second message becomes a dead letter. Its id is already in use, so we store it under a *collision id*, which we
+//! derive from that id and a hash of the payload.
 
 use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, MessageId, Result, Transactions, for_consumers};
 
@@ -9,8 +11,10 @@ use crate::engine::parts::Shard;
 use crate::engine::parts::commits::NextTransactions;
 use crate::engine::store::{AnyInbox, AnyTx, begin_own, may_have_records};
 
-/// Replaces the message's reused id with its collision id, which is the same for every delivery of the message. The
-/// derivation is part of the stored format.
+/// Gives the message a new id, because a message with a different payload already uses its current one.
+///
+/// The new *collision id* is derived from the old id and the payload, so every redelivery gets the same one. Collision
+/// ids are stored, so the derivation must never change.
 pub(super) fn assign_collision_id(job: &mut Job) -> Result<()> {
     let message = &mut job.pending.message;
     let fingerprint = Fingerprint::of(&message.payload);
@@ -21,8 +25,10 @@ pub(super) fn assign_collision_id(job: &mut Job) -> Result<()> {
     Ok(())
 }
 
-/// Returns the dead letter's error for a message with a reused id. The text tells operators to keep comparing payloads,
-/// because [`restore_collision_ids`] runs only while that is enabled.
+/// Returns the error to store with a message that became a dead letter because it reused another message's id.
+///
+/// The text tells operators to leave payload comparison on. Only then does [`restore_collision_ids`] run, which
+/// recognizes redeliveries of this message.
 pub(super) fn dead_letter_error(mismatch: &Error) -> Error {
     let text = format!(
         "{mismatch}. While a copy of this message can still arrive, neither remove `compare_payloads` nor add \
@@ -31,10 +37,11 @@ pub(super) fn dead_letter_error(mismatch: &Error) -> Error {
     Error::new(mismatch.kind(), text)
 }
 
-/// Switches a job to its collision id if an earlier delivery was already recorded under that id.
+/// Recognizes redeliveries of messages that were dead-lettered for reusing an id, and gives each the id that its dead
+/// letter was stored under (its *collision id*).
 ///
-/// Claiming the original id is not enough to detect this. Its record is older and is purged first, after which the
-/// redelivery would count as new.
+/// Suppose that message B reuses the id of message A, and is recorded under a collision id. A's record is older, so it
+/// is purged first. A redelivery of B that claimed only the original id would then look new, and would run.
 pub(super) async fn restore_collision_ids(
     shard: &Shard,
     options: &Options,
@@ -67,8 +74,9 @@ pub(super) async fn restore_collision_ids(
 async fn look_up(shard: &Shard, ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
     let inbox = &shard.inbox;
     let query = |ids: Vec<MessageId>| async move { may_have_records(inbox, inbox.group(), &ids).await };
-    // Batch lookups across workers only if the store pays round trips per transaction, as `can_begin_early` indicates.
-    // Other stores may need a round trip per id, so batching would slow them down.
+    // Combining the lookups of several workers helps only if the store can check many ids in one round trip. We take
+    // `can_begin_early` as the sign of such a store. Other stores may need a round trip per id, so a combined lookup
+    // would be slower.
     if inbox.store().can_begin_early() {
         shard.lookup_batcher.find(ids, query).await
     } else {
@@ -79,7 +87,7 @@ async fn look_up(shard: &Shard, ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
 /// Returns the `ids` that have a record, by claiming them in the empty transaction `tx` and rolling back. That is the
 /// only exact lookup that every store supports.
 async fn find_recorded(inbox: &AnyInbox, tx: AnyTx, mut ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
-    // A second claim of an id would find this transaction's own record.
+    // Claim each id only once. A second claim would mistake the first claim for an existing record.
     ids.sort_unstable();
     ids.dedup();
     let deliveries: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
@@ -100,7 +108,7 @@ async fn find_recorded(inbox: &AnyInbox, tx: AnyTx, mut ids: Vec<MessageId>) -> 
                 ));
             }
             Ok(Claim::Duplicate(_)) => recorded.push(id),
-            // The id has an unfinished record.
+            // The id has a record, which a handler left unfinished by running its own `COMMIT`.
             Err(error) if error.may_have_effects() => recorded.push(id),
             Err(error) => return Err(error),
         }
@@ -108,8 +116,10 @@ async fn find_recorded(inbox: &AnyInbox, tx: AnyTx, mut ids: Vec<MessageId>) -> 
     Ok(recorded)
 }
 
-/// Returns the ids that [`assign_collision_id`] would assign. During a switch to ordered ids there are two, and a
-/// process from before the switch will have recorded only one.
+/// Returns the ids that [`assign_collision_id`] would give this job.
+///
+/// While the group migrates between id formats, there is one id for each format. We need both, because a process from
+/// before the migration recorded only the old format.
 fn collision_ids(job: &Job) -> Result<Vec<MessageId>> {
     let message = job.message();
     let fingerprint = Fingerprint::of(&message.payload);

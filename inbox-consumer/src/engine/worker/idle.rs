@@ -1,7 +1,10 @@
 //! [`IdleTime`]: sends keepalives so that the server does not abort a slow batch's transaction as idle.
 //!
-//! The [idle timeout](Transactions::begin_limited) covers only one handler call, and handlers need not send any
-//! statement. A timeout that covered every call in the batch would let a frozen process hold its locks for hours.
+//! The server's [idle timeout](Transactions::begin_limited) is only long enough for one handler call. A batch makes
+//! many calls, and a handler may send no statement at all, so we send keepalives between calls.
+//!
+//! We do not simply raise the timeout to fit the whole batch, because a frozen process could then hold its locks for
+//! hours.
 
 use futures_util::future::BoxFuture;
 use inbox_core::Transactions;
@@ -29,8 +32,9 @@ impl IdleTime {
         self.since = Some(Instant::now());
         Box::pin(async move {
             let result = with_store_timeout(inbox, inbox.store().keep_open(tx)).await;
-            // Report this as an application abort: handlers have run, so the rollback must check whether one of them
-            // ended the transaction.
+            // The keepalive may have failed because an earlier handler ran its own `COMMIT` or `ROLLBACK`. Our rollback
+            // reports that only for `Abort::Application`, so use that variant even though the error came from the
+            // store.
             result.map_err(|error| Abort::Application(classify(inbox, error.into())))
         })
     }

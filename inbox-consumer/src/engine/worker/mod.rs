@@ -23,7 +23,8 @@ use self::phases::Worker;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::Batch;
 
-/// Runs one transaction for a batch, and carries out the decision for each message. An error stops the consumer.
+/// Runs one transaction for a batch, and then acts on each message's outcome, for example by acking or requeuing it. An
+/// error stops the consumer.
 pub(crate) async fn process(parts: &Parts, application: &impl Application, batch: Batch) -> Result<WorkerOutput> {
     let mut worker = Worker::admit(parts, batch).await;
     application.prepare(worker.step_calls()).await;

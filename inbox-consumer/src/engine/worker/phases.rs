@@ -1,6 +1,7 @@
 //! [`Worker`]: the phases of a batch before, between and after the calls into application code.
 //!
-//! The methods return boxed futures, because each generic caller of an `async fn` would compile its body again.
+//! The methods return boxed futures to save compile time. Their caller is generic over the handler, so an `async fn`
+//! would be compiled again for each handler type.
 
 use futures_util::future::BoxFuture;
 use inbox_core::{ErrorKind, Result};
@@ -23,12 +24,15 @@ pub(super) struct Worker<'p> {
     parts: &'p Parts,
     pub(super) shard: &'p Shard,
     pub(super) jobs: Vec<Job>,
-    /// The jobs that must wait for a limit or their ordering key instead of running in this transaction.
+    /// The jobs that will not run in this transaction, because they must wait for a rate limit, a concurrency limit or
+    /// an earlier message with their ordering key.
     waiting: Vec<(Job, Decision)>,
     reservation: Reservation,
-    /// Set when the transaction begins.
+    /// Counts this transaction toward the limit on concurrent transactions. Acquired just before the transaction
+    /// begins.
     throttle_permit: Option<ThrottlePermit<'p>>,
-    /// When this process last committed a handler's effects. Refreshed when the transaction begins.
+    /// When this process last committed a handler's writes, as of the start of this transaction. If this transaction
+    /// fails, a recent commit suggests that the store is healthy and a message is to blame.
     snapshot: EffectSnapshot,
     started: Instant,
 }
@@ -60,7 +64,8 @@ impl<'p> Worker<'p> {
         })
     }
 
-    /// Resets each job's progress, and returns the jobs whose pre-transaction step still has to run.
+    /// Resets each job's progress, and returns the jobs that still have to run their step (the application's hook that
+    /// runs before the transaction).
     pub(super) fn step_calls(&mut self) -> Vec<StepCall<'_>> {
         let parts = self.parts;
         let mut calls = Vec::new();
@@ -78,8 +83,8 @@ impl<'p> Worker<'p> {
         calls
     }
 
-    /// Begins the transaction and runs all of the inbox's own statements. They come first because handlers may change
-    /// the connection's settings.
+    /// Begins the transaction, claims the messages, and stores those that must wait or become dead letters. We run
+    /// these statements before any handler, because a handler may change the connection's settings.
     pub(super) fn begin(&mut self) -> BoxFuture<'_, Result<AnyTx, Abort>> {
         Box::pin(async move {
             self.check_progress()?;
@@ -151,8 +156,10 @@ impl<'p> Worker<'p> {
         })
     }
 
-    /// Returns whether committing this job is evidence that the store accepts handlers' writes. That requires a real
-    /// handler to have run, or the job to have previously failed for lack of space.
+    /// Returns whether committing this job shows that the store is healthy enough for handlers to write to it.
+    ///
+    /// A message without a handler normally shows nothing, because it writes only to the inbox's own tables. It does
+    /// count if it previously failed because the store was full.
     fn has_effect(&self, job: &Job) -> bool {
         let selector = self.parts.options.has_handler.as_ref();
         let has_handler = || selector.is_none_or(|has_handler| has_handler.0(job.message()));
@@ -171,8 +178,8 @@ impl<'p> Worker<'p> {
             {
                 permit.end_in_conflict().await;
             }
-            // A lock timeout or repeated conflicts mean that a row is held for long. Throttling would not help, and
-            // would only slow down other messages.
+            // A lock timeout or repeated conflicts mean that some transaction is holding a row for a long time. Running
+            // fewer transactions at once would not free that row, so do not report this conflict to the throttle.
             Some(_) => drop(permit),
         }
     }
@@ -200,8 +207,8 @@ impl<'p> Worker<'p> {
             if let Some(limiter) = parts.rate_limiter.as_ref().filter(|_| has_not_run(&job)) {
                 limiter.refund(job.policy.as_deref()).await;
             }
-            // Keep going after an error, because later messages may already have a record and would be lost without a
-            // pending row.
+            // Keep going after an error. A handler's own `COMMIT` may have recorded later messages without running
+            // them. Their redeliveries would be skipped as duplicates, so they are lost unless `apply` stores them.
             applied = applied.and(results.apply(job, decision).await);
         }
         for (job, decision) in self.waiting {
@@ -212,7 +219,8 @@ impl<'p> Worker<'p> {
     }
 }
 
-/// Returns whether a job passed its rate limits but its handler never ran, so that its permit can be refunded.
+/// Returns whether the job's handler was meant to run but was never called. Such a job should not count against its
+/// rate limits.
 const fn has_not_run(job: &Job) -> bool {
     matches!(job.task, Task::Handle) && !job.progress.has_run()
 }

@@ -1,5 +1,9 @@
-//! Stores a message whose transaction [ended early](super::early_end), when a redelivery would lose the message or
-//! repeat its effects.
+//! Saves messages that we cannot leave to a redelivery, because a handler [ended their transaction](super::early_end)
+//! itself.
+//!
+//! For example, a handler's `COMMIT` also commits the records of later messages in the batch. Those messages have not
+//! run, yet their redeliveries would be skipped as duplicates. Other messages may have committed some of their effects,
+//! which a redelivery would repeat.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -16,8 +20,10 @@ use crate::engine::job::{Job, Origin, ParkReason};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
-/// Stores a [stranded](crate::engine::job::Progress::Stranded) message as a dead letter. If the message cannot have had
-/// any effects, the dead letter is then retried immediately.
+/// Stores a message as a dead letter, after its transaction [ended early](crate::engine::job::Progress::Stranded), for
+/// example through a handler's own `COMMIT`.
+///
+/// If the message cannot have had any effects, we then retry the dead letter immediately.
 pub(super) async fn rescue(
     shard: &Shard,
     store: &dyn Pending<Tx = AnyTx>,
@@ -53,20 +59,24 @@ pub(super) async fn rescue(
 
 enum ParkResult {
     Stored,
-    /// Not stored, because the error says that a retry is safe, and we can no longer prove that the message has not
-    /// run.
+    /// Nothing was stored. We were about to store the message as safe to retry, but an operator may have run it in the
+    /// meantime.
     MayHaveRun,
     /// The store is healthy, but rejects this message.
     Rejected(Error),
 }
 
-/// Writes the message's pending row, whether or not it has a record. A redelivery cannot recover the message, so this
-/// keeps retrying even during shutdown.
+/// Stores the message as a dead letter, even if its id is already recorded as processed.
+///
+/// Keeps retrying even during shutdown. If we gave up, a redelivery would be skipped as a duplicate or would repeat the
+/// message's effects.
 async fn park(shard: &Shard, store: &dyn Pending<Tx = AnyTx>, job: &mut Job, cause: &Error) -> Result<ParkResult> {
-    // Store it as a dead letter, which is safe to write again if the commit's response is lost. If we stored it as
-    // waiting, another consumer could process it between our two writes.
+    // Use the `Dead` state even if the message is safe to retry. If the commit's response is lost, we repeat this
+    // write. A `Waiting` message could be processed by another consumer in between, and our second write would make it
+    // run again.
     job.pending.state = PendingState::Dead;
     job.pending.error = error_to_store(&job.pending, cause);
+    // Whether an operator may already be able to see the message, and therefore to retry it.
     let may_be_visible = AtomicBool::new(cause.has_traces());
     let park = || async {
         let needs_proof = may_be_visible.load(Ordering::Relaxed) && !cause.may_have_effects();
@@ -97,8 +107,8 @@ async fn try_to_park(
     }
     let is_unfinished = claims[0].as_ref().is_err_and(Error::may_have_effects);
     if needs_proof && !is_unfinished {
-        // Read the existing row with `replace`, which blocks an operator's retry until we commit. The result of
-        // `find_pending` could be stale by then.
+        // Check that no operator has retried the message. We read its row with `replace`, which deletes and returns the
+        // row, because that blocks an operator's retry until we commit. A plain read could be outdated by then.
         let previous = if store.can_replace() {
             with_store_timeout(inbox, store.replace(&mut tx, &key, None)).await?
         } else {
@@ -127,8 +137,10 @@ async fn try_to_park(
     }
 }
 
-/// Retries the dead letter only if it is still the row that we wrote. An earlier call or an operator may already have
-/// retried it, and that run may have left effects.
+/// Queues the dead letter `parked` for a retry, unless its row has changed since we wrote it.
+///
+/// A changed row means that an operator, or an earlier call of this function, has already retried the message. That run
+/// may have had effects, so another retry is unsafe.
 async fn retry_unchanged(store: &dyn Pending<Tx = AnyTx>, parked: &PendingMessage) -> Result<()> {
     let found = store.find_pending(&parked.key()).await?;
     if let Some(found) = found.filter(|found| is_unchanged(found, parked)) {
@@ -144,8 +156,10 @@ fn is_unchanged(found: &PendingMessage, parked: &PendingMessage) -> bool {
     found.state == parked.state && found.error == parked.error
 }
 
-/// Returns whether `found` is the dead letter that the store [leaves behind](Error::with_traces) when a handler commits
-/// this job's transaction early.
+/// Returns whether `found` is a dead letter that the store itself created for this job.
+///
+/// Some stores [do that](Error::with_traces) to a dequeued message when a handler runs its own `COMMIT`. They leave the
+/// message's fencing token unchanged, or add one to it.
 fn is_early_commit_marker(found: &PendingMessage, job: &Job) -> bool {
     let changes = found.message.token.wrapping_sub(job.message().token);
     job.origin == Origin::Store && found.state == PendingState::Dead && matches!(changes, 0 | 1)
@@ -163,6 +177,6 @@ fn payload_dropped_error(cause: &Error, rejection: &Error) -> Error {
          publish it again",
         cause.details()
     );
-    // The flag also keeps operators from running it without its payload.
+    // `with_possible_effects` also keeps operators from retrying the message without its payload.
     Error::new(cause.kind(), text).with_possible_effects()
 }

@@ -1,8 +1,8 @@
-//! Reruns a transaction whose handler failed on a *stale* connection, one whose prepared statements a migration has
-//! outdated. That is not the message's fault.
+//! Reruns a transaction whose handler failed on a *stale* connection: a schema migration has invalidated the
+//! connection's prepared statements. That is not the message's fault, so the rerun does not use up an attempt.
 //!
-//! The store closes each stale connection, so a message should hit at most as many as the pool holds. If it hits more,
-//! closing connections is not helping, and the attempt fails.
+//! The store closes each stale connection that we hit. With a pool of 10 connections, a message should therefore need
+//! at most 10 reruns. If it needs more, closing connections is not helping, and the attempt fails.
 
 use std::error::Error as _;
 use std::iter::successors;
@@ -14,8 +14,10 @@ use super::transaction::{self, Abort};
 use crate::engine::job::{Job, Progress};
 use crate::engine::store::{AnyInbox, AnyTx};
 
-/// Rolls back after the handlers were aborted. Returns `abort`, unless a stale connection or the rollback reveals a
-/// different cause.
+/// Rolls back a batch whose handlers did not all succeed, and returns the reason for the failure.
+///
+/// That is normally `abort`. It can differ if the rollback fails, or if a schema migration had invalidated the
+/// connection's prepared statements and the batch can simply rerun.
 pub(super) async fn roll_back(inbox: &AnyInbox, mut tx: AnyTx, jobs: &mut [Job], abort: Abort) -> Abort {
     let is_stale = match &abort {
         Abort::Application(error) => close_if_stale(inbox, &mut tx, error),
@@ -31,7 +33,10 @@ fn close_if_stale(inbox: &AnyInbox, tx: &mut AnyTx, error: &Error) -> bool {
     successors(error.source(), |&cause| cause.source()).any(|cause| inbox.store().close_if_stale(tx, cause))
 }
 
-/// Clears the handler's failure so that its messages rerun, unless the error is final or they have run out of reruns.
+/// Clears the failure of the jobs that hit a stale connection, so that they rerun without using up an attempt.
+///
+/// The failure stands if the error is permanent, if the handler may have left effects, or if a job has already rerun
+/// once for each connection in the pool.
 fn rerun_if_allowed(inbox: &AnyInbox, jobs: &mut [Job], error: Error) -> Abort {
     let max_reruns = inbox.store().pool_size().unwrap_or(1);
     let has_failed = |job: &&mut Job| matches!(job.progress, Progress::Started | Progress::Failed(_));

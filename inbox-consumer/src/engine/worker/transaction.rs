@@ -1,5 +1,7 @@
-//! The inbox's own statements in a batch's transaction: claim, park, commit and rollback. Claiming and parking record
-//! their results in each job's [`Progress`].
+//! The statements that the inbox itself runs in a batch's transaction. They *claim* messages (record their ids), *park*
+//! messages (store them to run later, or as dead letters), and commit or roll back.
+//!
+//! The result for each message goes into its job's [`Progress`].
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -22,9 +24,10 @@ use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// Why a transaction was not committed.
 pub(super) enum Abort {
-    /// Some messages cannot run in this transaction. Their [`Progress`] says why, unless a handler has cancelled them.
+    /// At least one message cannot run in this transaction. Usually its job's [`Progress`] says why. The exception is a
+    /// message that an earlier handler in the batch cancelled.
     Messages,
-    /// A step or a handler failed.
+    /// Application code failed: either a handler, or the step that runs before the transaction.
     Application(Error),
     /// A handler failed, for example by timing out, and the store did not confirm the rollback.
     RollbackUnconfirmed(Error),
@@ -48,8 +51,10 @@ impl From<Error> for Abort {
     }
 }
 
-/// Begins the transaction, claims the messages from the broker, and deletes the pending rows of messages from the
-/// store. From then on, the transaction keeps other consumers from processing them.
+/// Begins the transaction and claims each job's message, so that no other consumer can process it.
+///
+/// - For a message from the broker, the claim inserts a record of its id.
+/// - For a message that was dequeued from the store, the claim deletes its row from the queue.
 pub(super) async fn begin_and_claim(
     shard: &Shard,
     options: &Options,
@@ -83,14 +88,15 @@ pub(super) async fn begin_and_claim(
             Ok(Claim::Duplicate(record)) => Progress::Duplicate(PayloadMatch::of(deliveries[index], record)),
             Ok(Claim::InFlight(_)) if job.origin == Origin::Store => Progress::LeaseLost,
             Ok(Claim::InFlight(in_flight)) => Progress::InFlight(in_flight.retry_after),
-            // The message has an unfinished record from a handler's own commit, so dead-letter it in this transaction.
+            // During an earlier delivery, a handler ran its own `COMMIT` and left this message unfinished. Some of its
+            // effects may be stored, so make it a dead letter instead of running it again.
             Err(error) if error.may_have_effects() => {
                 (job.task, job.pending.error) = (Task::Park(ParkReason::Dead), error_to_store(&job.pending, &error));
                 Progress::Claimed
             }
-            // The mismatch may be with an earlier claim in this batch, which is about to be rolled back. A duplicate of
-            // this message could then claim the original id, so rerun it in its own batch instead of assigning a
-            // collision id.
+            // An earlier message in this batch has the same id, so the mismatch may be with a claim that we are about
+            // to roll back. That would leave the id unrecorded. If we dead-lettered this message now, a duplicate of it
+            // could claim the id and run. Rerun this message alone instead.
             Err(error) if error.kind() == ErrorKind::PayloadMismatch && repeats_id() => {
                 job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
                 Progress::Untouched
@@ -105,8 +111,8 @@ pub(super) async fn begin_and_claim(
     duplicates::apply_claims(jobs, alias_claims);
     let can_proceed = |job: &Job| match job.progress {
         Progress::Claimed | Progress::Duplicate(_) => true,
-        // The batch can continue without this message only if it has no alias ids, because the commit would store their
-        // claims.
+        // Another consumer is processing this message, so we can nack it and commit the rest. That is unsafe if the
+        // message has aliases (additional ids). The commit could record one of its ids although we never ran it.
         Progress::InFlight(_) => job.can_nack() && job.aliases.count() == 0,
         _ => false,
     };
@@ -117,7 +123,11 @@ pub(super) async fn begin_and_claim(
     }
 }
 
-/// Returns what to claim for each job, followed by the aliases of all jobs, and then by their late ids.
+/// Returns every id that the batch must claim, in this order:
+///
+/// 1. The primary id of each job.
+/// 2. The jobs' aliases: the ids that differently configured consumers derive for the same messages.
+/// 3. The ids that we derived on retry for messages that arrived without one.
 fn deliveries(reused_ids: &ReusedIds, jobs: &[Job]) -> Vec<Delivery> {
     let mut deliveries = Vec::with_capacity(jobs.len());
     let mut aliases = Vec::new();
@@ -141,8 +151,10 @@ fn max_handler_timeout(options: &Options, jobs: &[Job]) -> Duration {
         .unwrap_or_default()
 }
 
-/// Writes pending rows for the jobs with [`Task::Park`], and for new deliveries whose ordering key is blocked by an
-/// earlier pending message.
+/// *Parks* the messages that must not run now, by writing them to the store's pending messages. This applies to:
+///
+/// - Jobs with [`Task::Park`], such as a message whose handler failed earlier.
+/// - Messages from the broker that must wait behind a stored message with the same ordering key.
 pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> Result<(), Abort> {
     let Some(store) = inbox.store().pending() else {
         return Ok(());
@@ -172,7 +184,8 @@ pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> 
     let stored = with_store_timeout(inbox, store.park_batch(tx, &rows)).await?;
     let mut result = Ok(());
     for (job, _) in parked.into_iter().zip(stored).filter(|(_, is_stored)| !is_stored) {
-        // Another consumer holds a lease on the message, so the claim must not be committed.
+        // The store refused this message because another consumer holds a lease on it. Abort, or we would commit the
+        // record of a message that we neither ran nor stored.
         job.progress = Progress::InFlight(None);
         result = Err(Abort::Messages);
     }
@@ -220,8 +233,8 @@ pub(super) async fn commit(inbox: &AnyInbox, next: &NextTransactions, tx: AnyTx,
     {
         return Ok(next.commit(inbox, tx).await?);
     }
-    // No message was handled or parked, so every duplicate's record comes from an earlier commit and a rollback is
-    // enough.
+    // No message was handled or stored, so there is nothing to commit. The duplicates are still safe to ack, because
+    // the records that they matched were committed by earlier transactions.
     let _ = next.roll_back(inbox, tx).await;
     Ok(())
 }
@@ -243,8 +256,8 @@ pub(super) async fn roll_back(inbox: &AnyInbox, tx: AnyTx, abort: Abort) -> Abor
     }
 }
 
-/// Returns whether a handler's error could be wrapping a driver error in an application type. Timeouts and panics
-/// cannot, and have no source.
+/// Returns whether a handler's error might be a database outage in disguise, because the application wrapped the
+/// driver's error in its own type. Timeouts and panics wrap nothing, so we exclude them by requiring a `source`.
 fn may_hide_outage(error: &Error) -> bool {
     error.kind() == ErrorKind::Handler && std::error::Error::source(error).is_some()
 }

@@ -1,5 +1,7 @@
-//! The election of the home shard, which stores a group's schedules and rate limits. [`next_change`] computes the
-//! writes that make all shards agree on it. Does no I/O.
+//! Elects the *home* shard, which stores a group's schedules and rate limits.
+//!
+//! Each election is a numbered *term*, as in Raft. Every shard stores a row with the newest term that it knows, and its
+//! own role in that term. [`next_change`] computes the writes that make all rows agree. This module does no I/O.
 
 use std::time::SystemTime;
 
@@ -9,22 +11,24 @@ use inbox_core::for_consumers::state::{HomeRole, HomeRow, Term};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HomeShard {
     pub(crate) shard_index: usize,
-    /// When this shard took over as home. The previous home may have enqueued scheduled runs up to this time.
+    /// When this shard replaced the previous home shard, or `None` if it is the group's first. Scheduled runs that were
+    /// due up to this time may already be enqueued in the previous home.
     pub(crate) since: Option<SystemTime>,
 }
 
 pub(super) enum Change {
     /// All shards agree on this home.
     Settled(HomeShard),
-    /// Write each row to the shard with that index, then read all rows again.
+    /// The election is not finished. Write each row to the shard whose index it is paired with, then read all rows
+    /// again.
     Write(Vec<(usize, HomeRow)>),
-    /// The current home is not among this process's shards. Write this row to the shard with that index to start a new
-    /// term.
+    /// The elected home shard is not in this process's shard list. Start a new election by writing this row to the
+    /// shard with this index.
     TakeOver(usize, HomeRow),
 }
 
-/// Computes the next election step from each shard's home row. If no shard has a row yet, the `preferred` shard becomes
-/// the home.
+/// Decides what to do next in the election of the home shard. `rows` has each shard's stored view of the election. If
+/// no shard has a row yet, the shard at index `preferred` wins.
 pub(super) fn next_change(rows: &[Option<HomeRow>], preferred: usize, now: SystemTime) -> Change {
     let Some(term) = rows.iter().flatten().map(|row| &row.term).max() else {
         return Change::Write(vec![(preferred, Term::new(1).row(HomeRole::Home(None)))]);
@@ -36,8 +40,9 @@ pub(super) fn next_change(rows: &[Option<HomeRow>], preferred: usize, now: Syste
         .iter()
         .find(|shard_index| role_at(**shard_index) != Some(HomeRole::Witness))
     else {
-        // All our shards in this term are witnesses (they only point to the home). Promote one of them: processes that
-        // still use the old home also list a witness, so they can see the new term.
+        // None of our shards is the home. Those in `informed` are only witnesses: they record that some other shard
+        // won. Start a new election, and nominate a witness. Processes that still use the old home also read a
+        // witness's row, so they will notice the change.
         return Change::TakeOver(informed[0], Term::new(term.number + 1).row(HomeRole::Successor));
     };
     if !uninformed.is_empty() {
@@ -53,8 +58,8 @@ pub(super) fn next_change(rows: &[Option<HomeRow>], preferred: usize, now: Syste
     }
 }
 
-/// Returns the shard that is the home in the newest term found in `rows`, or `None` if none of these shards has that
-/// role.
+/// Returns the shard that won the newest election (term) in `rows`. Returns `None` if that election is unfinished, or
+/// if its winner is not one of these shards.
 pub(super) fn newest_home(rows: &[Option<HomeRow>]) -> Option<HomeShard> {
     let term = rows.iter().flatten().map(|row| &row.term).max()?;
     let home = |(shard_index, row): (usize, &Option<HomeRow>)| match row.as_ref()?.role_in(term)? {

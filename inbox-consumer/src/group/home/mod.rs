@@ -1,13 +1,18 @@
 //! [`Home`]: finds the *home* shard, which stores a group's schedules and rate limits.
 //!
-//! Processes can list their shards in different orders, and deployments add and remove shards, so every shard has a row
-//! that identifies the home. Two rules prevent a scheduled run from being enqueued in two shards:
+//! We cannot simply use the first shard, because processes can list their shards in different orders, and deployments
+//! add and remove shards. Instead the home is elected, and every shard stores the result in its *home row*.
 //!
-//! 1. A process that evaluates a schedule reads the time first, and then enqueues runs only if *all* its shards agree
-//!    on the home.
-//! 2. A new home handles only occurrences after the time at which all of a process's shards agreed on it.
+//! When the home moves, a scheduled run must not be enqueued in both the old home and the new one. Two rules ensure
+//! that:
 //!
-//! Two processes therefore need only one shard in common.
+//! 1. A process reads the time first, and then checks that *all* its shards agree on the home. Only then does it
+//!    enqueue the runs that were due by that time.
+//! 2. A process that moves the home first announces the move in all its shards, and then reads the time. The new home
+//!    gets only the runs that are due after that time.
+//!
+//! A process that still uses the old home thus sees the announcement before it can enqueue one of the new home's runs.
+//! For that, the two processes need only one shard in common.
 
 mod election;
 
@@ -21,8 +26,10 @@ use self::election::Change;
 pub(crate) use self::election::HomeShard;
 use crate::engine::store::AnyInbox;
 
-/// The maximum number of read-then-write rounds per search. A takeover needs all four: nominate the successor, tell the
-/// other shards, promote the successor, and read the result.
+/// The maximum number of rounds in one search for the home shard. Each round reads every shard, and may then write.
+///
+/// Replacing the home takes all four: nominate a shard, tell the other shards, make the nominee the home, and read the
+/// result.
 const MAX_ELECTION_ROUNDS: usize = 4;
 
 const FIRST_SHARD: HomeShard = HomeShard {
@@ -34,8 +41,9 @@ pub(crate) struct Home {
     /// Never empty.
     pub(crate) shards: Vec<AnyInbox>,
     known: Mutex<Option<HomeShard>>,
-    /// When a shard last rejected access to the home row, for example for lack of a privilege. The lock also serializes
-    /// searches, so that a stale result cannot overwrite a newer one.
+    /// When a shard last refused to let us read or write its election row, for example for lack of a privilege.
+    ///
+    /// `find` holds this lock throughout, so that a slow call cannot overwrite `known` with an outdated result.
     rejected_at: tokio::sync::Mutex<Option<Instant>>,
 }
 
@@ -44,7 +52,7 @@ pub(crate) enum HomeLookup {
     Home(HomeShard),
     /// The shard with this index did not respond, and might know of a different home.
     Unreachable(usize),
-    /// Another process is updating the home rows concurrently.
+    /// The election has no result yet, because another process is writing to it at the same time.
     Unsettled,
 }
 
@@ -62,8 +70,10 @@ impl Home {
         self.known.lock().map(|home| home.shard_index)
     }
 
-    /// Reads each shard's home row, and writes any rows needed to complete the election. Once a home is known,
-    /// unavailable shards are not queried.
+    /// Finds the home shard, which stores the group's schedules and rate limits. Elects one if necessary.
+    ///
+    /// Once we know of a home, we do not query shards for which `is_available` returns `false`. If a shard refuses
+    /// access to its election row, we fall back to the last known home, or else to the first shard.
     pub(crate) async fn find(&self, is_available: impl Fn(usize) -> bool + Send + Sync) -> Result<HomeLookup> {
         let mut rejected_at = self.rejected_at.lock().await;
         if rejected_at.is_none_or(|time| time.elapsed() >= INTERVAL_AFTER_REFUSAL) {
@@ -104,7 +114,7 @@ impl Home {
         Ok(HomeLookup::Unsettled)
     }
 
-    /// Reads each shard's home row. The entry is `None` for a shard that is unavailable.
+    /// Reads each shard's view of which shard is the home. The entry is `None` for a shard that is unavailable.
     async fn read_rows(&self, is_available: &(impl Fn(usize) -> bool + Sync)) -> Result<Vec<Option<Rows<HomeRow>>>> {
         let reads_all = self.known().is_none();
         let reads = (0..self.shards.len()).map(|shard_index| async move {

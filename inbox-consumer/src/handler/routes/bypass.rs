@@ -17,8 +17,7 @@ use crate::handler::plan::GroupName;
 #[derive(Default)]
 pub(super) struct BypassWarning {
     has_warned: AtomicBool,
-    /// Whether the routes' settings have been checked once. After that, only enqueued messages need checking, because
-    /// one without a route should have waited for a consumer that knows its type.
+    /// Whether we have already looked for settings that the consumer ignores. Settings never change, so once is enough.
     has_seen_settings: AtomicBool,
 }
 
@@ -31,8 +30,10 @@ pub(super) struct SharedSettings {
 }
 
 impl BypassWarning {
-    /// Logs an error, at most once, if a consumer is running this message through a wrapping handler and therefore
-    /// ignores route settings. Also stores the consumer's group in `name`.
+    /// Called when a custom handler passes `message` to the routes. Logs an error, at most once, if that makes the
+    /// consumer ignore any of the routes' settings. Does nothing outside a consumer, as in a unit test.
+    ///
+    /// Also sets `name` to the consumer's group, for use in the routes' other warnings.
     pub(super) fn check(
         &self,
         routes: &mut dyn Iterator<Item = &Route>,
@@ -40,6 +41,8 @@ impl BypassWarning {
         name: &GroupName,
         message: &Message,
     ) {
+        // An enqueued message that matches no route normally waits for a newer consumer that has one. Wrapping the
+        // routes disables that too, so we check every enqueued message.
         let mut would_wait = looks_enqueued(message);
         if self.has_warned.load(Relaxed) || (self.has_seen_settings.load(Relaxed) && !would_wait) {
             return;

@@ -42,8 +42,8 @@ impl<'m> Candidate<'m> {
         field.value_in(json.as_ref().ok()?)
     }
 
-    /// Fails if a route tried to read the CloudEvent type or a JSON field and parsing failed. The message may have been
-    /// meant for that route, so it must not be treated as an unknown type.
+    /// Fails if a route needed the message's CloudEvent type or a JSON field, and the message could not be parsed. The
+    /// message may have been meant for that route, so we must not treat it as one that no route wants.
     pub(super) fn require_readable(&self) -> Result<()> {
         match (self.event.get(), self.json.get()) {
             (Some(Err(error)), _) => Err(Error::poison(error.clone())),

@@ -1,5 +1,7 @@
-//! Tells the engine which messages run no handler. Committing such a message is no evidence that the store accepts
-//! handlers' writes.
+//! Tells the engine which messages run no handler, such as ignored messages.
+//!
+//! The engine takes a successful commit as a sign that the store is healthy. A message without a handler writes only to
+//! the inbox's own tables, so its commit says nothing about the application's tables.
 
 use std::sync::Arc;
 
@@ -9,8 +11,10 @@ use super::candidate::Candidate;
 use super::route::Route;
 use crate::engine::options::Selector;
 
-/// Builds a function that returns whether a message has a handler. `routes` pairs each route with whether it ignores
-/// its messages. Returns `None` if every message that can commit has a handler.
+/// Builds a function that returns whether a message has a handler. Returns `None` if the answer would be yes for every
+/// message that can succeed.
+///
+/// The `bool` in each entry of `routes` is true if that route ignores its messages.
 pub(super) fn has_handler(routes: &[(Route, bool)], ignores_unknown: bool) -> Option<Selector<bool>> {
     let mut table = Vec::new();
     for (route, is_ignored) in routes {

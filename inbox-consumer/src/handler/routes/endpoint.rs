@@ -1,4 +1,5 @@
-//! [`Endpoint`]: a route's type-erased step and handler. [`Next`] calls the handler through the chain of wrappers.
+//! [`Endpoint`]: the type-erased code of one route, which is its handler and an optional step that runs before the
+//! transaction. [`Next`] calls the handler through the middleware chain.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -45,7 +46,8 @@ where
     }
 }
 
-/// A step that takes the payload, and a handler that takes its result.
+/// A route with two functions. `step` takes the payload and runs before the transaction. `handler` takes the step's
+/// result and runs inside the transaction.
 pub(super) struct WithStep<F, H, State, Types> {
     step: F,
     handler: H,
@@ -85,7 +87,8 @@ where
     }
 }
 
-/// The rest of the chain inside a [wrapper](super::Routes::around): any inner wrappers, then the handler.
+/// Passed to a [wrapper](super::Routes::around) (middleware) so that it can call the remaining wrappers and the
+/// handler.
 #[must_use = "unless it runs, the message counts as processed without its handler"]
 pub struct Next<'a, Tx> {
     pub(super) wrappers: &'a [Box<dyn Wrapper<Tx>>],

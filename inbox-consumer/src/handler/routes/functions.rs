@@ -1,11 +1,11 @@
 //! The signatures of the functions that [`Routes`](super::Routes) take.
 //!
 //! Each trait takes the arguments' lifetime as a parameter, because that is the only way to require a `Send` future.
-//! The `Shape` parameter keeps the impls for different arities from overlapping.
+//! The `Shape` parameter encodes the number of optional arguments, which keeps the blanket impls from overlapping.
 //!
-//! If a future is not `Send`, no impl matches, and the compiler points to the offending value only if the caller
-//! specifies `Shape`. We avoid `#[diagnostic::do_not_recommend]` here because it would hide that diagnostic, and the
-//! one about capturing closures.
+//! If a handler's future is not `Send`, the compiler normally says only that no impl matches. If the caller spells out
+//! `Shape`, the compiler also points to the value that is not `Send`. Do not add `#[diagnostic::do_not_recommend]` to
+//! the impls. It would hide that hint, and also the error for a closure that captures variables.
 
 use futures_util::TryFutureExt;
 use futures_util::future::BoxFuture;
@@ -31,8 +31,8 @@ pub trait RouteFn<'a, Tx, P, State, Shape>: Send + Sync + 'static {
     fn start(&self, tx: &'a mut Tx, payload: P, state: &'a State, message: &'a Message) -> Call<'a>;
 }
 
-/// The step of a route: an `async fn(P) -> Result<T, E>`, optionally with `&State` as its second argument and `&Message` as
-/// its third.
+/// A route's *step*, which runs before the transaction: an `async fn(P) -> Result<T, E>`, optionally with `&State` as
+/// its second argument and `&Message` as its third.
 #[diagnostic::on_unimplemented(
     message = "this function is not a step for these routes, or holds a value that is not `Send` across an `.await`",
     label = "expected `async fn(payload: Json<T>, state: &{State}) -> Result<Prepared, BoxError>`",

@@ -54,7 +54,8 @@ impl Keys {
         if let Some(key) = route_key.or_else(|| self.shared_key(&candidate)) {
             return Order::Key(key);
         }
-        // A fencing token means that the message came from the store. We already warned when the broker delivered it.
+        // The routes found no key for this message, which we warn about below. A nonzero `token` means that the message
+        // was dequeued from the store, so we already warned when the broker first delivered it.
         if message.token != 0 {
             return Order::Inherit;
         }

@@ -40,7 +40,8 @@ use crate::timers::schedule::Schedule;
 /// A route without an endpoint ignores its messages.
 type Entry<Tx> = (Route, Option<Box<dyn Endpoint<Tx>>>);
 
-/// The endpoint that matches a message, and the message to pass to it (unwrapped, for a CloudEvent route).
+/// The handler of the matching route, and the message to pass to it. For a CloudEvent route, that message has the
+/// event's data as its payload.
 type SelectedEndpoint<'a, Tx> = (&'a dyn Endpoint<Tx>, Cow<'a, Message>);
 
 /// One `async fn` for each type of message. Run them with [`Consumer::run_parallel`](crate::Consumer::run_parallel), or in
@@ -167,8 +168,9 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self
     }
 
-    /// Adds a route with only a [step](Self::on_prepared), for work that writes nothing to your database. After the
-    /// step, a transaction records the message and runs the [wrappers](Self::around).
+    /// Adds a route for work that writes nothing to your database. The route has no handler, only a
+    /// [step](Self::on_prepared): a function that runs before the transaction. The transaction then records the message
+    /// and runs any [wrappers](Self::around).
     ///
     /// **The step runs at least once, not exactly once.** It runs again if it fails, or if the process exits before the
     /// commit. Without a [lease](Self::leased), it also runs for each duplicate from a broker, and can run before
@@ -209,8 +211,9 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// # Ok::<_, inbox_core::Error>(())
     /// ```
     ///
-    /// For a run with a [step](Self::on_prepared), pass the schedule to [`Consumer::schedule`](crate::Consumer::schedule)
-    /// instead, and add a route for its name.
+    /// If the scheduled work needs a [step](Self::on_prepared) before its transaction, do not use this method. Pass the
+    /// schedule to [`Consumer::schedule`](crate::Consumer::schedule), and add a route whose subject is the schedule's
+    /// name.
     pub fn schedule<P: Payload, Shape: 'static>(
         mut self,
         schedule: Schedule,
@@ -221,23 +224,31 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self.on(route, handler)
     }
 
-    /// Runs all routes under a lease, like [`Prepared::leased`](crate::Prepared::leased). A message's step then runs in
-    /// one consumer at a time, never for duplicates, and only after earlier messages with its ordering key. This costs
-    /// two extra transactions per message.
+    /// Makes the consumer take a lease on each message before it runs the message's step (the function that runs before
+    /// the transaction), like [`Prepared::leased`](crate::Prepared::leased).
+    ///
+    /// A step then runs in one consumer at a time, never for duplicates, and only after earlier messages with the same
+    /// ordering key. This applies to all routes, and costs two extra transactions per message.
     pub const fn leased(mut self, lease: Duration) -> Self {
         self.lease = Some(lease);
         self
     }
 
-    /// Derives the [ordering key](crate::Consumer::in_order_of) of every message from its payload.
+    /// Derives each message's [ordering key](crate::Consumer::in_order_of) from its payload.
     ///
-    /// This includes messages that match no route, so a dead letter of an unknown type can [block its
-    /// key](crate::Consumer::dead_letters_block_keys).
+    /// The function serves all message types, so have it take a type that contains only their shared key field. If any
+    /// route matches [CloudEvents](Route::cloud_event), the function receives each event's data instead of its
+    /// envelope.
     ///
-    /// Have the function take a type that contains only the key field, which all message types must share. If any route
-    /// matches [CloudEvents](Route::cloud_event), the function receives the data of every event. A route's [own
-    /// key](Route::in_order_of) takes precedence. If the payload cannot be decoded, the consumer warns and falls back
-    /// to its own key function, if it has one. Enqueued messages keep the key that they were enqueued with.
+    /// The function also runs for messages that match no route. Such a message becomes a dead letter, which can [block
+    /// later messages with its key](crate::Consumer::dead_letters_block_keys).
+    ///
+    /// There are some exceptions:
+    ///
+    /// - A route's [own key function](Route::in_order_of) takes precedence.
+    /// - If the payload cannot be decoded, the consumer warns and falls back to its own key function, if it has one.
+    /// - The function does not run for [ignored](Self::ignore) messages.
+    /// - Enqueued messages keep the key that they were enqueued with.
     ///
     /// ```
     /// # use inbox_consumer::Routes;
@@ -258,15 +269,19 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
 
     /// [Ignores](Self::ignore) all messages that match no route.
     ///
-    /// Ignored messages count as processed, so a route that you add later does not receive them. This also applies to
-    /// pending retries of a route that you have removed, each of which is logged as a warning.
+    /// Ignored messages count as processed, so a route that you add later does not receive them. If you remove a route,
+    /// its pending retries are ignored too, with a warning for each.
     ///
-    /// If any route matches [CloudEvents](Route::cloud_event), an event whose type cannot be read still becomes a dead
-    /// letter. So does a malformed JSON object if any route matches on a [field](Route::json_field). If routes match on
-    /// a header, a field or a CloudEvent type, and an ignored message has none of these, the consumer warns once.
+    /// Some messages are not ignored:
     ///
-    /// [Enqueued](inbox_core::Inbox::enqueue) messages are not ignored. They wait for a consumer that knows their type,
-    /// which supports rolling deployments, and become dead letters after an hour.
+    /// - If any route matches [CloudEvents](Route::cloud_event), an event whose type cannot be read becomes a dead
+    ///   letter.
+    /// - If any route matches on a [field](Route::json_field), a malformed JSON object becomes a dead letter.
+    /// - An [enqueued](inbox_core::Inbox::enqueue) message waits for a consumer that has a route for it, as a newer
+    ///   version might during a rolling deployment. After an hour, the message becomes a dead letter.
+    ///
+    /// The consumer warns once if your routes match on a header, a field or a CloudEvent type, but an ignored message
+    /// has none of them.
     pub const fn ignore_unknown(mut self) -> Self {
         self.ignores_unknown = true;
         self
@@ -320,7 +335,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self
     }
 
-    /// Selects the endpoint for a message. Returns `None` if the message is ignored.
+    /// Finds the first route that matches `message`, and returns its handler. Returns `None` if the message is ignored.
     fn endpoint<'a>(&'a self, message: &'a Message) -> Result<Option<SelectedEndpoint<'a, Tx>>> {
         let candidate = Candidate::new(message);
         let mut entries = self.table.iter();
@@ -354,8 +369,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         let routes: Vec<Route> = self.table.iter().map(|(route, _)| route.clone()).collect();
         Selector(Arc::new(move |message: &Message| {
             let candidate = Candidate::new(message);
-            // An unparsable message does not count as an unknown type, because waiting for a newer consumer would not
-            // help.
+            // An enqueued message of an unknown type waits for a newer consumer that may have a route for it. Waiting
+            // would not help a message that cannot be parsed, so do not report that message as unknown.
             let is_unknown =
                 !routes.iter().any(|route| route.matches(&candidate)) && candidate.require_readable().is_ok();
             is_unknown.then(|| candidate.describe(routes.iter().flat_map(|route| route.facts(&candidate))))
@@ -389,7 +404,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
 impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx, State> {
     type Error = BoxError;
 
-    /// Runs the matching route directly, for tests. Unlike a consumer, this runs the step inside the transaction.
+    /// Runs the matching route directly, for tests. The route's [step](Routes::on_prepared), which a consumer runs
+    /// before the transaction, runs while `tx` is open.
     ///
     /// **Do not call this from your own handler.** The consumer would not see the routes' ordering keys, steps, lease,
     /// limits, attempts or schedules. An error is logged once if the routes use any of these. Use
@@ -429,8 +445,9 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
     }
 
     async fn route_step(&self, message: &Message) -> Result<Stepped, BoxError> {
-        // Ignore routing errors here, and let `route_handle` report them after the claim. That way, a duplicate of an
-        // unroutable message is skipped instead of failing.
+        // This runs before the transaction, so we do not know yet whether the message is a duplicate. Ignore routing
+        // errors here, because a duplicate should be skipped instead of failing. For a new message, `route_handle`
+        // reports them.
         let endpoint = self.has_steps.then(|| self.endpoint(message).ok()).flatten().flatten();
         let step = endpoint.as_ref().and_then(|(endpoint, message)| endpoint.step(message));
         match step {

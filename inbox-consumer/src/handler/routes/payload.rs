@@ -86,8 +86,8 @@ impl<P: Payload> Payload for Option<P> {
     }
 }
 
-/// Ignores the tombstone header on a message that has a payload, because the header may have been copied from another
-/// message.
+/// Returns whether the message is a Kafka tombstone (a deletion, which has no payload). The tombstone header alone is
+/// not enough, because it may have been copied from another message.
 fn is_tombstone(message: &Message) -> bool {
     message.payload.is_empty() && message.is_tombstone()
 }
@@ -140,8 +140,9 @@ fn explain(message: &Message, json: &[u8], error: &serde_json::Error, field: Opt
             "{problem}; the payload is the envelope of a CloudEvent, and only `Route::cloud_event` with its type gets the data"
         );
     }
-    // Show the payload's outline if its top level has the wrong shape. That includes arrays: serde accepts an array for
-    // a struct, and then reports the error at an element.
+    // If the payload's top level has the wrong shape, also describe that level: its field names, or the array's length.
+    // An array needs its own check. Serde tries to read a struct from an array, so it blames an element instead of the
+    // top level.
     let may_be_envelope = field.is_none() || json.trim_ascii_start().starts_with(b"[");
     match outline_of_json(json) {
         Some(outline) if may_be_envelope => format!("{problem}; {outline}"),
