@@ -1,5 +1,8 @@
-//! [`StepResults`]: stores the values returned by a closure's pre-transaction step. They may borrow and need not be
-//! `Send`, so the engine's jobs hold only a handle to them.
+//! [`StepResults`]: keeps the values returned by the *step*, the closure passed to `Consumer::prepare` that runs before
+//! a message's transaction.
+//!
+//! These values may borrow and need not be `Send`, so they cannot travel with the message through the engine. The
+//! message carries only a handle to its value.
 
 use std::convert::Infallible;
 use std::mem;
@@ -16,7 +19,7 @@ pub(crate) struct StepResults<T> {
     unused: Arc<Unused>,
 }
 
-/// The indexes of step results whose handles have been dropped, and which can therefore be freed.
+/// The indexes of the entries in `StepResults::values` that no message refers to any more, and that can be freed.
 #[derive(Default)]
 struct Unused {
     indexes: Mutex<Vec<usize>>,
@@ -54,7 +57,7 @@ impl<T> StepResults<T> {
         }
     }
 
-    /// Drops each result as soon as its job no longer needs it.
+    /// Frees each stored value as soon as the message that it was computed for no longer needs it.
     pub(crate) async fn drop_loop(&self) -> Infallible {
         loop {
             self.unused.has_grown.notified().await;

@@ -57,20 +57,20 @@ pub trait Handler<Tx>: Send + Sync + 'static {
     /// After an error, the consumer rolls back and retries the message later.
     fn handle(&self, tx: &mut Tx, message: &Message) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Returns the settings that the consumer must apply for `Routes`, or an error if the routes are misconfigured.
-    /// Only `Routes` overrides the `route_*` methods.
+    /// Lets `Routes` pass its settings, such as ordering keys and rate limits, to the consumer. Fails if the routes are
+    /// misconfigured. Other handlers keep the defaults of all `route_*` methods.
     #[doc(hidden)]
     fn route_plan(&self) -> inbox_core::Result<Plan> {
         Ok(Plan::default())
     }
 
-    /// Runs the route's step.
+    /// Runs the matching route's step, the optional function that runs before the transaction.
     #[doc(hidden)]
     fn route_step(&self, _: &Message) -> impl Future<Output = Result<Stepped, BoxError>> + Send {
         ready(Ok(Stepped::default()))
     }
 
-    /// Runs the route's handler after its step.
+    /// Runs the matching route's handler in `tx`, passing it the result of `route_step`.
     #[doc(hidden)]
     fn route_handle(
         &self,

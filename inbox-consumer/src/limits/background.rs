@@ -1,5 +1,8 @@
-//! Background tasks for rate limits: syncing their shared state, making throttled messages due again, and cleaning up
-//! removed limits.
+//! The background tasks for rate limits:
+//!
+//! - `sync_loop` rereads the state that all processes share.
+//! - `refill_loop` wakes throttled messages that wait in the store, when their limit has capacity.
+//! - `sweep_loop` cleans up after limits that the application no longer configures.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,20 +25,21 @@ use crate::engine::parts::{Parts, Shard};
 use crate::group::home::Home;
 use crate::stored_texts::{LEGACY_WAIT_REASON, limit_reason};
 
-/// How often to reread the limits' shared state, and so how soon we notice that another process has started or ended a
-/// hold (a suspension by `Error::hold_back`).
+/// How often to reread the rate limits' rows in the store. This determines how soon we notice that a pause from
+/// `Error::hold_back` was started or ended elsewhere.
 const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 
-/// We warn about holds longer than this. They are probably a bug, such as a timestamp passed where a delay was
-/// expected.
+/// We warn if a handler pauses a rate limit with `Error::hold_back` for longer than this. Such a pause is probably a
+/// bug, such as a timestamp passed where a delay was expected.
 const LONG_HOLD_THRESHOLD: Duration = Duration::from_secs(10 * 60);
 
 const MIN_TICK: Duration = Duration::from_millis(10);
 
-/// A rate limit counts as removed from all processes if its row has not changed for this long.
+/// Processes that use a rate limit rewrite its row regularly. If the row has not changed for this long, we conclude
+/// that no process has the limit configured any more.
 const HEARTBEAT_TIMEOUT: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
 
-/// How many of a removed limit's waiting messages to make due per request.
+/// When a rate limit is removed, we wake the messages that wait for it in the store, this many per request.
 const PAGE_SIZE: u32 = 500;
 
 /// The background tasks for rate limits. They run even in a consumer without limits, which may have to clean up after a
@@ -82,13 +86,19 @@ async fn run(parts: Arc<Parts>, home: Arc<Home>, limits: Option<Arc<RateLimits>>
     .await;
 }
 
-/// Periodically syncs this consumer's rate limits with their rows in the store, sends heartbeats, and reports holds.
+/// Periodically rereads each rate limit's row in the store, in order to:
+///
+/// - learn when the limit next allows a run
+/// - refresh the row's timestamp, which shows other processes that the limit is still in use
+/// - report pauses from `Error::hold_back` in a metric, and warn about long ones
 async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usize) -> bool + Sync)) {
-    // For each limit, the end time of the last long hold that we warned about.
+    // For each limit, the end time of the last long `Error::hold_back` pause that we logged, so that we warn only once
+    // per pause.
     let mut reported = vec![None; limits.len()];
     while !limits.is_empty() {
-        // Ignore lookup failures and use the last known home shard: unlike schedules, rate limits keep working while
-        // another shard is down. Store errors are logged when a message tries to acquire permits.
+        // Look up which shard stores the rate limits. If the lookup fails, use the last known shard, so that rate
+        // limits keep working while another shard is down. We need not log the error: store errors are logged when a
+        // message is checked against its limit.
         let _ = home.find(is_working).await;
         let Some(shard_index) = home.known() else {
             sleep(ERROR_RETRY_DELAY / 4).await;
@@ -120,7 +130,8 @@ async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usi
     }
 }
 
-/// Whenever the rate limit has spare capacity, makes the next page of its throttled messages in the store due.
+/// Wakes throttled messages that wait in the store. Whenever the rate limit has spare capacity, this makes as many of
+/// them due as the process can run soon.
 async fn refill_loop(shards: &[Shard], limit: &RateLimit, is_working: &(impl Fn(usize) -> bool + Sync)) {
     let mut backlogs = Vec::new();
     for (shard_index, shard) in shards.iter().enumerate() {
@@ -145,10 +156,11 @@ async fn refill_loop(shards: &[Shard], limit: &RateLimit, is_working: &(impl Fn(
     }
 }
 
-/// Releases messages that wait for a rate limit that a deployment has removed, and deletes the limit's row.
+/// Cleans up after rate limits that a deployment has removed: makes their waiting messages due, and deletes their rows.
+/// A limit counts as removed once no process refreshes its row any more.
 ///
-/// Every consumer runs this loop, because there may be no consumer with a limit left. It continues while the group is
-/// paused, which is safe because heartbeats continue too.
+/// Every consumer runs this loop, because there may be no consumer with a limit left. The loop also runs while the
+/// group is paused. Paused consumers keep refreshing their rows, so their limits do not look removed.
 async fn sweep_loop(
     shards: &[Shard],
     shard_index: usize,
@@ -176,7 +188,8 @@ async fn sweep_loop(
         before = read.all();
         for (id, state) in &before {
             let is_removed = earlier.get(id) == Some(state) && declared.iter().all(|limit| limit.bucket.id != *id);
-            // Keep the row while it has an active hold, in case a later deployment restores the limit.
+            // If the row records a pause from `Error::hold_back` that has not ended, keep the row. The pause then still
+            // applies if a later deployment restores the limit.
             if is_removed && release_backlog(shards, state).await.is_ok() && state.hold(read.now()).is_none() {
                 let _ = GroupState::of(inbox).set_limit(&read, id, None).await;
             }

@@ -1,8 +1,9 @@
 //! [`SharedBucket`]: the rate limit state that a group's processes share through a row in the store.
 //!
-//! A process *acquires* permits for several runs at once, by compare-and-swap. Nobody can acquire more until those runs
-//! would have been used up at the limit's rate. Permits therefore never need to be returned, and a crashed process
-//! holds nothing.
+//! Each run of a message needs one *permit*. A process acquires several permits at once, by compare-and-swap on the
+//! row. The row then blocks further acquisitions for as long as those permits are worth: at 100 runs per second,
+//! acquiring 10 permits blocks all processes for 100 ms. The block ends by itself, so nothing has to be returned, even
+//! after a crash.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,23 +12,27 @@ use inbox_core::{Error, ErrorKind, Result, duration_to_micros, to_ticks};
 
 use crate::engine::store::AnyInbox;
 
-/// A process acquires at most this much time's worth of permits at once, but always at least one permit.
+/// Limits how many permits a process acquires at once: as many as the rate allows in this time, but at least one. At 50
+/// runs per second, that is 5 permits.
 const MAX_SHARE_WINDOW: Duration = Duration::from_millis(100);
 
-/// An acquisition is backdated by up to this much, so that short gaps between acquisitions do not reduce throughput.
+/// How late a process may ask for its next permits without losing throughput. If it asks 20 ms after they became
+/// available, we record the request as 20 ms earlier, so the following permits are not delayed as well.
 const MAX_CREDIT: Duration = Duration::from_millis(50);
 
-/// If the last acquisition is dated further in the future than this, the store's clock has stepped back. We then ignore
-/// that acquisition instead of stalling the route until the clock catches up.
+/// Detects that the store's clock was set back. A rate limit's row records when permits were last handed out. If that
+/// time is more than this far in the future, we ignore it. Otherwise, messages would stall until the clock caught up.
 const CLOCK_STEP_THRESHOLD: Duration = Duration::from_secs(1);
 
-/// A process that declares a rate limit updates its row at least this often, to show that the limit is still in use.
+/// A process that has a rate limit configured rewrites the limit's row once the row is this old. This heartbeat shows
+/// other processes that the limit is still in use.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How many times to try the compare-and-swap that stores a hold, which races with other processes acquiring permits.
+/// How many times to try storing a pause that a handler requested with `Error::hold_back`. The write is a
+/// compare-and-swap, so it fails if another process updates the rate limit's row first.
 const MAX_HOLD_ATTEMPTS: usize = 10;
 
-/// The maximum stored length of the reason that a handler gives for a hold.
+/// The reason that a handler passes to `Error::hold_back` is truncated to this length before it is stored.
 const MAX_REASON_CHARS: usize = 500;
 
 pub(super) struct SharedBucket {
@@ -81,7 +86,8 @@ impl SharedBucket {
         Ok(AcquireResult::Denied(self.interval.min(MAX_CREDIT)))
     }
 
-    /// Stores a hold, which prevents all processes from acquiring permits for `delay`. Never shortens an existing hold.
+    /// Pauses all messages under this limit for `delay`, in every process, by writing the end of the pause to the
+    /// shared row. Does nothing if the row already has a pause that ends later.
     pub(super) async fn hold(&self, inbox: &AnyInbox, delay: Duration, reason: &str) -> Result<()> {
         for _ in 0..MAX_HOLD_ATTEMPTS {
             let read = GroupState::of(inbox).limit(&self.id).await?;
@@ -123,8 +129,9 @@ impl SharedBucket {
     }
 
     fn available_at(&self, state: &LimitRow, now: i64) -> i64 {
-        // Clamp the stored permit count. It may have been acquired under a higher rate, and would block for too long at
-        // the current one.
+        // `state.runs` is how many permits were last acquired, and the next acquisition must wait one interval for
+        // each. Clamp that count in case the rate has been lowered since: 100 permits acquired at 1,000 per second
+        // would otherwise block a limit of 1 per second for 100 s.
         let length = self.interval.saturating_mul(state.runs.min(self.max_share()));
         let has_clock_gone_back = state.drawn_at > now + duration_to_micros(CLOCK_STEP_THRESHOLD);
         let end = if has_clock_gone_back {
@@ -139,7 +146,8 @@ impl SharedBucket {
     async fn write(&self, inbox: &AnyInbox, read: &Rows<LimitRow>, mut state: LimitRow) -> Result<bool> {
         state.scope.clone_from(&self.scope);
         state.declared_at = micros(read.now());
-        // The reason can contain personal data, and operators can neither see nor delete it after the hold has expired.
+        // Once a pause from `Error::hold_back` has ended, erase the reason that the handler gave for it. The text can
+        // contain personal data, and operators cannot see or delete the reason of an ended pause.
         if state.hold(read.now()).is_none() {
             state.held_for.clear();
         }

@@ -1,4 +1,11 @@
 //! [`RateLimit`]: one process's local state for a rate limit.
+//!
+//! Each run of a message consumes a *permit*, which the process acquires from a row shared by all processes. A message
+//! that gets no permit waits in one of two places:
+//!
+//! - For a short wait, the message stays in memory, and we *reserve* a start time for it.
+//! - For a long wait, the message goes to the *backlog*, the limit's queue in the store. A background task makes those
+//!   messages due again when the limit has capacity.
 
 use std::time::Duration;
 
@@ -12,27 +19,31 @@ use crate::engine::options::rate::Rate;
 use crate::engine::store::AnyInbox;
 use crate::stored_texts::limit_reason;
 
-/// Unused permits expire this long after they were acquired. Together with the bucket's `MAX_SHARE_WINDOW` and
-/// `MAX_CREDIT`, this makes up the documented burst of 0.3 seconds.
+/// Unused rate limit permits expire this long after they were acquired, so that a process cannot save them up for a
+/// burst.
+///
+/// The public docs promise a burst of at most 0.3 seconds' worth of runs. That figure is the sum of this value and the
+/// two constants `MAX_SHARE_WINDOW` and `MAX_CREDIT` in `bucket.rs`.
 const GRANT_TTL: Duration = Duration::from_millis(150);
 
-/// Roughly how long throttled messages may wait in memory, and how many of them. The rest wait in the store.
+/// Roughly how long a throttled message may wait in memory. For a longer wait, it goes to the store.
 const MAX_WAIT: Duration = Duration::from_secs(1);
+/// Roughly how many throttled messages may wait in memory. Further messages wait in the store.
 const MAX_WAITERS: u32 = 500;
 
-/// A message from the store's backlog may wait in memory this many times longer, because sending it back would put it
-/// at the end of the backlog.
+/// Multiplies the allowed in-memory wait for a throttled message that has already queued in the store. Sending that
+/// message back to the store would put it at the end of the queue again.
 const BACKLOG_WAIT_FACTOR: u32 = 3;
 
-/// The most that a hold adds to a stored message's fallback delay, after which the message becomes due by itself. This
-/// keeps an excessively long hold from hiding the message.
+/// Limits how far a pause from `Error::hold_back` pushes back the due time of a stored message. Even if a handler asks
+/// for an excessively long pause, the message becomes due after about this long and is checked against the limit again.
 pub(super) const MAX_HOLD_FALLBACK: Duration = Duration::from_secs(60 * 60);
 
-/// The maximum duration of a hold that could not be written to the store. Operators can neither see nor end such a
-/// hold, so it expires early and a handler has to request it again.
+/// Limits a pause from `Error::hold_back` if we failed to write the pause to the store. Operators can neither see nor
+/// end a pause that exists only in memory, so we cut it short. A handler can then request it again.
 const MAX_LOCAL_HOLD: Duration = Duration::from_secs(60);
 
-/// The delay before trying to acquire permits again after a store error.
+/// After a store error, how long to wait before asking the store again whether the rate limit allows more runs.
 pub(super) const ERROR_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Where a message has already waited for its rate limit.
@@ -40,9 +51,9 @@ pub(super) const ERROR_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub(super) enum Waited {
     /// The message has not waited yet.
     NotYet,
-    /// The message has waited for a reserved run time, usually in this process.
+    /// The message has already waited, usually in memory for a start time that the rate limit assigned to it.
     InProcess,
-    /// The message has waited in the store's backlog.
+    /// The message has waited in the store, in this limit's queue of throttled messages.
     InBacklog,
 }
 
@@ -50,41 +61,49 @@ pub(super) enum Waited {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
     InProcess(Instant),
-    /// Wait in the store's backlog. The message becomes due after this fallback delay unless a consumer promotes it
-    /// sooner.
+    /// Wait in the store. Normally, a consumer makes the message due as soon as the rate limit has capacity. If no
+    /// consumer does, the message becomes due by itself after this delay.
     InStore(Duration),
 }
 
 pub(super) struct RateLimit {
     pub(super) bucket: SharedBucket,
-    /// The wait reason that identifies this limit's [backlog](crate::engine::backlog) in the store.
+    /// The error text stored on messages that wait in the store for this limit. We search for this text to find the
+    /// limit's [backlog](crate::engine::backlog).
     pub(super) reason: String,
     state: Mutex<State>,
 }
 
 struct State {
-    /// The number of permits last acquired. `remaining` of them are unused, and those expire at `valid_until`.
+    /// How many permits this process acquired from the store last time. One permit allows one run.
     granted: u32,
+    /// How many of the acquired permits are still unused.
     remaining: u32,
+    /// When the unused permits expire.
     valid_until: Instant,
     next_acquire: Instant,
-    /// The end of a hold that could not be written to the store, and so applies only to this process.
+    /// The end of a pause from `Error::hold_back` that we failed to write to the store. That pause applies only to this
+    /// process.
     local_hold_until: Instant,
-    /// The latest run time reserved for a message waiting in this process. Reservations are spaced at the limit's rate.
+    /// The latest start time assigned to a throttled message. The next throttled message is scheduled one interval
+    /// after this time, so that waiting messages start at the limit's rate.
     last_reserved_run: Option<Instant>,
-    /// The latest fallback due time given to a message that this process sent to the backlog. These times are also
-    /// spaced at the limit's rate.
+    /// The due time of the last throttled message that this process sent to the store. The next such message is due at
+    /// least one interval later. If no consumer wakes these messages early, they then still return at the limit's rate.
     last_fallback: Option<Instant>,
     /// Whether we believe that messages are waiting for this limit in the store.
     has_backlog: bool,
-    /// Whether a message has entered or left the backlog since [`RateLimit::spare_capacity`] last reported this flag.
+    /// Set when this process sends a throttled message to the store or gets one back, which suggests that more are
+    /// waiting there. [`RateLimit::spare_capacity`] reads and clears this flag.
     has_seen_backlog: bool,
     has_warned: bool,
 }
 
-/// How many backlog messages this process can accept now, and whether it has recently seen backlog activity.
+/// The room that this process has for throttled messages that are waiting in the store.
 pub(super) struct SpareCapacity {
+    /// How many messages this process can accept now.
     pub(super) messages: u32,
+    /// Whether this process has recently sent a throttled message to the store or got one back.
     pub(super) has_seen_backlog: bool,
 }
 
@@ -109,8 +128,10 @@ impl RateLimit {
         })
     }
 
-    /// Consumes a permit and returns `None`, or returns how the message must wait. While there is a backlog, new
-    /// messages join it instead of overtaking it.
+    /// Returns `None` if the message may run now, and counts that run against the limit. Otherwise, returns how the
+    /// message must wait.
+    ///
+    /// While throttled messages are queued in the store, a new message joins that queue instead of overtaking them.
     pub(super) async fn check(&self, home: Option<&AnyInbox>, waited: Waited) -> Option<Wait> {
         let mut state = self.state.lock().await;
         state.has_seen_backlog |= waited == Waited::InBacklog;
@@ -147,8 +168,9 @@ impl RateLimit {
         }
         let now = Instant::now();
         let run_at = self.next_free_run(&state, now);
-        // Do not reserve a run that far ahead, because the reservation would not adapt to changes such as a hold ending
-        // early.
+        // If the next free start time is far away, do not assign it to the message. Have the message ask again after
+        // `MAX_WAIT` instead. The limit may free up sooner, for example if an operator ends a pause, and an assigned
+        // time would not move.
         if now + MAX_WAIT < run_at {
             return Some(now + MAX_WAIT);
         }
@@ -162,7 +184,8 @@ impl RateLimit {
         state.remaining = state.granted.min(state.remaining + 1);
     }
 
-    /// Suspends the limit in all processes for `delay`. The caller must send its own message to the backlog.
+    /// Pauses all messages under this limit for `delay`, in every process, because a handler returned
+    /// `Error::hold_back`. The caller must then send the message that the handler was processing to wait in the store.
     pub(super) async fn hold(&self, home: &AnyInbox, delay: Duration, reason: &str) {
         let mut state = self.state.lock().await;
         let (now, delay) = (Instant::now(), delay.min(YEAR));
@@ -176,20 +199,24 @@ impl RateLimit {
         }
     }
 
-    /// Updates when permits can next be acquired, from the `delay` just read from the shared row.
+    /// Updates when this process may next ask the store for permits. `delay` is the time until permits are available,
+    /// according to the row that all processes share.
     pub(super) async fn sync_next_acquire(&self, delay: Duration) {
         let next_acquire = Instant::now() + delay.min(YEAR);
         let mut state = self.state.lock().await;
         state.next_acquire = next_acquire.max(state.local_hold_until);
     }
 
-    /// Returns how much time's worth of backlog messages one refill makes due. The next refill happens once no more
-    /// than this much reserved work remains.
+    /// Returns how far ahead this process loads throttled messages from the store.
+    ///
+    /// For example, with a window of 500 ms at 100 runs per second, we load 50 messages at a time. We load the next 50
+    /// once the messages in memory are all scheduled to start within 500 ms.
     pub(super) fn refill_window(&self) -> Duration {
         self.max_wait() / 2
     }
 
-    /// Returns the capacity for backlog messages, or `None` if no unreserved run is available within the refill window.
+    /// Returns how many throttled messages this process can load from the store now. Returns `None` if one more message
+    /// could not start soon, meaning within [`refill_window`](Self::refill_window).
     pub(super) async fn spare_capacity(&self) -> Option<SpareCapacity> {
         let mut state = self.state.lock().await;
         let now = Instant::now();
@@ -199,8 +226,8 @@ impl RateLimit {
         })
     }
 
-    /// Records whether the last refill found all the messages that it asked for, in which case more are probably
-    /// waiting.
+    /// Records whether throttled messages are probably still waiting in the store. The caller assumes so if its last
+    /// search of the store found as many messages as it asked for.
     pub(super) async fn set_has_backlog(&self, has_backlog: bool) {
         let mut state = self.state.lock().await;
         state.has_backlog = has_backlog;
@@ -224,8 +251,8 @@ impl RateLimit {
             state.next_acquire = now + ERROR_RETRY_DELAY;
             return false;
         };
-        // Size the request by recent demand, because permits that this process acquires but does not use are lost to
-        // the other processes.
+        // Ask for twice as many permits if we used up the last ones, and otherwise for only as many as we used. Unused
+        // permits still count against the shared limit, so asking for too many would slow down other processes.
         let wanted = if state.remaining == 0 {
             2 * state.granted
         } else {
@@ -254,7 +281,8 @@ impl RateLimit {
         matches!(result, Ok(AcquireResult::Granted(_)))
     }
 
-    /// Returns the earliest run time that is not reserved for a message waiting in this process.
+    /// Returns the earliest time at which one more message could start, after the throttled messages that already have
+    /// a start time.
     fn next_free_run(&self, state: &State, now: Instant) -> Instant {
         let after_last = state
             .last_reserved_run

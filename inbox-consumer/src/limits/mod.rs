@@ -63,7 +63,8 @@ impl RateLimits {
         }))
     }
 
-    /// Fails if the first shard cannot store rate limit state, in which case rate-limited messages would never run.
+    /// Checks at startup that the store has a usable table for rate limit state. Without that table, rate-limited
+    /// messages would never run. Only the first shard is checked.
     pub(crate) async fn check(&self) -> Result<()> {
         match GroupState::of(&self.home.shards[0]).check_limits().await {
             Err(error) if !error.is_retryable() => {
@@ -82,7 +83,8 @@ impl RateLimits {
         self.route_limits.get(policy?.rate_limit?)
     }
 
-    /// Consumes a permit and returns `None`, or decides how the job waits without blocking other routes.
+    /// Returns `None` if `limit` lets the job run now, and counts that run against the limit. Otherwise, returns how
+    /// the job should wait so that it does not block other routes.
     async fn check_route_limit(&self, limit: &RateLimit, job: &Job) -> Option<Decision> {
         let wait = match self.home.shards[0].store().pending() {
             Some(_) => limit.check(self.inbox(), waited(limit, job)).await?,
@@ -97,8 +99,12 @@ impl RateLimits {
         })
     }
 
-    /// Consumes a permit of the consumer-wide limit and returns `None`, or decides how the job waits. The limit applies
-    /// to every message, so the job waits in memory unless it is required to wait in the store.
+    /// Returns `None` if the consumer-wide limit lets the job run now, and counts that run against the limit.
+    /// Otherwise, returns how the job should wait.
+    ///
+    /// The job normally waits in memory, since any other message that we could fetch would be throttled too. The
+    /// exception is a leased job on its last attempt. A crash while it waits in memory would use up that attempt, so it
+    /// waits in the store.
     async fn check_consumer_limit(&self, limit: &RateLimit, job: &Job) -> Option<Decision> {
         if job.effective_wait_location() == WaitLocation::Store {
             return self.check_route_limit(limit, job).await;
@@ -107,7 +113,7 @@ impl RateLimits {
         Some(Decision::Requeue(Requeue::After(time_until(run_at))))
     }
 
-    /// Returns the home shard, which stores the rate limit state, or `None` if it is not known yet.
+    /// Returns the inbox of the shard that stores the rate limit state, or `None` if we do not know that shard yet.
     fn inbox(&self) -> Option<&AnyInbox> {
         self.home.known().map(|shard_index| &self.home.shards[shard_index])
     }
@@ -156,8 +162,9 @@ fn waited(limit: &RateLimit, job: &Job) -> Waited {
     let has_waited = match job.wait_location {
         WaitLocation::Any => job.has_reserved_run(),
         WaitLocation::Process => true,
-        // Count a wait for any limit. Otherwise, the message would bounce between the backlogs of its concurrency limit
-        // and its rate limits.
+        // This message can wait only in the store, which remembers only the last limit that it waited for. If each
+        // limit treated a message coming from another limit's queue as a newcomer, the message would bounce between the
+        // queues. A wait for any limit therefore counts.
         WaitLocation::Store => error.wait_reason().is_some(),
     };
     if error.waits_for(&limit.reason) || error.waits_for(LEGACY_WAIT_REASON) {

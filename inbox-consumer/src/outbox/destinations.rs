@@ -24,15 +24,17 @@ const MAX_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 const MIN_POSTPONE_DELAY: Duration = Duration::from_millis(200);
 
-/// The spacing between the due times of postponed messages, so that retrying a large backlog cannot monopolize the
-/// store.
+/// Each postponed message delays the next group of postponed messages by this much. This limits retries to 2,000
+/// messages per second on average, so that they cannot monopolize the store during a broker outage.
 const POSTPONE_SPACING: Duration = Duration::from_micros(500);
 
-/// A failing destination's state is evicted once its next probe is overdue by this long.
+/// We forget a failing destination once its next test publish is overdue by this long. A test publish needs a message,
+/// so an overdue one suggests that the destination no longer gets any.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
 
-/// If the relay is still idle this long after its postponed messages became due, it assumes that they are gone, and
-/// stops reporting an outage for them.
+/// How long the relay expects the messages that it postponed to come back, after their due time. If the relay is still
+/// idle by then, the messages are gone, for example because another relay published them. The relay then stops
+/// reporting a broker outage for their destinations.
 const REDELIVERY_GRACE: Duration = Duration::from_secs(3);
 
 const SLOW_REASON: &str = "the broker is slow to confirm messages with this subject";
@@ -52,19 +54,22 @@ pub(super) enum Admission {
 pub(super) struct Destinations {
     failing: HashMap<String, FailureState>,
     families: Families,
-    /// Picks probes in failing families (groups of similar subjects) among subjects that have not failed themselves.
-    /// They have their own sampler so that they do not compete with subjects that are known to fail.
+    /// When many similar subjects fail, we postpone all subjects like them, and pick only a few for a test publish.
+    /// This sampler picks among the subjects that have not failed themselves. It is separate from `later_probes` so
+    /// that subjects known to fail cannot crowd out untried ones.
     first_probes: ProbeSampler,
+    /// Picks a few subjects for a test publish, among those that have failed along with many similar subjects.
     later_probes: ProbeSampler,
     wait_timeout: Duration,
-    /// When the last postponed message is due.
+    /// The earliest due time for the next group of postponed messages. All messages postponed so far are due by then.
     last_due_at: Instant,
     outage: Option<Outage>,
 }
 
 struct FailureState {
     since: Instant,
-    /// When the next probe may be published. `None` while a publish call is in flight.
+    /// When we may next publish one message to test whether the destination has recovered. `None` while such a test, or
+    /// a slow publish call, is in flight.
     next_probe: Option<Instant>,
     probes: usize,
     /// Whether messages are known to be waiting for this destination.
@@ -101,7 +106,8 @@ impl Destinations {
             });
         };
         failing.has_messages = true;
-        // Use a different message for each probe, in case one particular message causes the failure.
+        // If the backoff has passed, publish one message to test the destination. Rotate through the messages from test
+        // to test, in case one particular message causes the failure.
         let probe = failing
             .next_probe
             .take_if(|time| *time <= now && (family_reason.is_none() || self.later_probes.sample(now)))
@@ -125,11 +131,12 @@ impl Destinations {
             .clamp(MIN_WAIT_TIMEOUT, MAX_WAIT_TIMEOUT);
     }
 
-    /// Records that every message of a publish call failed, and schedules the next probe. `elapsed` is the call's
-    /// duration.
+    /// Records that every message of a publish call failed, and schedules the subject's next test publish. `elapsed` is
+    /// the call's duration.
     pub(super) fn record_failure(&mut self, subject: &str, reason: Arc<str>, elapsed: Duration, now: Instant) {
-        // Count a slow failure against the subject's families here. Probes run in the background, so no worker times
-        // out on them and calls `record_slow`.
+        // `families` counts slow calls across similar subjects. A worker normally reports a slow call through
+        // `record_slow`, when it gives up waiting. No worker waits for a test publish, though, so we also report slow
+        // failures here.
         if elapsed >= self.wait_timeout {
             self.families.record_failure(subject, &reason, now);
         }
@@ -138,7 +145,8 @@ impl Destinations {
         (failing.next_probe, failing.probes, failing.reason) = (Some(now + backoff), failing.probes + 1, reason);
     }
 
-    /// Records that a publish call is still unconfirmed after the wait timeout.
+    /// Records that a worker gave up waiting for a publish call, which continues in the background. The subject's other
+    /// messages are postponed while that call is in flight.
     pub(super) fn record_slow(&mut self, subject: &str, now: Instant) {
         self.families.record_failure(subject, SLOW_REASON, now);
         self.entry(subject, now).next_probe = None;

@@ -1,9 +1,13 @@
 //! [`Families`]: detects that many similar subjects are failing, so that the relay need not time out on each of them.
 //! Does no I/O and reads no clock.
 //!
-//! With subjects such as `orders.17.paid`, every message can have its own subject, and only the broker knows which ones
-//! share a stream. Grouping them into a *family* is therefore a guess: every subject in a failing family can still be
-//! picked for a test publish, and a single response clears the family's failure.
+//! With subjects such as `orders.17.paid`, every message can have its own subject. If the stream behind them hangs, a
+//! per-subject backoff does not help, because each new subject makes a worker wait again. We therefore group similar
+//! subjects into a *family*, and postpone the whole family once many of its subjects have failed.
+//!
+//! The grouping is a guess, since only the broker knows which subjects share a stream. To limit the harm of a wrong
+//! guess, any subject in a failing family can be picked for a test publish. One successful test clears the family's
+//! failure.
 //!
 //! Only slow calls count as failures here. A fast error says nothing about other subjects, and does not tie up a
 //! worker.
@@ -25,7 +29,12 @@ const FAILURE_TTL: Duration = Duration::from_secs(30);
 /// At most this many subjects are remembered as healthy.
 const MAX_HEALTHY: usize = 1_024;
 
-/// Identifies a family of subjects by their first segment (prefix), their words without ids (pattern), or both.
+/// Identifies a family: a group of similar subjects that probably fail together.
+///
+/// Subjects are compared by two properties. For `orders.17.paid`:
+///
+/// - The *prefix* is the first segment, `orders`.
+/// - The *pattern* is the subject without its ids, `orders.paid`.
 #[derive(PartialEq, Eq, Hash)]
 enum FamilyKey {
     /// Such as `orders.17.paid` and `orders.18.paid`.
@@ -40,20 +49,22 @@ struct Failures {
     /// The members that have failed, up to [`FAILURE_THRESHOLD`] of them.
     members: HashSet<String>,
     latest: Instant,
-    /// The reason for postponing the family's messages. Set once the family counts as failing.
+    /// The error text to store on postponed messages. `None` until enough of these similar subjects have failed that we
+    /// postpone all of them.
     reason: Option<Arc<str>>,
 }
 
 #[derive(Default)]
 pub(super) struct Families {
     failures: HashMap<FamilyKey, Failures>,
-    /// Subjects that succeeded while others were failing. They are exempt from their families' backoff until they fail
-    /// themselves.
+    /// Subjects that were published successfully while other subjects were failing. We keep publishing a subject in
+    /// this set even if similar subjects fail, until it fails itself.
     healthy: HashSet<String>,
 }
 
 impl Families {
-    /// Returns the reason for postponing a subject's messages, if the subject belongs to a failing family.
+    /// If so many subjects similar to `subject` have failed that its messages should be postponed too, returns the
+    /// error text to store on those messages.
     pub(super) fn reason(&self, subject: &str) -> Option<Arc<str>> {
         if self.excludes(subject) {
             return None;
@@ -105,10 +116,17 @@ impl Families {
     }
 }
 
-/// Returns the three families that a subject belongs to, each with the subject's member name in that family.
+/// Returns the three families (groups of similar subjects) that `subject` belongs to. Each comes with the name under
+/// which that family counts the subject's failure. For `orders.17.paid`:
 ///
-/// Subjects that share both prefix and pattern count as a single member of the two broader families, so they cannot
-/// make those fail on their own.
+/// | family | counted as |
+/// | --- | --- |
+/// | starts with `orders`, and is `orders.paid` without ids | `orders.17.paid` |
+/// | starts with `orders` | `orders.paid` |
+/// | is `orders.paid` without ids | `orders` |
+///
+/// A family fails once it has counted enough distinct names. Failures of `orders.1.paid`, `orders.2.paid` and so on add
+/// only one name to the `orders` family, so they do not block `orders.1.shipped`.
 fn families_of(subject: &str) -> [(FamilyKey, String); 3] {
     let prefix = subject.split(['.', '/', ':']).next().unwrap_or_default();
     let pattern = pattern_of(subject);

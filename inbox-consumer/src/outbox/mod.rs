@@ -83,15 +83,20 @@ impl<S: Transactions> Outbox<S> {
         })
     }
 
-    /// Gives [ordered ids](MessageId::ordered) to follow-ups and to timers without an explicit [id](Timer::id), which
-    /// keeps large tables fast here and at the receivers.
+    /// Gives [ordered ids](MessageId::ordered) to follow-ups, and to timers without an explicit [id](Timer::id). Ids
+    /// that sort by time or sequence number keep large tables fast, here and at the receivers.
     ///
-    /// A message inherits the timestamp or number of its *cause*, the message that triggered it, if the cause has a
-    /// UUIDv7 or an ordered id. Timestamps are in milliseconds since 1970.
+    /// The id sorts by the number of the message's *cause*, the incoming message whose handler created it:
     ///
-    /// This applies to causes whose number is at least `first`. Use 0 for a new outbox. **For an existing outbox,
-    /// choose a constant that causes reach only after the deployment**, and never change it. If an older cause is
-    /// reprocessed after a restore, its follow-ups then get the ids that receivers already know.
+    /// - If the cause has a UUIDv7, the number is its timestamp, in milliseconds since 1970.
+    /// - If the cause has an ordered id, the number is the one in that id.
+    /// - Any other cause has no number, and the outgoing id stays unordered.
+    ///
+    /// The outgoing id also stays unordered if the number is below `first`. Use 0 for a new outbox.
+    ///
+    /// **For an existing outbox, choose a constant that causes reach only after the deployment**, such as tomorrow's
+    /// timestamp, and never change it. After a database restore, old causes may be processed again. Their follow-ups
+    /// must get the same unordered ids as before, or receivers would not recognize them as duplicates.
     ///
     /// All processes need the same setting. A relay warns at startup if the setting has changed.
     #[must_use]
@@ -108,9 +113,11 @@ impl<S: Transactions> Outbox<S> {
     /// Creates a *follow-up*: a message that results from `cause` and continues its trace. Give it a
     /// [subject](NewMessage::subject).
     ///
-    /// The id is derived from the outbox's group, the id of `cause`, and `name`. If `cause` is reprocessed after a
-    /// restore, receivers therefore recognize the follow-up as a duplicate, even if its payload differs, for example in
-    /// a timestamp. **Give each follow-up of one cause its own name**, such as `invoice` or `item-3`.
+    /// The id is derived from the outbox's group, the id of `cause`, and `name`. **Give each follow-up of one cause its
+    /// own name**, such as `invoice` or `item-3`.
+    ///
+    /// After a database restore, `cause` may be processed again and send the follow-up a second time. The id is then
+    /// the same, so receivers recognize the duplicate even if its payload differs, for example in a timestamp.
     pub fn follow_up_as(&self, cause: &Message, name: &str, payload: impl Into<Vec<u8>>) -> NewMessage {
         let mut follow_up = self.derive_follow_up(cause, [format!("name:{name}").into_bytes()], payload.into());
         follow_up.message.origin = format!("{FOLLOW_UP_ORIGIN}{}", cause.id);
@@ -140,7 +147,9 @@ impl<S: Transactions> Outbox<S> {
     }
 
     /// Like [`follow_up_as`](Self::follow_up_as), but derives the id from the subject and payload instead of a name.
-    /// [`send`](Self::send) therefore rejects a second follow-up that differs only in its headers, key or delay.
+    ///
+    /// Two follow-ups of one cause that differ only in their headers, key or delay thus get the same id, and
+    /// [`send`](Self::send) rejects the second.
     #[deprecated(
         note = "use `follow_up_as`; after a restore, a payload that differs would reach receivers under a new id"
     )]
@@ -166,18 +175,23 @@ impl<S: Transactions> Outbox<S> {
     /// Stores an outgoing message in `tx`, which can be a store transaction or, for PostgreSQL and MySQL, your driver's
     /// own transaction.
     ///
-    /// Each id is sent only once while its record is [retained](Relay::retention). If the id was already used for a
-    /// different message, the result is still [`Enqueued::Duplicate`], and the conflict is logged and counted in the
-    /// `inbox.id_conflicts` metric. Use [`send_checked`](Self::send_checked) to get an error instead.
+    /// The outbox remembers each id for the [retention period](Relay::retention). Sending a remembered id again stores
+    /// nothing and returns [`Enqueued::Duplicate`].
+    ///
+    /// That is the result even if the id was first used for a different message. Such a conflict is logged, and counted
+    /// in the `inbox.id_conflicts` metric. Use [`send_checked`](Self::send_checked) to get an error instead.
     ///
     /// The [ordering key](NewMessage::ordering_key()) is also published as the message's [key](Message::key). With the
     /// `opentelemetry` feature, the message continues the current trace.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if the message has no subject, [`ErrorKind::PayloadMismatch`] if it is a
-    /// [follow-up](Self::follow_up) whose id belongs to a different one, and the errors of [`Inbox::enqueue`]. After an error,
-    /// or if you drop the future, roll back `tx`.
+    /// - [`ErrorKind::InvalidInput`] if the message has no subject.
+    /// - [`ErrorKind::PayloadMismatch`] if the message comes from [`follow_up`](Self::follow_up), and its id was
+    ///   already used for a different message.
+    /// - The errors of [`Inbox::enqueue`].
+    ///
+    /// After an error, or if you drop the future, roll back `tx`.
     pub async fn send<T: Send>(&self, tx: &mut T, outgoing: NewMessage) -> Result<Enqueued>
     where
         S: EnqueueIn<T>,
@@ -230,9 +244,10 @@ impl<S: Transactions> Outbox<S> {
         Ok(sent)
     }
 
-    /// Like [`send_batch`](Self::send_batch), but the result for a message whose id belongs to a different message is
-    /// the error that [`send_checked`](Self::send_checked) would return. The other messages are sent, and `tx` remains
-    /// usable.
+    /// Like [`send_batch`](Self::send_batch), but checks each id as [`send_checked`](Self::send_checked) does.
+    ///
+    /// If an id was already used for a different message, that message's entry in the result is an error. The other
+    /// messages are sent, and `tx` remains usable.
     ///
     /// # Errors
     ///
@@ -300,15 +315,16 @@ impl<S: Transactions> Outbox<S> {
         outgoing.into_iter().map(|message| self.prepare(message)).collect()
     }
 
-    /// Validates an outgoing message, and sets the original id and headers that the relay will publish.
+    /// Validates an outgoing message, and sets the id string and the headers that the relay will publish with it.
     fn prepare(&self, mut outgoing: NewMessage) -> Result<NewMessage> {
         let message = &mut outgoing.message;
         if message.subject.trim().is_empty() {
             let text = "cannot send a message without a subject; set its subject, topic or routing key with `subject`";
             return Err(Error::new(ErrorKind::InvalidInput, text));
         }
-        // Receivers derive the message id from `original_id`, so fall back to the UUID if that would give a different
-        // id. This can happen with a forwarded message, whose `original_id` may be only one component of its id.
+        // The relay publishes the string `original_id`, and receivers compute the UUID `id` from that string. If the
+        // string is too long or would give a different UUID, publish the UUID itself. For example, a forwarded
+        // message's UUID may have been computed from several fields, of which `original_id` is only one.
         if message.original_id.len() > MAX_ID_BYTES || MessageId::new(&message.original_id).ok() != Some(message.id) {
             message.original_id = message.id.to_string();
         }

@@ -1,8 +1,8 @@
 //! [`Sender`]: publishes a relay's batches.
 //!
 //! Each destination gets its own publish call. A slow call is *detached*: it continues in the background, so that it
-//! does not block the worker or other destinations. Meanwhile, the messages' leases in the store preserve per-key
-//! ordering.
+//! does not block the worker or other destinations. Its messages stay leased meanwhile, so the store hands out no later
+//! message with the same ordering key.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::convert::Infallible;
@@ -29,9 +29,10 @@ use crate::engine::worker::guard::guarded;
 use crate::engine::worker::{DueTimes, WorkerOutput};
 use crate::group::outbox_mark;
 
-/// Limits the memory held by detached (background) publish calls: together, they may hold this many batches' worth of
-/// messages, plus this many single-message probes.
+/// Limits the memory held by publish calls that continue in the background. Together, those calls may hold about this
+/// many full batches of messages, plus [`MAX_DETACHED_PROBES`] messages.
 const MAX_DETACHED_BATCHES: usize = 4;
+/// Extra room in the background for test publishes to failing destinations, which hold one message each.
 const MAX_DETACHED_PROBES: usize = 500;
 
 /// The byte limit for detached (background) publish calls, as a multiple of `prefetch_bytes`.
@@ -154,7 +155,8 @@ impl Sender {
             .saturating_add(MAX_DETACHED_PROBES);
         let max_bytes = options.prefetch_bytes.saturating_mul(DETACHED_BYTES_FACTOR);
         let mut detached = self.detached_load.lock();
-        // Always admit a few messages regardless of size, so that one large message cannot tie up a worker.
+        // Ignore the byte limit while only a few messages are in the background. Otherwise, one large message could
+        // fill the limit, and workers would have to wait for every further slow call.
         let has_capacity = detached.messages < MAX_DETACHED_BATCHES
             || (detached.messages < max_messages && detached.bytes < max_bytes);
         if has_capacity {
@@ -169,8 +171,8 @@ impl Sender {
         let mut subjects: BTreeMap<String, Vec<Job>> = BTreeMap::new();
         let (now, is_running) = (Instant::now(), !self.parts.shutdown.is_cancelled());
         for mut job in round {
-            // Do not publish if the lease has expired, because another relay may already be publishing the same
-            // ordering key.
+            // Do not publish a message whose lease has expired. Another relay may have taken it over and moved on to
+            // later messages with its ordering key, so ours would arrive out of order.
             let is_leased = self.parts.shards[0]
                 .leases
                 .expires_at(job.message().lease(), now)

@@ -42,7 +42,8 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
             .concurrency(2)
             .prefetch_bytes(16 << 20);
         consumer.options.group = GroupKind::Outbox(follow_ups);
-        // A relay runs no handlers, so a crash is never a message's fault.
+        // A consumer counts a crash as a failed attempt of the messages that it held, in case their handler caused the
+        // crash. A relay runs no handlers, so turn that off.
         consumer.options.counts_crashes = false;
         Self { publisher, consumer }
     }
@@ -62,8 +63,11 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
 
     /// Works on up to this many batches at the same time. The default is 2.
     ///
-    /// The relay prefetches the same number of batches again, or up to five times as many while the broker confirms
-    /// quickly. It starts by dequeuing a few messages, and dequeues more only while the store responds promptly.
+    /// The relay also prefetches messages from the store: one more batch for each concurrent batch, or up to five while
+    /// the broker confirms quickly.
+    ///
+    /// After startup, the relay dequeues only a few messages at a time. It increases that number only while the store
+    /// responds promptly.
     pub fn concurrency(mut self, batches: usize) -> Self {
         self.consumer = self.consumer.concurrency(batches);
         self

@@ -1,16 +1,16 @@
-//! [`ProbeSampler`]: picks a few of arbitrarily many subjects for a test publish (a probe). Does no I/O and reads no
-//! clock.
+//! [`ProbeSampler`]: when many subjects are failing, picks a few on which to publish one message as a test (a *probe*).
+//! Does no I/O and reads no clock.
 //!
-//! The choice is pseudorandom because postponed messages return in the same order each time, so a fixed rule could skip
-//! the same subject forever.
+//! The relay retries the messages of failing subjects in the same order each time. A fixed rule such as "pick the first
+//! three" could therefore skip the same subject forever, so the choice is pseudorandom.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The first this many candidates of each period are always picked. After that, the `n`th candidate is picked with
-/// probability `GUARANTEED_PER_PERIOD / n`.
+/// How many subjects are always picked for a test publish in each [`PERIOD`]. The first 3 subjects that ask are picked.
+/// After that, the `n`th subject is picked with probability `3 / n`.
 const GUARANTEED_PER_PERIOD: u64 = 3;
 const PERIOD: Duration = Duration::from_secs(2);
 

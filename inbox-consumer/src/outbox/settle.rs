@@ -50,7 +50,12 @@ impl Outcomes {
         }
     }
 
-    /// Deletes confirmed messages, dead-letters rejected ones, and postpones or releases the rest.
+    /// Writes the batch's results to the store:
+    ///
+    /// - Messages that the broker confirmed are deleted.
+    /// - Messages that the broker rejected become dead letters.
+    /// - Postponed messages get a later due time.
+    /// - Unsent messages have their leases released, so that any relay can dequeue them again.
     pub(super) async fn settle(self, parts: &Parts, destinations: &Mutex<Destinations>) -> Result<DueTimes> {
         let (shard, mut due_times) = (&parts.shards[0], DueTimes::now());
         let has_response = !self.confirmed.is_empty() || !self.rejected.is_empty();

@@ -69,9 +69,13 @@ struct Part {
 /// 2. Relays get up to two seconds to publish what the consumers and servers have sent, and then stop.
 /// 3. Background tasks are dropped.
 ///
-/// All steps share **one deadline**: the longest of the [`server_timeout`](Self::server_timeout) and each consumer's
-/// and relay's `shutdown_timeout`, plus two seconds. That is 32 s by default. The deadline or a second signal cancels
-/// whatever is still running. No message is lost, but leased messages must wait for their leases to expire.
+/// All steps share **one deadline**, 32 s by default. It is two seconds more than the longest of these timeouts:
+///
+/// - the [`server_timeout`](Self::server_timeout), if the service has a server
+/// - each consumer's and relay's `shutdown_timeout`
+///
+/// The deadline or a second signal cancels whatever is still running. No message is lost, but leased messages must wait
+/// for their leases to expire.
 ///
 /// Code that blocks its thread cannot be cancelled. Unless you call [`until`](Self::until), the service therefore
 /// **exits the process** with code 130 or 143 if it is still running one second after a second signal. It exits with
@@ -134,8 +138,8 @@ impl Service {
         self
     }
 
-    /// Returns a relay's stop signal, which completes during shutdown once the outbox is empty or the flush timeout
-    /// expires.
+    /// Returns the future that tells a relay to stop. During shutdown, it first waits for consumers and servers to
+    /// finish. It then completes once the outbox is empty, or after at most two more seconds.
     fn relay_stop_signal(&self, outbox: AnyInbox) -> BoxFuture<'static, ()> {
         let if_idle = self.stops.idle_relays.clone();
         let stop = self.stops.relays.clone();
@@ -302,8 +306,8 @@ impl Service {
         *shutdown = select(previous, stop.boxed()).map(drop).boxed();
         let group = consumer.inboxes.first().map(|inbox| inbox.group().as_str());
         let name = format!("{kind} {}", group.unwrap_or_default());
-        // Publish the timeout now, because shutdown may begin, and compute its deadline, before the consumer starts
-        // running.
+        // The service computes its shutdown deadline from the timeout in each consumer's status. Set that timeout now,
+        // because a shutdown can begin before the consumer has started running.
         consumer
             .status()
             .set_shutdown_timeout(consumer.options.shutdown_timeout);

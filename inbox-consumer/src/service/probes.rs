@@ -78,8 +78,8 @@ impl Probes {
             .collect()
     }
 
-    /// Returns whether all parts are [ready](Status::is_ready), or pass [your rule](Self::ready_if), and the shutdown has not
-    /// begun.
+    /// Returns whether the shutdown has not begun and every consumer and relay is [ready](Status::is_ready). If you
+    /// have set [your own rule](Self::ready_if), that rule decides which of them are ready.
     pub fn is_ready(&self) -> bool {
         !self.shutdown.is_cancelled()
             && self

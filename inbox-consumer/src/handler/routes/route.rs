@@ -99,9 +99,10 @@ impl Route {
     /// Keys and values are case-sensitive. Numbers and booleans are compared as the producer wrote them, and `null`
     /// matches nothing.
     ///
-    /// This route also matches timers and enqueued messages, whatever their subject, so **put the routes for their
-    /// subjects first**. The consumer warns once if this route intercepts such a message from a later subject route
-    /// other than `">"`. The same applies to routes that match on a header or a CloudEvent type.
+    /// This route ignores the subject, so it can also match timers and enqueued messages that you meant for a subject
+    /// route. The first matching route wins, so **put those subject routes first**. The consumer warns once if a later
+    /// subject route loses such a message to this route, unless the later route is the catch-all `">"`. Routes that
+    /// match on a header or a CloudEvent type behave in the same way.
     ///
     /// ```
     /// # use inbox_consumer::{Route, Routes};
@@ -121,9 +122,9 @@ impl Route {
 
     /// Matches CloudEvents of this type, in any broker's binary mode or in structured JSON mode.
     ///
-    /// The route's functions and the wrappers always receive the event in binary mode: the payload is the event's
-    /// `data` or its decoded `data_base64`, and [`Message::cloud_event_attribute`] returns the attributes. The store
-    /// keeps the message as the broker delivered it.
+    /// The route's functions, and any [middleware](super::Routes::around), always receive the event in binary mode. The
+    /// payload is then the event's `data` or its decoded `data_base64`, and [`Message::cloud_event_attribute`] returns
+    /// the attributes. The store keeps the message as the broker delivered it.
     ///
     /// Other kinds of routes receive the whole envelope of a structured event, and warn about that once.
     pub fn cloud_event(event_type: impl Into<String>) -> Self {
@@ -157,13 +158,17 @@ impl Route {
         self
     }
 
-    /// Replaces the consumer's [handler timeout](crate::Consumer::handler_timeout) for this route's step and handler.
+    /// Replaces the consumer's [handler timeout](crate::Consumer::handler_timeout) for this route. It also applies to
+    /// the route's [step](super::Routes::on_prepared), the optional function that runs before the transaction.
     pub const fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.overrides.handler_timeout = Some(timeout);
         self
     }
 
-    /// Limits how many of this route's messages run concurrently in one process, counting from the step to the commit.
+    /// Limits how many of this route's messages run concurrently in one process.
+    ///
+    /// A message counts as running until its transaction commits. That includes the time in the route's
+    /// [step](super::Routes::on_prepared), the optional function that runs before the transaction.
     ///
     /// Zero counts as one. Give the consumer a higher [concurrency](crate::Consumer::concurrency), so that workers
     /// remain for other routes.
@@ -175,10 +180,12 @@ impl Route {
         self
     }
 
-    /// Starts this route's step at most `runs` times per `period`, across all processes of the group.
+    /// Runs this route at most `runs` times per `period`, across all processes of the group. Retries count toward the
+    /// limit.
     ///
-    /// Retries count toward the limit. If the route has no step, the limit applies to the handler, although handlers
-    /// that were delayed by the database can then start together.
+    /// If the route has a [step](super::Routes::on_prepared), a function that runs before the transaction, the limit
+    /// controls when the step starts. Otherwise, the limit applies to the handler, although several handlers can start
+    /// together if the database has delayed their transactions.
     ///
     /// Runs are spread evenly, so 600 per minute means ten per second. In any time window, the number of runs exceeds
     /// the rate by at most 0.3 seconds' worth of runs, plus one.
@@ -278,9 +285,11 @@ impl Route {
         Ok(Cow::Borrowed(message))
     }
 
-    /// Warns once if this route matched an enqueued message by its content although a `later` route matches its
-    /// subject. A handler that enqueues its own payload under another subject would otherwise receive it again in an
-    /// endless loop.
+    /// Warns once if this route has matched an enqueued message that was probably meant for one of the `later` routes.
+    ///
+    /// For example, this route matches on a JSON field, and its handler enqueues the same payload under the subject
+    /// `receipt`. The new message matches this route again and never reaches the `receipt` route, so the handler runs
+    /// in an endless loop.
     pub(super) fn warn_if_shadowing(
         &self,
         mut later: &mut dyn Iterator<Item = &Self>,

@@ -1,4 +1,5 @@
-//! [`UntypedWarning`]: detects that `ignore_unknown` is dropping messages whose type no route can read.
+//! [`UntypedWarning`]: warns if messages are being dropped because the routes look for the message type in the wrong
+//! place.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -7,16 +8,19 @@ use super::candidate::Candidate;
 use super::route::Route;
 use crate::handler::plan::GroupName;
 
-/// Warns about routes that read the message type from the wrong header or field. Such routes match nothing, so
-/// `ignore_unknown` would silently drop every message.
+/// Warns about routes that read the message type from the wrong header or field. Such routes match nothing. With
+/// `Routes::ignore_unknown`, which drops unmatched messages, every message would then be lost silently.
 #[derive(Default)]
 pub(super) struct UntypedWarning {
     has_warned: AtomicBool,
 }
 
 impl UntypedWarning {
-    /// Warns once if some routes match on content (a header, field or CloudEvent type), but the ignored message has
-    /// none of the values that they read.
+    /// Checks a message that is being dropped because no route matched it.
+    ///
+    /// Some routes read a message type from a header, a JSON field or a CloudEvent. If the message has a type that we
+    /// do not handle, dropping it is intended. If none of those routes finds a type at all, they may be misconfigured,
+    /// so we warn once.
     pub(super) fn check(&self, routes: &mut dyn Iterator<Item = &Route>, ignored: &Candidate<'_>, group: &GroupName) {
         let mut by_content = routes.filter(|route| route.subject_pattern().is_none()).peekable();
         let Some(&first) = by_content.peek() else {
