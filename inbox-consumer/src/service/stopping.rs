@@ -21,8 +21,8 @@ pub(super) fn total_shutdown_timeout(probes: &Probes, server_timeout: Duration) 
     probes.max_shutdown_timeout().max(server_timeout).min(YEAR) + RELAY_FLUSH_TIMEOUT
 }
 
-/// The kinds of service parts, in shutdown order. Consumers and servers stop first, so that relays can still publish
-/// what they have sent.
+/// The kinds of service parts, in shutdown order. Relays stop after consumers and servers, so that they can still
+/// publish the last messages that those parts wrote to the outbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Consumer,
@@ -78,8 +78,8 @@ impl Running {
             self.join_all(Kind::Consumer).await;
 
             stops.idle_relays.cancel();
-            // Use at most half of the remaining time for publishing, because relays also need time to release their
-            // unpublished messages.
+            // Use at most half of the remaining time for publishing. A relay needs the rest to release its leases on
+            // the messages that it has dequeued but not published.
             let publishing = RELAY_FLUSH_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()) / 2);
             let _ = timeout(publishing, self.join_all(Kind::Relay)).await;
             stops.relays.cancel();
@@ -106,7 +106,8 @@ impl Running {
         }
     }
 
-    /// Waits for the next part to exit and returns its name and kind, or `None` if it failed. Cancel safe.
+    /// Waits for the next part to exit, and returns its name and kind. If that part failed, returns `None` and keeps
+    /// the first such error in `self.error`. Also returns `None` if no parts remain. Cancel safe.
     async fn join_one(&mut self) -> Option<(String, Kind)> {
         let joined = self.tasks.join_next_with_id().await?;
         let id = joined.as_ref().map_or_else(JoinError::id, |(id, _)| *id);

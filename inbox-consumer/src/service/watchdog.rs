@@ -64,8 +64,10 @@ impl Watchdog {
         })))
     }
 
-    /// Forwards signals to the service and enforces the shutdown deadline. Returns if the service stops without a
-    /// signal, because the application may then go on to other work.
+    /// Forwards signals to the service, and exits the process if the shutdown misses its deadline.
+    ///
+    /// Returns if the service stops without having received a signal. The application may then want to keep running, so
+    /// the watchdog must no longer exit the process.
     async fn watch(&self, mut signals: Signals, service: &mpsc::UnboundedSender<Signal>) {
         let (has_signal, first_signal) = (AtomicBool::new(false), tokio::sync::Notify::new());
         let second_signal = async {
@@ -96,8 +98,8 @@ impl Watchdog {
                 }
                 sleep(TICK).await;
             }
-            // Keep listening for a second signal, because the application's runtime may still hang on other blocking
-            // work.
+            // The service has stopped, but unrelated blocking code may still keep the process from exiting. If a signal
+            // asked for the exit, keep the watchdog alive so that a second signal can force it.
             if has_signal.load(Ordering::Relaxed) {
                 std::future::pending::<()>().await;
             }

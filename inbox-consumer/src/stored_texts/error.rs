@@ -6,23 +6,28 @@ use inbox_core::store::internal::cut_error;
 
 use super::names::{CONSUMER_SCOPE, limit_reason};
 
-/// The prefix of every wait reason of a rate limit or a concurrency limit.
+/// A message that waits for a rate limit or a concurrency limit has a *wait reason* in its error field, instead of an
+/// error. Every wait reason starts with this prefix.
 pub const WAITS: &str = "it waits ";
 
-/// The wait reason that version 0.1.4 stores for every route's rate limit.
+/// The text that version 0.1.4 stores on a message that waits for a route's rate limit, whichever route it is.
 pub(crate) const LEGACY_WAIT_REASON: &str = "it waits for the rate limit of its route";
 
-/// The wait reason of a message for which a rate limit has already scheduled a run.
+/// The text stored on a throttled message once a rate limit has reserved a start time for it.
 pub(crate) const WAITS_FOR_RESERVED_RUN: &str = "it waits for its turn under a rate limit";
 
-/// Marks a message that has no route, and is followed by the seconds that it has waited for one. We cannot use the
-/// message's age instead, because that includes its initial delay and any time before an operator retried it.
+/// Appended to the error of a message that no route matches, followed by the number of seconds that the message has
+/// waited for a consumer with a matching route.
+///
+/// The message's age would overstate that wait, because it includes any initial delay and any time before an operator
+/// retried the message.
 const UNKNOWN_TYPE_SUFFIX: &str = "; it waits for a consumer that knows its type. Seconds so far: ";
 
 const WAS_INTERRUPTED: &str = "an attempt was interrupted, perhaps by a crash. ";
 const IS_SUSPECT: &str = "the broker has delivered it several times, so it may crash its process";
 
-/// A substring of the first error stored for a message without an id. Written since version 0.1.4.
+/// Since version 0.1.4, a message that arrives without an id fails with an error that contains this text. We search for
+/// the text to recognize such a message later.
 const MISSING_ID_ERROR: &str = "nothing links this message to a copy";
 
 /// What versions before 0.1.4 stored for a missing id.
@@ -37,13 +42,15 @@ const LEGACY_MISSING_ID_ERRORS: [&str; 5] = [
 /// What versions before 0.1.4 stored for a blank id.
 const LEGACY_BLANK_ID_ERROR: &str = "; change the producer to set an id, or create one from fields";
 
-/// Marks a message that arrived without an id. Every later error stored for that message must preserve the marker.
+/// A prefix in a stored message's error text, which records that the message arrived without an id. Code that replaces
+/// the error text must keep the prefix, or a retry would not check the message for duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum IdMarker {
-    /// A retry must claim the id that the current id source derives.
+    /// The message's real id is still unknown. A retry tries again to derive the id, because the consumer's id
+    /// configuration may have been fixed, and then deduplicates by that id.
     Missing,
-    /// A retry found that the newly derived id already has a record. If an operator retries the message again, it runs
-    /// anyway.
+    /// A retry derived an id for the message, but found that id already recorded, so it dead-lettered the message as a
+    /// likely duplicate. If an operator retries the message again, it runs anyway.
     LikelyDuplicate,
 }
 
@@ -58,10 +65,13 @@ impl IdMarker {
     }
 }
 
-/// A view of a pending message's error text, which has the form `[interruption marker][id marker]detail`.
+/// A view of a pending message's error text. The text has up to three parts, in this order:
 ///
-/// The detail is a failure or a wait reason. A failure can wrap an earlier error, so an id marker is recognized
-/// anywhere in the text.
+/// 1. A marker which says that an attempt was interrupted, perhaps by a crash.
+/// 2. An [`IdMarker`], which says that the message arrived without an id.
+/// 3. The last failure, or the reason why the message waits.
+///
+/// A failure can quote an earlier error text, so we also recognize an `IdMarker` in the middle of the text.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StoredError<'a>(&'a str);
 
@@ -80,7 +90,8 @@ impl<'a> StoredError<'a> {
         self.0.trim_start_matches(WAS_INTERRUPTED)
     }
 
-    /// Returns whether the message was parked because of its high delivery count.
+    /// Returns whether the message was moved to the store because the broker had redelivered it many times, which
+    /// suggests that it crashes its consumer.
     pub(crate) fn is_suspect(self) -> bool {
         self.0 == IS_SUSPECT
     }
@@ -95,7 +106,8 @@ impl<'a> StoredError<'a> {
         texts.any(|text| self.0.contains(text)).then_some(IdMarker::Missing)
     }
 
-    /// Returns whether this looks like the blank-id error of a version before 0.1.4. A handler's error can match too.
+    /// Returns whether this looks like the error that versions before 0.1.4 stored for a message with a blank id. This
+    /// is only a hint, because a handler's own error can contain the same text.
     pub(crate) fn suggests_blank_id(self) -> bool {
         self.0.contains(LEGACY_BLANK_ID_ERROR)
     }
@@ -119,8 +131,10 @@ impl<'a> StoredError<'a> {
         seconds.parse().ok().map(Duration::from_secs)
     }
 
-    /// Returns whether this text is consistent with a message that has never failed or matched a route. Any other text
-    /// suggests that the message's route has been removed.
+    /// Returns whether a message could have received this text without ever failing or matching a route.
+    ///
+    /// The caller uses this for a stored message that matches no route. Any other text suggests that the message once
+    /// had a route, which has since been removed.
     pub(crate) fn is_routine(self) -> bool {
         let text = self.without_interruption();
         matches!(text, "" | IS_SUSPECT | WAITS_FOR_RESERVED_RUN) || text == limit_reason(CONSUMER_SCOPE)
@@ -137,7 +151,8 @@ impl StoredError<'_> {
         IS_SUSPECT.into()
     }
 
-    /// Returns the advice to append to the first error of a message without an id. It parses as [`IdMarker::Missing`].
+    /// Returns the advice to append to the error for a message that arrives without an id. [`Self::id_marker`] later
+    /// recognizes such a message by this text.
     pub(crate) fn missing_id_advice() -> String {
         format!("{MISSING_ID_ERROR}, so retry it only if no copy has run or will run")
     }

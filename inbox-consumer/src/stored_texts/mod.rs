@@ -1,8 +1,10 @@
 //! English texts that are part of the stored format. **Never reword them.**
 //!
-//! A rate limit's row id is a hash of its scope text, and throttled messages are looked up by their exact wait reason.
-//! If either changed, old and new versions in a rolling deployment would each enforce a separate limit, and would not
-//! find each other's messages.
+//! For example, the id of a rate limit's row is a hash of a text such as `the route "mails.*"`. If that text changed,
+//! old and new processes in a rolling deployment would use different rows, and each would allow the full rate.
+//!
+//! Likewise, a throttled message is stored with a text that says what it waits for, and is later looked up by that
+//! exact text. After a change, old and new processes would not find each other's messages.
 //!
 //! The public items are only for the crates of this project.
 

@@ -1,6 +1,6 @@
 //! The stored names of routes and rate limits, and the wait reasons derived from them.
 
-/// The scope of the consumer's own rate limit.
+/// The name that identifies the consumer-wide rate limit in the store. Such a name is called the limit's *scope*.
 pub const CONSUMER_SCOPE: &str = "the consumer";
 
 /// The prefix of `Message::origin` for messages created by `Outbox::follow_up_as`.
@@ -30,7 +30,7 @@ impl RouteName {
         &self.0
     }
 
-    /// Returns the scope of the route's own rate limit.
+    /// Returns the name that identifies the route's own rate limit in the store.
     pub(crate) fn scope(&self) -> String {
         format!("the route {}", self.0)
     }
@@ -41,7 +41,7 @@ impl RouteName {
     }
 }
 
-/// Returns the scope of a rate limit that several routes share.
+/// Returns the name under which the store identifies a rate limit that several routes share.
 pub(crate) fn shared_scope(name: &str) -> String {
     format!("the routes that share {name:?}")
 }

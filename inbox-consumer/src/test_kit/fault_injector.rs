@@ -1,4 +1,5 @@
-//! [`FaultInjector`]: rolls back the first transaction in which a message's handler succeeds, and repeats its step.
+//! [`FaultInjector`]: makes a message's code run twice, as it can in production. It rolls back the first transaction in
+//! which the handler succeeds. It also repeats the route's *step*, the code that runs before the transaction.
 
 use std::collections::{HashMap, HashSet};
 use std::mem;
@@ -17,7 +18,7 @@ use crate::handler::erased::AnyHandler;
 /// loops.
 pub(super) const MAX_ITERATIONS: usize = 1_000;
 
-/// Counts each message's step and handler runs during one test kit call.
+/// Counts, for each message, how often its handler and its pre-transaction step have run during one test kit call.
 pub(super) struct RunTracker {
     is_hostile: bool,
     /// The original ids of the messages that come from the broker.
@@ -65,8 +66,12 @@ pub(super) struct FaultInjector {
 }
 
 impl FaultInjector {
-    /// Returns whether the kit must force a second run of the step. That is the case if the step could run twice in
-    /// production, but the kit's duplicate delivery will not rerun it.
+    /// Returns whether the kit must inject a fault to make the message's pre-transaction step run a second time.
+    ///
+    /// - Under a lease, duplicate deliveries skip the step, so a fault is needed. The exception is a step that is
+    ///   limited to one attempt, which never runs twice in production either.
+    /// - Without a lease, the kit's duplicate delivery already repeats the step. Only enqueued messages need a fault,
+    ///   because they do not come from the broker.
     fn needs_second_step(&self, message: &Message) -> bool {
         let options = &self.parts.options;
         if options.is_leased() {
@@ -99,7 +104,8 @@ impl AnyHandler for FaultInjector {
     }
 }
 
-/// Injected faults are conflicts, because the consumer retries those immediately without counting an attempt.
+/// Returns the error for an injected fault. Its kind is `Conflict`, because the consumer retries a conflict immediately
+/// and does not count it as a failed attempt.
 fn conflict_error(reason: &'static str) -> BoxError {
     Error::new(ErrorKind::Conflict, reason).into()
 }

@@ -53,10 +53,14 @@ type Configure<S> = dyn Fn(Consumer<MemoryBroker, S>) -> Consumer<MemoryBroker, 
 /// # Ok(()) }
 /// ```
 ///
-/// **The kit injects the faults that occur in production.** It delivers each message twice, and rolls back the first
-/// transaction in which the handler succeeds. An effect that bypasses the transaction therefore happens twice and fails
-/// your assertion. Each pre-transaction step also runs twice, as it would after a crash before the commit, unless it is
-/// leased and has only one attempt.
+/// **The kit injects the faults that occur in production:**
+///
+/// - It delivers each message twice.
+/// - It rolls back the first transaction in which a message's handler succeeds. An effect that bypasses the transaction
+///   therefore happens twice and fails your assertion.
+/// - It runs each [step](crate::Routes::on_step) (code that runs before the transaction) twice, as a crash before the
+///   commit would. The exception is a [leased](crate::Routes::leased) step that is limited to one attempt, because that
+///   never runs twice in production either.
 ///
 /// Give each test its own group or database, because the kit processes all pending messages of the group and its
 /// outbox.
@@ -87,7 +91,8 @@ pub struct Delivered {
 }
 
 impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
-    /// Creates a kit for [`Routes`](crate::Routes) or another [`Handler`]. The inbox must be set up.
+    /// Creates a kit for [`Routes`](crate::Routes) or another [`Handler`]. The store's tables must already exist; see
+    /// [`Inbox::setup`].
     pub fn new(inbox: &Inbox<S>, handler: H) -> Self {
         Self {
             inbox: inbox.clone(),
@@ -128,8 +133,10 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     /// Whenever nothing is due, the virtual clock skips ahead to the next delayed message or timer. Schedules run only
     /// when you call [`advance`](Self::advance), and rate limits do not apply.
     ///
-    /// A message's [ordering key](NewMessage::ordering_key()) arrives as its [key](Message::key). If you drop the future,
-    /// messages may remain pending.
+    /// If you give a message an [ordering key](NewMessage::ordering_key()), the handler sees it as [`Message::key`], as
+    /// if the broker had set it.
+    ///
+    /// If you drop the future, unprocessed messages may remain in the store.
     ///
     /// # Errors
     ///
@@ -173,8 +180,8 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     ///
     /// # Errors
     ///
-    /// Errors and cancel safety are the same as for [`deliver`](Self::deliver), except that only delays that do not
-    /// move the clock count toward the limit of 1,000.
+    /// Errors and cancel safety are the same as for [`deliver`](Self::deliver), with one exception. The limit of 1,000
+    /// skipped delays starts over whenever the clock moves, so a schedule can run any number of times.
     pub async fn advance(&self, time: Duration) -> Result<Delivered> {
         self.work(Vec::new(), Some(time.min(100 * YEAR))).await
     }

@@ -19,7 +19,8 @@ const SAME_TIME_TOLERANCE: Duration = Duration::from_millis(500);
 /// How far the virtual clock may advance.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Horizon {
-    /// Until no delayed messages or timers remain. Schedules recur forever, so they do not run in this mode.
+    /// Until no delayed messages or timers remain. Schedules recur forever, so in this mode they run only at an
+    /// operator's request.
     UntilIdle,
     Until(Duration),
 }
@@ -30,8 +31,8 @@ pub(super) struct Timeline {
     pub(super) start: Option<SystemTime>,
     /// The virtual time elapsed since `start`.
     now: Duration,
-    /// The virtual due time of each waiting message or timer. The map key includes the fencing token, which changes
-    /// whenever the message runs or the timer is set again.
+    /// The virtual due time of each waiting message or timer, by its row's key and fencing token. The token changes
+    /// whenever the message runs or the timer is set again, so each new wait gets a new due time.
     due: HashMap<(Key, i64), Duration>,
 }
 
@@ -45,8 +46,8 @@ enum Waiting {
 }
 
 impl Waiting {
-    /// Returns a timer's absolute due time, if it has one. Timers set in the past are all due immediately, so this
-    /// breaks the tie between them.
+    /// Returns a timer's absolute due time, if it has one. Timers that were set for a past time are all due at once on
+    /// the virtual clock, so we sort them by this time.
     fn time(&self) -> Option<SystemTime> {
         match self {
             Self::Timer(_, row) => row.message.published_at,
@@ -61,7 +62,9 @@ impl Timeline {
     }
 
     /// Advances the clock to the next delayed message, timer or schedule, and triggers it. Returns `false` if nothing
-    /// is due before the horizon. No consumer may be running. `schedules` belong to the first inbox.
+    /// is due within `horizon`.
+    ///
+    /// Call this only while no consumer is running. `schedules` are the schedules of `inboxes[0]`.
     ///
     /// The future is boxed, because an `async fn` would be recompiled in every application's tests.
     pub(super) fn skip<'a>(
@@ -106,8 +109,8 @@ impl Timeline {
         self.now = self.now.max(next);
         for (due, waiting) in waiting {
             match (waiting, inboxes[0].store().pending()) {
-                // The tolerance makes messages that were enqueued together become due together, despite slightly
-                // different timestamps.
+                // Messages that were enqueued together with the same delay get slightly different due times. The
+                // tolerance makes them all due at once.
                 (Waiting::Message(key), Some(store)) if due < self.now + SAME_TIME_TOLERANCE => {
                     store.retry(&key).await?;
                 }
@@ -160,8 +163,8 @@ impl Timeline {
         self.start.unwrap_or_else(SystemTime::now) + self.now
     }
 
-    /// Returns the waiting messages that are not queued behind another message with their ordering key, with their
-    /// virtual due times.
+    /// Returns each waiting message and its virtual due time. Omits a message that is queued behind an earlier message
+    /// with the same ordering key.
     async fn messages(&mut self, inbox: &AnyInbox) -> Result<Vec<(Duration, Waiting)>> {
         let mut queued = scan(inbox, inbox.group(), PendingState::Waiting).await?;
         let dead = scan(inbox, inbox.group(), PendingState::Dead).await?;
@@ -208,7 +211,8 @@ impl Timeline {
         Ok(timers)
     }
 
-    /// Coalesces `Inbox::request_run` requests, treating them as made at the current virtual time.
+    /// Merges the stored `Inbox::request_run` requests into one timer per job. Treats each request as made at the
+    /// current virtual time.
     async fn coalesce_requests(&self, inbox: &AnyInbox, slots: &Slots<'_>) -> Result<()> {
         let Some(store) = inbox.store().pending() else {
             return Ok(());
@@ -225,7 +229,10 @@ impl Timeline {
         Ok(())
     }
 
-    /// Fires a timer at the virtual time, adjusting its creation time as if it had been set on the virtual clock.
+    /// Fires a timer at the current virtual time.
+    ///
+    /// The firing code computes a relative timer's due time as `created_at` plus the delay. The stored `created_at` is
+    /// real time, so we replace it with a value that makes the timer due now.
     async fn fire(&self, slots: &Slots<'_>, mut row: PendingMessage) -> Result<()> {
         let (now, slot) = (self.time(), Slot::read(&row)?);
         row.created_at = match &slot.content {

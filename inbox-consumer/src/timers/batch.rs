@@ -1,5 +1,5 @@
-//! Fires due timers in batches. The leader dequeues the earliest due slots (the rows that store timers and schedules),
-//! and fires them in due-time order.
+//! Fires due timers in batches. One elected process, the leader, dequeues the timer rows that are due first, and fires
+//! them in due-time order.
 
 use std::slice;
 use std::time::{Duration, SystemTime};
@@ -16,19 +16,21 @@ use super::slots::{CommitResult, Slots};
 use crate::engine::store::with_store_timeout;
 use crate::timers::schedule::Times;
 
-/// The lease on dequeued timer slots. It is shorter than the leader lease, so that after a crash the next leader finds
-/// these slots again before it fires later timers.
+/// How long dequeued timers stay leased to the process that fires them (the leader).
+///
+/// This must be shorter than the lease on the leader role. If the leader crashes, its dequeued timers are then
+/// available again by the time a new leader takes over, so later timers do not overtake them.
 const LEASE: Duration = Duration::from_secs(3);
 const BATCH_SIZE: u32 = 100;
 
 /// How many concurrent lookups check whether the messages of already fired timers are still pending.
 const LOOKUP_CONCURRENCY: usize = 2;
 
-/// A schedule is deleted after the leader has dequeued and released its slot this many times (about an hour) without
-/// any consumer evaluating it.
+/// How many times we put an overdue schedule back in the queue before we conclude that no consumer declares it any
+/// more, and delete it. This takes about an hour. A consumer that does declare the schedule resets the count.
 const MAX_UNDECLARED_RELEASES: u32 = 2_400;
-/// How many times the leader releases a schedule's slot in a former home shard before deleting it. This takes longer
-/// than a process needs to notice that a shard has become the home.
+/// How many times we put an overdue schedule back in the queue before we delete it, if the schedules seem to have moved
+/// to another shard. They may really have just moved to this shard, and the wait gives this process time to notice.
 const MAX_MOVED_RELEASES: u32 = 10;
 const RELEASE_DELAY: RetryPolicy = RetryPolicy::never().with_pauses(Duration::from_secs(1), Duration::from_secs(1));
 
@@ -39,8 +41,8 @@ pub(super) const PERMANENT_ERROR_DELAY: Duration = Duration::from_secs(60);
 pub(super) struct FiredBatch {
     pub(super) taken: usize,
     pub(super) lateness: Duration,
-    /// Whether the batch contained a schedule that this consumer declares and should evaluate now, for example because
-    /// an operator requested a run.
+    /// Whether the batch contained one of this consumer's schedules. The caller should then check that schedule for due
+    /// runs at once, because a run is overdue or an operator has made a request.
     pub(super) needs_evaluation: bool,
 }
 
@@ -49,8 +51,8 @@ pub(super) struct FiredBatch {
 pub(super) enum ScheduleLocation {
     ThisShard,
     OtherShard,
-    /// A shard is down, which stops schedule evaluation. An overdue schedule may therefore still be declared by a
-    /// consumer, and must not be deleted.
+    /// Some shard is down. No consumer runs schedules during such an outage, so even a schedule that is still in use
+    /// becomes overdue. We must not mistake it for an abandoned schedule and delete it.
     Unknown,
 }
 
@@ -86,12 +88,12 @@ impl Slots<'_> {
         Ok(batch)
     }
 
-    /// Coalesces the `Inbox::request_run` requests among `rows`, and returns the remaining rows.
+    /// Merges the `Inbox::request_run` requests among `rows` into one run per job, and returns all other rows.
     async fn coalesce_requests(&self, mut rows: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
         let mut requests = Vec::new();
         rows.retain(|row| RunRequest::of(row).map(|request| requests.push(request)).is_none());
-        // Never use a time before the request's creation. If the clock has stepped back, a request to run immediately
-        // would otherwise look like a request for a future time.
+        // A request to run immediately is due at its creation time. If the clock has since stepped back, the request
+        // would seem to ask for a future time. To prevent that, `now` is never earlier than any request's creation.
         let time = |request: &RunRequest| taken_at(&request.snapshot).max(request.snapshot.created_at);
         let Some(now) = requests.iter().map(time).max() else {
             return Ok(rows);
@@ -138,8 +140,8 @@ impl Slots<'_> {
         with_store_timeout(self.inbox, postpone).await.map(drop)
     }
 
-    /// Releases a schedule's slot in a shard that no longer holds the schedules, and eventually deletes it. Otherwise,
-    /// operators would see a permanently overdue schedule in that shard.
+    /// Cleans up a schedule's row that was left behind when the schedules moved to another shard. Puts the row back in
+    /// the queue the first few times, and then deletes it. Otherwise, operators would see it as overdue forever.
     async fn release_moved(&self, row: &PendingMessage) -> Result<()> {
         if row.message.attempt <= MAX_MOVED_RELEASES {
             let reason = "another shard keeps the schedules";

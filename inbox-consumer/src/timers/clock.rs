@@ -30,8 +30,8 @@ impl StoreClock {
         }
     }
 
-    /// Reads the store's time and the timers' pause flag from the checkpoints table. Returns `None` if that table
-    /// cannot be used, because timers and schedules must also work without it.
+    /// Reads the store's time, and whether an operator has paused the timers. One query on the checkpoints table
+    /// returns both. Returns `None` if that table is missing or inaccessible, because timers must also work without it.
     async fn read(&mut self, Slots { inbox, .. }: &Slots<'_>) -> Result<Option<EvaluationContext>> {
         let is_rejected = self
             .rejected_at

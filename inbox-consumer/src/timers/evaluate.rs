@@ -16,15 +16,21 @@ use super::schedule::plan::{PlanInput, RunPlan, Skip};
 use super::slots::Slots;
 use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 
-/// A schedule's slot becomes due this long after its next occurrence, so the timer leader dequeues it only if no
-/// process has evaluated it in time. Version 0.1.4 fires the schedule at that point.
+/// How long after a schedule's next run time its row becomes due in the queue of timers.
+///
+/// Normally, a process that declares the schedule enqueues the run on time and moves the row's due time forward. The
+/// row therefore reaches this due time only if the run is overdue. The process that fires timers then dequeues the row.
+/// On version 0.1.4, that process also enqueues the run itself.
 const TAKE_DELAY: Duration = Duration::from_secs(3);
 
 /// The maximum number of scheduled runs to enqueue in one transaction.
 const MAX_RUNS: usize = 100;
 
-/// The rows that an evaluation may write in addition to the scheduled runs: the schedule's slot, a pointer to the first
-/// run, and a run requested by an operator.
+/// How many rows a transaction may write in addition to a schedule's due runs:
+///
+/// - the schedule's own row,
+/// - a row that tracks how late the first run is,
+/// - an extra run that an operator has requested.
 const RESERVED_MESSAGES: usize = 3;
 
 /// The time and state under which a schedule is evaluated.
@@ -58,8 +64,8 @@ pub(crate) struct Evaluation {
 }
 
 impl Slots<'_> {
-    /// Enqueues a schedule's due runs and updates its slot in one transaction. Returns `None` if another process
-    /// changed the slot concurrently.
+    /// Enqueues a schedule's due runs and updates the schedule's row, in one transaction. Returns `None` if another
+    /// process changed that row concurrently.
     pub(crate) async fn evaluate(
         &self,
         schedule: &Schedule,
@@ -96,8 +102,10 @@ impl Slots<'_> {
             has_request: is_paused && request.is_some(),
             lateness: since(plan.runs.first().copied().unwrap_or(now), now),
         };
-        // Rewrite the slot to reset its attempt count, because the timer leader deletes a schedule that it has dequeued
-        // too often. Also restore a slot that an older version has discarded.
+        // Rewriting the schedule's row repairs two things:
+        // - It resets the attempt count, which grows while the schedule is overdue. At a high count, the schedule would
+        //   be deleted as abandoned.
+        // - It revives a row that an older version of this library has marked as discarded.
         let needs_reset = |row: &PendingMessage| row.message.attempt > 0 || row.state != PendingState::Waiting;
         let has_work = !is_paused && (request.is_some() || snapshot.as_ref().is_some_and(needs_reset));
         if !plan.needs_write && !has_work {
@@ -140,8 +148,10 @@ impl Slots<'_> {
         Ok(self.state_of(id).await? == Some(PendingState::Waiting))
     }
 
-    /// Replaces the schedule's slot and enqueues its runs. Returns `false` if the slot's content differs from
-    /// `snapshot`. Being dequeued by the timer leader does not count as a change.
+    /// Replaces the schedule's row with `next`, and enqueues `runs`.
+    ///
+    /// Returns `false` if the row's content has changed since it was read as `snapshot`. The caller must then roll
+    /// back. Only the content is compared, so it does not matter if the row was merely dequeued in the meantime.
     async fn write_runs(
         &self,
         tx: &mut AnyTx,
@@ -155,8 +165,8 @@ impl Slots<'_> {
             return Ok(false);
         }
         if let Some((first, _)) = self.enqueue(tx, runs).await?.first() {
-            // Write a pointer slot for the first run. The timer leader rechecks it to report lateness while the run is
-            // unprocessed.
+            // Write an extra row that points to the first run. The process that fires timers checks this row
+            // periodically, and reports the run's lateness in the metrics until the run has been processed.
             let (message, key) = (&first.message, Slot::of_run(self.inbox.group(), first.message.id)?);
             let slot = pointer(
                 &message.subject,

@@ -1,7 +1,7 @@
-//! [`Firing`]: decides what to do with a due timer slot. Does no I/O and reads no clock.
+//! [`Firing`]: decides what to do with a timer's row (its *slot*) once the row is due. Does no I/O and reads no clock.
 //!
-//! Firing a timer enqueues its message and turns the slot into a *pointer* to that message. The pointer is rechecked,
-//! to measure lateness, until the message is no longer pending.
+//! Firing a timer enqueues its message. The row is kept as a *pointer*, which holds that message's id. We recheck the
+//! pointer periodically to measure how late the message is, and delete the pointer once the message has left the queue.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,17 +14,20 @@ use inbox_core::{Message, MessageId, NewMessage, PendingMessage, PendingState};
 pub(super) const MIN_RECHECK_DELAY: Duration = Duration::from_secs(5);
 pub(super) const MAX_RECHECK_DELAY: Duration = Duration::from_secs(5 * 60);
 
-/// The recheck interval if a fired timer's message is a dead letter, which waits for an operator. We keep tracking even
-/// a discarded message, because it can still be retried and then cancelled.
+/// How often we check on a fired timer's message that is a dead letter or was discarded. Only an operator can revive
+/// such a message, so the interval is long.
+///
+/// We keep the timer's row even for a discarded message. An operator may still retry that message, and cancelling the
+/// timer then needs the row to find it.
 const DEAD_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
 
-/// A timer that is dequeued more than this long before its due time is rescheduled instead of fired. This happens
-/// because "retry all" in older versions makes every timer slot due.
+/// A timer that is dequeued more than this long before its due time is rescheduled instead of fired. Timers can be
+/// dequeued early because, in older versions, an operator's "retry all" command also made every timer due.
 const EARLY_TOLERANCE: Duration = Duration::from_secs(1);
 
-/// The changes to commit atomically for one timer slot.
+/// The changes to commit atomically for one timer.
 pub(super) struct Firing {
-    /// The slot as it was read. The changes are dropped if the slot has been modified since.
+    /// The timer's row as it was read. If the row has been modified since, none of the changes are applied.
     pub(super) snapshot: PendingMessage,
     pub(super) next: Option<(Slot, Due)>,
     /// The message to enqueue.
@@ -53,8 +56,9 @@ impl Firing {
         let due = match request {
             Some(TimerRequest::Cancel) => return Self::delete(snapshot),
             Some(_) => now,
-            // A creation time in the future is unusable: after its clock steps back, Redis still dates new slots later
-            // than existing ones. Only the slot's due time in the store is reliable.
+            // The creation time can be in the future: Redis keeps creation times increasing even if its clock steps
+            // back. Adding the delay to such a time would fire the timer late. The store has dequeued the timer as due,
+            // so we trust that instead.
             None if now + EARLY_TOLERANCE < snapshot.created_at => at.unwrap_or(now),
             None => at.unwrap_or(snapshot.created_at + message.delay),
         };
@@ -81,8 +85,10 @@ impl Firing {
         }
     }
 
-    /// Plans the recheck of a fired timer's slot, which points to the enqueued message. `state` is that message's
-    /// state, or `None` if it is no longer pending.
+    /// Plans the next step for the row of a timer that has already fired. The row is checked again later if the timer's
+    /// message is still in the store, and is deleted otherwise.
+    ///
+    /// `state` is the state of that message, or `None` if the message is gone.
     pub(super) fn for_pointer(
         snapshot: PendingMessage,
         slot: Slot,
@@ -111,7 +117,7 @@ impl Firing {
     }
 }
 
-/// Returns a pointer slot, which tracks an enqueued message until it has been processed.
+/// Returns a row that points to the enqueued message `id`, so that we can measure how late that message is.
 pub(super) fn pointer(name: &str, id: MessageId, due: SystemTime) -> Slot {
     Slot::new(name.into(), Content::Fired { id, due })
 }

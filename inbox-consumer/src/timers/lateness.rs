@@ -7,11 +7,12 @@ use tokio::time::Instant;
 
 use super::firing::{MAX_RECHECK_DELAY, MIN_RECHECK_DELAY};
 
-/// Extra time before a lateness value expires, because the recheck that renews it can run late.
+/// A timer's lateness is measured periodically, and each measurement expires when the next one is expected. This margin
+/// extends the expiry, because the next measurement can be delayed.
 const MARGIN: Duration = Duration::from_secs(10);
 
-/// The highest timer lateness that this consumer has recently seen. The value expires if the next recheck of that timer
-/// does not renew it.
+/// The longest that a timer's message has been overdue, among this consumer's recent measurements, and when that value
+/// expires. The expiry lets the metric fall again after the message has been processed.
 #[derive(Default)]
 pub(super) struct Lateness(Mutex<Option<(Duration, Instant)>>);
 

@@ -37,8 +37,8 @@ impl<'a> Leadership<'a> {
         })
     }
 
-    /// Acquires or renews the leader lease. If this returns `true`, the process is the leader for at least most of
-    /// [`LEASE`].
+    /// Acquires or renews the leader lease, and returns whether this process is the leader. A lease that was renewed
+    /// within the last [`RENEWAL_INTERVAL`] is not renewed again, because most of it remains.
     pub(super) async fn acquire_or_renew(&mut self) -> Result<bool> {
         let (Slots { inbox, store, .. }, requested_at) = (self.slots, Instant::now());
         let token = match self.held {
@@ -72,7 +72,7 @@ impl<'a> Leadership<'a> {
 }
 
 impl Slots<'_> {
-    /// Deletes an internal lease, such as the leader lease, without writing a record for it.
+    /// Ends an internal lease, such as the leader lease, by deleting its row. Does not mark `key` as processed.
     pub(super) async fn end_lease(&self, key: &Key, token: i64) -> Result<()> {
         let mut tx = begin_own(self.inbox).await?;
         with_store_timeout(self.inbox, self.store.settle(&mut tx, key, token)).await?;

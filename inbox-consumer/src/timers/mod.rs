@@ -1,10 +1,10 @@
 //! Fires timers and schedules.
 //!
-//! Each timer or schedule is stored in a [slot](inbox_core::for_consumers::timers::Slot), a pending row in a separate
-//! group. Its messages are enqueued in the transaction that updates the slot, so nothing can fire twice.
+//! Each timer or schedule is one row in the store, called its [slot](inbox_core::for_consumers::timers::Slot). Firing
+//! updates that row and enqueues the message in the same transaction, so nothing can fire twice.
 //!
-//! Timers fire in order because a single consumer or relay, the [leader](leadership), fires them in [batches](batch).
-//! Schedules do not queue behind timers, because each process [evaluates](evaluate) the schedules that it declares.
+//! One elected process, the [leader](leadership), fires all timers in [batches](batch), which keeps them in order.
+//! Schedules do not wait for the leader: each process [evaluates](evaluate) the schedules that it declares.
 
 mod batch;
 mod clock;
@@ -41,18 +41,19 @@ use crate::engine::parts::Parts;
 use crate::engine::store::with_store_timeout;
 use crate::group::home::{Home, HomeLookup, HomeShard};
 
-/// The minimum poll interval until the consumer has seen a timer. It is long because most groups have no timers.
+/// Until the consumer has seen its first timer, it waits at least this long between polls for timers. Most groups never
+/// use timers, so frequent polls would be wasted.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The maximum interval at which the leader polls for due timers, since it does so for the whole group. Other processes
-/// try to acquire the leader lease at this interval.
+/// The longest wait between polls for due timers. It is short because only one process, the leader, polls on behalf of
+/// the whole group. The other processes also try to become the leader at this interval.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A schedule is evaluated at each occurrence, and at least this often in between.
+/// A process checks each schedule for due runs at every scheduled time, and at least this often in between.
 const MAX_EVALUATION_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The minimum interval between evaluations of a schedule, unless due runs remain. A very frequent schedule therefore
-/// enqueues its runs in batches.
+/// The shortest wait between two checks of a schedule for due runs. A schedule that recurs faster than this gets
+/// several runs enqueued per check. There is no wait if the last check could not enqueue all due runs.
 const MIN_EVALUATION_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The delay after a failed schedule evaluation. Jitter keeps processes from retrying in lockstep.
@@ -128,8 +129,8 @@ struct Timers {
     unreachable_shard: parking_lot::Mutex<UnreachableShard>,
 }
 
-/// Tracks whether schedules are blocked by an unreachable shard, and whether we have warned about it. Schedules run
-/// only if all shards confirm which one holds them.
+/// Tracks how long a shard has been unreachable, so that we warn only once. While any shard is unreachable, no schedule
+/// runs, because we cannot rule out that the schedules have moved to another shard.
 #[derive(Clone, Copy)]
 enum UnreachableShard {
     None,
@@ -150,8 +151,8 @@ struct ShardTimerState<'a> {
 struct ScheduleState<'a> {
     schedule: &'a Schedule,
     next_evaluation: Instant,
-    /// The time of the last evaluation, by the store's clock. Reset to `None` by a pause or a store outage, so that
-    /// occurrences in that period count as missed.
+    /// When this process last checked the schedule for due runs, by the store's clock. A pause or a store outage resets
+    /// this to `None`. The schedule's `Missed` policy then applies to all runs that became due in the meantime.
     last_evaluated: Option<SystemTime>,
 }
 
@@ -162,8 +163,10 @@ enum NextEvaluation {
 }
 
 impl Timers {
-    /// Fires one shard's timers until `stop` is cancelled. The current batch is finished first, because the next leader
-    /// would otherwise fire later timers ahead of it.
+    /// Fires one shard's timers until `stop` is cancelled.
+    ///
+    /// A batch in progress is finished first. If we abandoned the batch, its timers would stay leased for a few
+    /// seconds, and the process that takes over would fire later timers ahead of them.
     async fn fire_loop(self: Arc<Self>, shard_index: usize, stop: CancellationToken) {
         let (shard, poll_interval) = (&self.parts.shards[shard_index], self.parts.options.poll_interval);
         let Some(slots) = Slots::of(&shard.inbox, &self.schedules) else {
@@ -254,8 +257,10 @@ impl Timers {
         })
     }
 
-    /// Evaluates this consumer's schedules until `stop` is cancelled. An evaluation in progress is finished first,
-    /// because it could otherwise commit skipped runs without logging them.
+    /// Enqueues the due runs of this consumer's schedules until `stop` is cancelled.
+    ///
+    /// An evaluation in progress is finished first. An evaluation logs the runs that it skips only after its commit, so
+    /// cancelling it could lose that log entry.
     async fn run_schedules(self: Arc<Self>, stop: CancellationToken) {
         let stopped = async {
             stop.cancelled().await;
@@ -303,7 +308,8 @@ impl Timers {
         }
     }
 
-    /// Returns the home shard, which holds the schedules, or `None` unless all shards agree on it.
+    /// Returns the home shard, which is the shard that stores the schedules. Returns `None` if a shard is unreachable,
+    /// or if the shards do not yet agree on the home.
     async fn find_home(&self) -> Result<Option<HomeShard>> {
         let Parts { shards, .. } = &*self.parts;
         match self

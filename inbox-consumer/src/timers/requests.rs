@@ -1,12 +1,16 @@
 //! Coalesces the [run requests](inbox_core::Inbox::request_run) for a named job into one run.
 //!
-//! Each request is written to its own slot (timer row), which is due immediately. If requests shared a slot, they would
-//! block on its row lock, and dequeuing would skip the slot for as long as they kept it locked.
+//! 1. The application writes each request as a separate timer row, which is due immediately.
+//! 2. The process that fires timers dequeues the requests and deletes them.
+//! 3. If a run of the job is already waiting to start, that run serves the requests. The requests have committed by
+//!    now, so the run will see their changes.
+//! 4. Otherwise, the process sets the job's timer, which enqueues a new run.
 //!
-//! The timer leader deletes the requests and sets a timer in the job's slot, unless a run is already waiting. It checks
-//! for that run only after the requests have committed, so the run is guaranteed to start after them.
+//! Requests do not share a row, because they would block each other on its lock. Dequeuing also skips locked rows, so a
+//! steady stream of requests could keep the job from running.
 //!
-//! A job's slot holds one timer. A request that this timer cannot satisfy is dropped with a warning.
+//! A job has only one timer. A request that this timer cannot serve, such as one with another subject, is dropped with
+//! a warning.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -27,13 +31,15 @@ pub(crate) struct RunRequest {
 /// A run of a job, either requested or already set as the job's timer.
 #[derive(Clone)]
 struct Run {
-    /// The message to enqueue. If it has a delay, an earlier run also satisfies the request. Otherwise, the run must
-    /// not start before `due`.
+    /// The message to enqueue. Its `delay` field determines what `due` means:
+    ///
+    /// - With a delay, `due` is only a target, and an earlier run of the job is just as good.
+    /// - Without a delay, the run must not start before `due`.
     message: Box<NewMessage>,
     due: SystemTime,
 }
 
-/// The job's upcoming run, if any, which may already satisfy new requests.
+/// The run that is already planned for a job, if any. A new request may be able to share this run.
 enum NextRun {
     Nothing,
     Timer(Run),
@@ -59,13 +65,13 @@ struct DroppedRequest<'r> {
 /// A new timer for a job.
 struct TimerUpdate {
     key: Key,
-    /// The job's slot as it was read. The transaction is rolled back if the slot has been modified since.
+    /// The job's timer row as it was read. The transaction is rolled back if the row has been modified since.
     snapshot: Option<PendingMessage>,
     slot: Slot,
 }
 
 impl RunRequest {
-    /// Parses a timer slot as a run request. Returns `None` if it is any other kind of slot.
+    /// Parses a row that `Inbox::request_run` has written. Returns `None` for any other row, such as an ordinary timer.
     pub(crate) fn of(row: &PendingMessage) -> Option<Self> {
         let Content::Timer { mut message, at } = Slot::read(row).ok()?.content else {
             return None;
@@ -91,22 +97,23 @@ impl Run {
         &self.message.message.subject
     }
 
-    /// Returns whether this requested run is satisfied by another run that has `subject` and starts at or after
-    /// `start`.
+    /// Returns whether this request can share another run, which has `subject` and starts no earlier than `start`.
+    ///
+    /// The subjects must match, and the other run must not be too early. A request with a delay accepts any start time.
     fn is_served_by(&self, subject: &str, start: SystemTime) -> bool {
         self.subject() == subject && (self.due <= whole(start) || !self.message.delay.is_zero())
     }
 
-    /// Returns the sort key for choosing a job's next run. Among runs with the same due time, one without a delay wins,
-    /// because it must not be moved earlier.
+    /// Returns the sort key for choosing a job's next run: the earliest due time wins. On a tie, a run without a delay
+    /// wins, because it has the stricter requirement. It must not start early, whereas a run with a delay may.
     const fn rank(&self) -> (SystemTime, Duration) {
         (self.due, self.message.delay)
     }
 }
 
 impl Slots<'_> {
-    /// Merges run requests into their jobs' timers and deletes the requests, in one transaction. Does nothing if any of
-    /// the slots has changed concurrently.
+    /// Merges `Inbox::request_run` requests into one timer per job, and deletes the requests, in one transaction. Does
+    /// nothing if any of these rows has changed concurrently.
     pub(crate) async fn coalesce(&self, requests: &[RunRequest], now: SystemTime) -> Result<()> {
         let mut jobs: BTreeMap<&str, Vec<&Run>> = BTreeMap::new();
         for request in requests {
@@ -140,7 +147,10 @@ impl Slots<'_> {
         for_consumers::commit(self.inbox, tx).await
     }
 
-    /// Plans one job's timer: the earliest of the existing timer and the requests that no waiting run satisfies.
+    /// Decides when the job `name` runs next, and adds the result to `changes`.
+    ///
+    /// Requests in `wanted` that can share an already enqueued run need nothing more. The job's timer is set to the
+    /// earliest remaining request, unless the timer is already set to an earlier time.
     async fn plan_job<'r>(
         &self,
         name: &'r str,
@@ -178,7 +188,7 @@ impl Slots<'_> {
     }
 
     async fn next_run(&self, row: Option<&PendingMessage>) -> Result<NextRun> {
-        // Treat a discarded slot as empty, because it is never dequeued and so never fires.
+        // Ignore a timer row that has been discarded. It will never fire, so new requests cannot rely on it.
         let Some(row) = row.filter(|row| matches!(row.state, PendingState::Waiting | PendingState::Running)) else {
             return Ok(NextRun::Nothing);
         };
@@ -192,8 +202,8 @@ impl Slots<'_> {
             }
             (Content::Fired { id, .. }, _) => {
                 match with_store_timeout(self.inbox, self.store.find_pending(&self.inbox.key(id))).await? {
-                    // Only a run that has never been attempted satisfies new requests. An operator might discard a
-                    // failed run without knowing that later requests depend on it.
+                    // New requests may share a run only if it has never been attempted. An operator might discard a run
+                    // that has failed, and any requests that shared it would then be lost too.
                     Some(run) if run.state == PendingState::Waiting && run.message.attempt == 0 => NextRun::Waiting {
                         subject: run.message.subject,
                     },
@@ -203,7 +213,8 @@ impl Slots<'_> {
         })
     }
 
-    /// Deletes the requests and writes the job timers. Returns `false` if any slot has changed since it was read.
+    /// Deletes the requests and writes the job timers. Returns `false` if any of these rows has changed since it was
+    /// read.
     async fn write_coalesced(
         &self,
         tx: &mut AnyTx,
@@ -227,7 +238,8 @@ impl Slots<'_> {
     }
 }
 
-/// Compares two slots by their headers, which contain the slot's kind and its message's id.
+/// Returns whether two timer rows have the same content. Comparing headers is enough, because they include the kind of
+/// row and the id of the timer's message.
 fn has_same_content(row: Option<&PendingMessage>, other: Option<&PendingMessage>) -> bool {
     row.map(|row| &row.message.headers) == other.map(|row| &row.message.headers)
 }

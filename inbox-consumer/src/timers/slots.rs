@@ -27,12 +27,14 @@ pub(crate) struct Slots<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum CommitResult {
     Committed,
-    /// The slot of the firing at this index has changed since it was read, so nothing was committed.
+    /// Nothing was committed, because a timer's row has changed since it was read. Holds that timer's index in the
+    /// batch.
     Conflict(usize),
 }
 
 impl<'a> Slots<'a> {
-    /// Returns `None` if the store does not support timers, or if the group's name is too long for the timer suffix.
+    /// Returns `None` if the store does not support timers. Also returns `None` if the group's name is too long,
+    /// because timers are stored under that name plus the suffix `/inbox-timers`.
     pub(crate) fn of(inbox: &'a AnyInbox, schedules: &'a [Schedule]) -> Option<Self> {
         Some(Self {
             inbox,
@@ -42,7 +44,8 @@ impl<'a> Slots<'a> {
         })
     }
 
-    /// Decides what to do with a due timer slot. Returns `None` for a schedule, which is evaluated separately.
+    /// Decides what to do with a due timer row. Returns `None` if the row stores a schedule, which is handled
+    /// separately.
     pub(super) async fn plan(&self, row: &PendingMessage, now: SystemTime) -> Result<Option<Firing>> {
         let slot = Slot::read(row)?;
         Ok(match slot.content {
@@ -129,8 +132,10 @@ impl<'a> Slots<'a> {
         Ok(messages.into_iter().zip(results).collect())
     }
 
-    /// Stores a timer's message as a dead letter under a new id, because its own id has already been used. Only an
-    /// operator can tell whether it is a duplicate or a different message.
+    /// Dead-letters a timer's message that was rejected as a duplicate when we tried to enqueue it.
+    ///
+    /// The application may have reused the id for a different message, so an operator must decide whether it should
+    /// run. The dead letter gets a new id, because the original id is taken.
     async fn dead_letter(
         &self,
         tx: &mut AnyTx,

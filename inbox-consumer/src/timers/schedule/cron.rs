@@ -99,12 +99,14 @@ impl fmt::Display for Cron {
     }
 }
 
-/// Parses a cron expression. An ambiguous expression is rejected only if it needs our extended syntax. Applications
-/// already rely on standard expressions, so ambiguous ones are accepted and cause a warning at startup.
+/// Parses a cron expression. If `croner` rejects it, rewrites our syntax extensions, such as `22-2`, and tries again.
+///
+/// An expression that uses an extension is rejected if it is probably a mistake, like `*/90` for minutes. In standard
+/// syntax, such a mistake only causes a warning at startup, because existing applications may already rely on it.
 fn parse(expression: &str) -> Result<croner::Cron, String> {
     let parser = CronParser::builder().seconds(Seconds::Optional).year(Year::Disallowed);
-    // Like classic cron, treat a list such as `30 2,14 * * *` as fixed times, so that no run is lost when daylight
-    // saving time skips an hour.
+    // When daylight saving time skips an hour, `croner` makes up for a lost run only if it has a "fixed time". Like
+    // classic cron, count a list such as `30 2,14 * * *` as fixed too, so that its 2:30 run is not lost.
     let parser = parser.fixed_time_rule(FixedTimeRule::NoWildcard);
     if let Ok(standard) = parser.build().parse(expression) {
         return Ok(standard);
@@ -202,8 +204,9 @@ impl Field {
     fn ambiguity(&self, entry: &str) -> Option<String> {
         let (start, step) = entry.split_once('/')?;
         let (step, size): (usize, _) = (step.parse().ok()?, self.last - self.first + 1);
-        // Warn if the step exceeds the field's size or does not divide it evenly. Days (31) and weekdays (7) are exempt
-        // from the second check, because almost no step divides them and users expect that.
+        // A step starts over when the field wraps around: `*/45` runs at minutes 0 and 45, not every 45 minutes. Warn
+        // if the step exceeds the number of values (`size`) or does not divide it evenly. The odd sizes, 31 days and 7
+        // weekdays, need not divide evenly, because almost no step does and users expect that.
         let is_uneven = step > size || (size % 2 == 0 && size.checked_rem(step)? != 0);
         (is_uneven && !start.contains('-')).then(|| {
             format!(

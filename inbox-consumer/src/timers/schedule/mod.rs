@@ -28,9 +28,11 @@ pub(crate) use self::times::Times;
 /// overlap, but a dead letter does not block later runs. The first run is the first occurrence after a consumer starts
 /// with the schedule.
 ///
-/// To change a schedule, deploy the new definition under the same name. Each version's occurrences count while a
-/// process with that version is running. During downtime, the version that ran last applies. To remove a schedule,
-/// deploy without it.
+/// To change a schedule, deploy the new definition under the same name. While old and new processes run side by side,
+/// the times of both definitions apply. While no process is running, the definition that was in use last determines
+/// which runs are missed.
+///
+/// To remove a schedule, deploy without it.
 #[derive(Debug, Clone)]
 #[must_use = "a schedule does nothing until a consumer has it"]
 pub struct Schedule {
@@ -71,15 +73,18 @@ impl Schedule {
 
     /// Creates a schedule from a cron expression, in a time zone such as `Europe/Berlin` or `UTC`.
     ///
-    /// The fields are minute, hour, day of the month, month and day of the week, optionally preceded by seconds. Day
-    /// `31` skips shorter months, and `L` means the last day of each month. Ranges can wrap around, as in `22-2` and
-    /// `FRI-MON`. If both a day and a weekday are given, the schedule runs when either matches, unless the weekday
-    /// begins with `+`. The consumer warns at startup about expressions that are probably mistakes, such as `*/90` in
-    /// the minute field.
+    /// The fields are minute, hour, day of the month, month and day of the week, optionally preceded by seconds.
     ///
-    /// At a daylight saving time change, a fixed time such as `30 2 * * *` runs once: at the end of a skipped hour, or
-    /// during the first pass of a repeated hour. A time with `*` or a step, such as `30 * * * *`, runs whenever the
-    /// local clock matches.
+    /// - Day `31` skips shorter months. Use `L` for the last day of each month.
+    /// - Ranges can wrap around, as in `22-2` and `FRI-MON`.
+    /// - If both a day and a weekday are given, the schedule runs when either matches. To require both, put `+` before
+    ///   the weekday.
+    ///
+    /// The consumer warns at startup about expressions that are probably mistakes, such as `*/90` in the minute field.
+    ///
+    /// A fixed time such as `30 2 * * *` runs exactly once on the day of a daylight saving time change. If the clock
+    /// skips 2:30, the schedule runs at the end of the skipped hour. If 2:30 occurs twice, it runs the first time. A
+    /// time with `*` or a step, such as `30 * * * *`, runs whenever the local clock matches.
     ///
     /// ```
     /// let monthly = inbox_consumer::Schedule::cron("invoices", "0 3 L * *", "Europe/Berlin")?;

@@ -1,12 +1,17 @@
 //! [`RunPlan`]: decides which occurrences of a schedule to enqueue or skip.
 //!
-//! During a deployment, processes can declare different [`Version`]s of a schedule. The schedule's slot (its row in the
-//! store) tracks the next occurrence of each version. Any process that evaluates the slot handles every version's
-//! occurrences, up to the time until which that version is known to have been active. A version is active:
+//! A deployment can change a schedule's rule, say from hourly to daily. Old and new processes then declare different
+//! [`Version`]s of the schedule. The schedule's row in the store (its *slot*) keeps two times for each version:
 //!
-//! 1. from the first evaluation by one of its processes, for as long as they keep evaluating the slot;
-//! 2. after that, if it was the last to evaluate the slot, until the next evaluation by any process. The slot's `rule`
-//!    identifies that version.
+//! - `next` is the version's next occurrence.
+//! - `until` is the latest time at which the version is known to have been deployed.
+//!
+//! Whichever process evaluates the schedule handles the occurrences of every version, from `next` through `until`. Each
+//! evaluation also moves `until` to the current time for up to two versions:
+//!
+//! 1. The evaluating process's own version.
+//! 2. The version that wrote the row last, which the row's `rule` field identifies. That version thus covers any
+//!    downtime since its write.
 
 use std::time::{Duration, SystemTime};
 
@@ -14,14 +19,18 @@ use inbox_core::for_consumers::timers::{Recurrence, Version};
 
 use super::{Missed, Schedule, Times};
 
-/// A schedule version counts as no longer deployed if none of its processes has written the slot for this long.
+/// During a deployment, old and new processes can declare different versions of a schedule. A version counts as no
+/// longer deployed if none of its processes has written the schedule's row for this long.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// While several versions of a schedule are deployed, each writes the slot this often to show that it is still active.
+/// While old and new processes declare different versions of a schedule, they write the schedule's row this often to
+/// show that their version is still deployed.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(8);
 
-/// A process that has not evaluated a schedule for this long is assumed to have been unable to work. Also,
-/// `Missed::Skip` still runs the latest occurrence if it is no older than this.
+/// How late a run may be before we attribute the delay to an outage. This has two uses:
+///
+/// - If a process has not checked a schedule for this long, the runs that became due meanwhile count as missed.
+/// - `Missed::Skip` still runs the latest missed occurrence if it is no older than this.
 const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The inputs for planning one evaluation of a schedule.
@@ -31,10 +40,12 @@ pub(crate) struct PlanInput {
     /// When this process last evaluated the schedule. `None` if it has not yet, or if a pause or an outage has
     /// intervened.
     pub(crate) last_evaluated: Option<SystemTime>,
-    /// When this shard took over the schedules. Occurrences up to and including this time belong to the previous shard,
-    /// and are ignored even if this shard still has an old slot that lists them.
+    /// When the schedules moved to this shard from another one. Occurrences up to and including this time were the
+    /// other shard's responsibility, so we ignore them. This matters if this shard still has an outdated row for the
+    /// schedule.
     pub(crate) home_since: Option<SystemTime>,
-    /// While paused, schedule versions are still registered and expired, but no occurrence is enqueued or skipped.
+    /// If set, no occurrence is enqueued or skipped. The plan still records which versions of the schedule are
+    /// deployed.
     pub(crate) is_paused: bool,
     pub(crate) is_run_waiting: bool,
     /// Whether an operator has asked to skip the next occurrence.
@@ -53,17 +64,19 @@ pub(crate) enum Skip {
 
 #[derive(Debug)]
 pub(crate) struct RunPlan {
-    /// The new content of the slot.
+    /// The new content of the schedule's row.
     pub(crate) recurrence: Recurrence,
     /// The occurrences to enqueue, in order.
     pub(crate) runs: Vec<SystemTime>,
     /// The number of skipped occurrences for each reason.
     pub(crate) skipped: Vec<(Skip, u64)>,
-    /// Other versions' rules that this process cannot parse. Only the stored next occurrence of each can be handled.
+    /// Rules that other processes have stored for this schedule and that this build cannot parse, such as a cron
+    /// expression without the `cron` feature. We can handle the stored next occurrence of such a rule, but cannot
+    /// compute later ones.
     pub(crate) unknown: Vec<String>,
     /// The next occurrence that has been neither enqueued nor skipped.
     pub(crate) due: SystemTime,
-    /// Whether the slot has to be written.
+    /// Whether the schedule's row has to be written.
     pub(crate) needs_write: bool,
 }
 
@@ -74,9 +87,11 @@ struct VersionTimes {
 }
 
 impl VersionTimes {
-    /// Returns whether the next occurrence is due and falls within this version's active period. `until` can be later
-    /// than `now` if the clock has stepped back. Occurrences deferred by a pause then wait until the clock reaches them
-    /// again.
+    /// Returns whether this version's next occurrence is due. An occurrence after `until`, when the version was last
+    /// known to be deployed, does not count.
+    ///
+    /// `until` is later than `now` if the clock has stepped back. An occurrence between the two, which a pause may have
+    /// left unhandled, then waits until the clock reaches it again.
     fn is_due(&self, now: SystemTime) -> bool {
         self.version.next <= self.version.until.min(now)
     }
@@ -168,7 +183,7 @@ impl RunPlan {
     }
 }
 
-/// Loads the schedule versions from a slot and parses their rules.
+/// Loads the versions of a schedule from its stored row, and parses their rules.
 fn load_versions(schedule: &Schedule, stored: &Recurrence, now: SystemTime) -> Vec<VersionTimes> {
     let mut versions = stored.versions.clone();
     if let Some(next) = stored.next.filter(|_| versions.is_empty()) {
@@ -187,8 +202,8 @@ fn load_versions(schedule: &Schedule, stored: &Recurrence, now: SystemTime) -> V
     versions.into_iter().map(with_times).collect()
 }
 
-/// Marks this process's schedule version as active until `now`, and returns its index in `entries`. A new version
-/// begins with its first occurrence after `start`.
+/// Records that this process's version of the schedule is still deployed at `now`, and returns its index in `entries`.
+/// If the version is new, it is added, and its first run is its first occurrence after `start`.
 fn register_version(
     entries: &mut Vec<VersionTimes>,
     last_rule: Option<&str>,
@@ -220,8 +235,10 @@ fn register_version(
     entries.len() - 1
 }
 
-/// Applies the `Missed` and `at_most_one_waiting` policies by advancing past the occurrences of which at most the
-/// latest may run. Returns that occurrence if it should run, and the reason and count for the skipped ones.
+/// Skips the overdue occurrences that the schedule's `Missed` or `at_most_one_waiting` setting rules out. If five runs
+/// were missed under `Missed::RunLast`, for example, this advances `entries` past all five and keeps only the fifth.
+///
+/// Returns the occurrence to run, if any, and the reason and count for the skipped ones.
 fn apply_policy(
     entries: &mut [VersionTimes],
     schedule: &Schedule,
@@ -231,7 +248,8 @@ fn apply_policy(
     let end = match schedule.missed {
         _ if schedule.at_most_one_waiting => input.now,
         Missed::RunAll => return (None, None),
-        // Occurrences after our last evaluation were not missed: this process was running, even if it fell behind.
+        // Only occurrences up to `end` count as missed. If this process evaluated the schedule recently, it has been
+        // running since then. Later occurrences are therefore merely late, and all of them run.
         Missed::RunLast | Missed::Skip => last_evaluated.unwrap_or(input.now),
     };
     let (mut latest, mut count) = (None, 0);

@@ -68,7 +68,7 @@ impl Times {
     }
 
     /// Returns the last occurrence in `first..=end`, and the number of occurrences in that range. `first` must itself
-    /// be an occurrence.
+    /// be an occurrence. For a cron expression, the count is capped.
     pub(crate) fn span(&self, first: SystemTime, end: SystemTime) -> (SystemTime, u64) {
         match self {
             Self::Every(interval) => {
@@ -83,8 +83,8 @@ impl Times {
     }
 }
 
-/// Formats the rule that is stored in the schedule's slot. Consumers compare this text to detect a changed schedule,
-/// and operators read it. It is part of the stored format.
+/// Formats the schedule's rule, such as `every 1h`. This text is part of the stored format: consumers compare it with
+/// the stored text to detect a changed schedule. Operators also read it.
 impl fmt::Display for Times {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
