@@ -3,8 +3,8 @@
 use crate::{Law, Report};
 
 impl Law {
-    /// Returns the [promise](Self::promise) that a store breaks if it fails this law. The underlying mistake depends on
-    /// the test case, and is reported in [`Failure::likely_cause`](crate::Failure::likely_cause).
+    /// Returns the text of the rule, like [`promise`](Self::promise). To learn which mistake made a store fail, read
+    /// [`Failure::likely_cause`](crate::Failure::likely_cause), which depends on the test case.
     #[deprecated(note = "use `Failure::likely_cause`")]
     pub const fn usual_mistakes(self) -> &'static str {
         self.promise()

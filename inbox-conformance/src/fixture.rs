@@ -43,20 +43,25 @@ pub trait Fixture: Send + Sync + 'static {
         name: &str,
     ) -> Result<()>;
 
-    /// Returns the number of committed effects with this name, as seen from another connection.
+    /// Returns how many [`write_effect`](Self::write_effect) calls with this name have been committed, as seen from
+    /// another connection.
     async fn count_effects(&self, name: &str) -> Result<u64>;
 
-    /// Returns the reason why `law` does not apply to this store. The suite then skips the law and prints the reason in
-    /// its report. By default, all laws apply.
+    /// Returns the reason why `law`, one of the suite's tests, does not apply to this store. The suite then skips that
+    /// test and prints the reason in its report. By default, all tests apply.
     fn cannot(&self, law: Law) -> Option<String> {
         let _ = law;
         None
     }
 
-    /// Returns `true` if the store is meant to have the [capability](crate::Capability) that `law` tests.
+    /// Returns `true` if the store is meant to have the optional [capability](crate::Capability) that the test `law`
+    /// covers.
     ///
-    /// If a promised capability is missing, the law fails. By default, nothing is promised, and the law is reported as
-    /// not applicable. To promise timers, return `true` from [`can_replace`](inbox_core::Pending::can_replace) instead.
+    /// This decides what happens if the capability is missing. With `true`, the test fails. With `false`, the default,
+    /// the test is reported as not applicable.
+    ///
+    /// The timer tests ignore this method. To have them run, return `true` from
+    /// [`can_replace`](inbox_core::Pending::can_replace).
     fn promises(&self, law: Law) -> bool {
         let _ = law;
         false
@@ -131,9 +136,10 @@ pub trait Fixture: Send + Sync + 'static {
         store.begin().await
     }
 
-    /// Creates an existing table that setup must be able to adopt, such as one from an older version of the store.
-    /// Inserts one record into it and returns that record's key. The default returns `None`, meaning that there is no
-    /// such table.
+    /// Prepares the upgrade test, which checks that setup keeps existing data.
+    ///
+    /// Create the store's table as it could exist before setup, for example as an older version left it. Insert one
+    /// record, and return its key. The default returns `None`, which skips the test.
     async fn make_older(&self) -> Result<Option<Key>> {
         Ok(None)
     }
@@ -148,7 +154,7 @@ pub trait Fixture: Send + Sync + 'static {
         None
     }
 
-    /// Opens the database of a [`KeyValueFixture`](crate::KeyValueFixture), so that the `key_value` law can test the
+    /// Opens the database of a [`KeyValueFixture`](crate::KeyValueFixture), so that the `key_value` tests can call the
     /// database directly. Other fixtures return `None`.
     #[doc(hidden)]
     async fn key_value(&self) -> Option<Result<KeyValueInbox<AnyDatabase>>> {

@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use crate::any_database::{AnyDatabase, AnyTx};
 use crate::{Fixture, Law};
 
-/// The first byte of the keys that the suite writes for its own use. The inbox's keys begin with 0 or 1.
+/// The first byte of the keys that stand in for a handler's writes. The inbox's own keys begin with 0 or 1.
 pub(crate) const SUITE_KEY_PREFIX: u8 = 2;
 
 pub(crate) const NOT_REALLY_EMBEDDED: &str = "`is_embedded` returns true, but other processes can open the database; they do not \
@@ -22,8 +22,9 @@ pub(crate) const NOT_REALLY_EMBEDDED: &str = "`is_embedded` returns true, but ot
 
 type OpenFuture = Pin<Box<dyn Future<Output = Result<AnyDatabase>> + Send>>;
 
-/// A ready-made [`Fixture`] for a [`KeyValue`] database. It writes effects to the same key space as the inbox, and
-/// simulates advancing the database's clock.
+/// A ready-made [`Fixture`] that connects the test suite to a [`KeyValue`] database.
+///
+/// It simulates a handler's writes with extra keys in that database. It also simulates advancing the database's clock.
 ///
 /// ```no_run
 /// # use inbox_conformance::KeyValueFixture;
@@ -138,8 +139,10 @@ impl Fixture for KeyValueFixture {
         Ok(store.database().scan(scan).await?.len() as u64)
     }
 
-    /// Promises every capability except notifications and non-blocking enqueues. In a single-writer database, an
-    /// enqueue has to wait for any running handler.
+    /// Declares that the store must have every optional feature except two:
+    ///
+    /// - `Listen`: notifying other processes of new messages.
+    /// - `EnqueueRunning`: enqueuing without waiting for a running handler. A single-writer database has to wait.
     fn promises(&self, law: Law) -> bool {
         !matches!(law, Law::Listen | Law::EnqueueRunning)
     }

@@ -23,18 +23,20 @@ const WORKER_ENV: &str = "INBOX_KILL_TEST_WORKER";
 const ACKNOWLEDGED: &str = "acknowledged ";
 const LEASE: Duration = Duration::from_millis(300);
 
-/// Kills processes while they use a store, and then checks that no effect was lost or repeated.
+/// Kills processes while they use a store, and then checks that no effect (a handler's write) was lost or repeated.
 ///
-/// Call this as the only statement of a `#[test]`. It runs that test again in child processes, `processes` at a time.
-/// Pass 1 for an embedded database.
+/// Call this as the only statement of a `#[test]`. It runs that test again in child processes.
 ///
-/// `open` receives a name made of lowercase letters, digits and `_`, suitable for a file or schema. It must open **the
-/// same namespace for the same name**, creating it if necessary. The parent process opens the namespace last, so its
-/// fixture may remove it.
+/// - `processes` is the number of children that run at a time. Pass 1 for an embedded database.
+/// - `open` opens a namespace in the database, such as a file or schema, and creates it if necessary. It receives a
+///   name made of lowercase letters, digits and `_`, and must open **the same namespace for the same name**. The parent
+///   process calls `open` last, so the parent's fixture may remove the namespace.
 ///
-/// Each message writes an effect and, if the store supports pending messages, enqueues a second message. The test runs
-/// for five seconds, unless the `INBOX_KILL_TEST_SECONDS` environment variable sets another duration. It never kills
-/// the database server, so it cannot show that commits survive a power failure.
+/// The children process messages. For each message, they write an effect. If the store can queue messages, they also
+/// enqueue a second message.
+///
+/// The test runs for five seconds, unless the `INBOX_KILL_TEST_SECONDS` environment variable sets another duration. It
+/// never kills the database server, so it cannot show that commits survive a power failure.
 ///
 /// # Panics
 ///

@@ -2,8 +2,9 @@
 
 use std::fmt;
 
-/// Passes the list of all laws to another macro, as `$then! { $given.. Variant name "promise"; .. }`. Both [`Law`] and
-/// [`laws!`](crate::laws) are generated from this list.
+/// Holds the list of all conformance tests, from which both [`Law`] and [`laws!`](crate::laws) are generated.
+///
+/// Invokes the macro `$then` with the `$given` tokens, followed by one `Variant test_name "rule text";` entry per test.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __each_law {
@@ -104,7 +105,7 @@ macro_rules! __law_enum {
         }
 
         impl Law {
-            /// All laws, in order. If several fail, fix the earliest one first.
+            /// All laws (conformance tests), in order. If several fail, fix the earliest one first.
             pub const ALL: &'static [Self] = &[$(Self::$law),*];
 
             /// Returns the name of the law, which is also the name of its test.

@@ -21,9 +21,9 @@ use crate::{Fixture, Law};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     Process,
-    /// Parks the message in the given state. The flag says whether the message has an ordering key.
+    /// Parks the message (stores it for later) in the given state. The flag says whether it has an ordering key.
     Park(PendingState, bool),
-    /// Parks a waiting message that becomes due after this delay.
+    /// Stores the message as waiting, to become due after this delay.
     Delay(Duration),
     /// Enqueues the message with an ordering key, due after this delay.
     Enqueue(Duration),
@@ -35,8 +35,8 @@ pub(crate) enum Operation {
     TakeFor(Duration),
     Acquire(Duration),
     Settle,
-    /// Calls `finish_batch`. That method does not report whether it changed anything, so this operation never counts as
-    /// succeeded.
+    /// Deletes the leased message with `finish_batch`. That method does not report whether it changed anything, so this
+    /// operation's `succeeded` is always `false`.
     Finish,
     Renew(Duration),
     Fail(Option<Duration>),
@@ -168,8 +168,8 @@ impl Consumer {
         })
     }
 
-    /// Like [`with_both_methods`](Self::with_both_methods), but if the fixture cannot test batches of pending messages,
-    /// both consumers use the single-message methods.
+    /// Returns two clones of this consumer. The first calls the store's single-message methods, and the second calls
+    /// the batch methods. If the batch tests are disabled for this store, both call the single-message methods.
     pub(crate) fn with_both_pending_methods(&self) -> [Self; 2] {
         let laws = [Law::Batches, Law::PendingBatches, Law::Changes];
         let mut forms = self.with_both_methods();

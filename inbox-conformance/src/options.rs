@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::Law;
 
-/// Sets which laws run, how thoroughly, and how long each may take.
+/// Sets which laws (conformance tests) run, how thoroughly, and how long each may take.
 ///
 /// ```
 /// use std::time::Duration;
@@ -27,8 +27,10 @@ impl Options {
     /// string enables it.
     pub const HEAVY: &'static str = "INBOX_CONFORMANCE_HEAVY";
 
-    /// Returns the default options: run all laws with a timeout of one minute each, then measure per-message latency
-    /// with [backlogs](Self::backlogs) of 100 and 10,000 messages. Most laws take well under a second.
+    /// Returns the default options.
+    ///
+    /// They run all tests with a timeout of one minute each, although most take well under a second. They then measure
+    /// per-message latency with [backlogs](Self::backlogs) of 100 and 10,000 messages.
     pub const fn new() -> Self {
         Self {
             time_limit: Duration::from_secs(60),
@@ -47,21 +49,21 @@ impl Options {
         }
     }
 
-    /// Runs many more consumers, messages and rounds, to find rare races. Also sets the timeout to ten minutes per law.
+    /// Runs many more consumers, messages and rounds, to find rare races. Also sets each test's timeout to ten minutes.
     pub const fn heavy(mut self) -> Self {
         self.heavy = true;
         self.time_limit = Duration::from_secs(600);
         self
     }
 
-    /// Sets the timeout after which a law fails. The latency measurement has the same timeout. Laws with many steps get
-    /// a multiple of it, such as four times for `races` and ten times for `model`.
+    /// Sets the timeout for each test, and for the latency measurement. Long tests get a multiple of it: for example,
+    /// four times for `races` and ten times for `model`.
     pub const fn time_limit(mut self, limit: Duration) -> Self {
         self.time_limit = limit;
         self
     }
 
-    /// Runs only these laws, and skips the latency measurement. If `laws` is empty, runs all laws.
+    /// Runs only the tests in `laws`, and skips the latency measurement. If `laws` is empty, runs all tests.
     pub fn only(mut self, laws: impl IntoIterator<Item = Law>) -> Self {
         self.only = laws.into_iter().collect();
         self
@@ -81,7 +83,7 @@ impl Options {
         self
     }
 
-    /// Returns the small and large backlog sizes, or `None` if the latency measurement is skipped.
+    /// Returns the two queue lengths at which we measure latency, or `None` if that measurement is skipped.
     pub(crate) fn measured_backlogs(&self) -> Option<(usize, usize)> {
         self.backlogs.filter(|_| self.only.is_empty())
     }

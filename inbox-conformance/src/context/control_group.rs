@@ -1,5 +1,5 @@
-//! [`ControlGroup`]: a second consumer group that holds the same message ids as the running test. If the test changes
-//! it, some store operation ignores the group.
+//! [`ControlGroup`]: an extra consumer group that holds the same message ids as the running test. No test operates on
+//! this group, so a change to it means that a store method forgot to filter by group.
 
 use std::time::Duration;
 
@@ -12,8 +12,10 @@ pub(crate) const GROUP: &str = "bystander";
 
 const MESSAGES: u64 = 48;
 
-/// A consumer group that every test must leave unchanged. Its messages are parked as pending, so that even a purge of
-/// all groups must keep their records.
+/// A consumer group that every test must leave unchanged, to show that the store keeps groups apart.
+///
+/// Some tests purge all groups. A purge must keep unfinished messages, so this group holds only waiting messages and
+/// dead letters.
 pub(crate) struct ControlGroup {
     store: Store,
     batch_size: usize,
@@ -23,8 +25,9 @@ pub(crate) struct ControlGroup {
 type Snapshot = (usize, Vec<(MessageId, PendingState, u32, i64, String)>);
 
 impl ControlGroup {
-    /// Populates the control group and snapshots it. Returns `None` if the store has no pending messages or fails to
-    /// park them. We ignore such errors here, because the parking tests report them.
+    /// Fills the group with messages, and takes a snapshot to compare with after the test.
+    ///
+    /// Returns `None` if the store cannot queue messages, or if a call fails. Other tests report such failures.
     pub(crate) async fn create(store: &Store, batch_size: usize) -> Option<Self> {
         let pending = store.pending()?;
         let group = group_named(GROUP);
@@ -55,7 +58,8 @@ impl ControlGroup {
         })
     }
 
-    /// Describes how the control group has changed since it was created, or returns `None` if it is unchanged.
+    /// Compares the group with the snapshot taken at its creation. Describes a difference, or returns `None` if there
+    /// is none.
     pub(crate) async fn find_change(&self) -> Result<Option<String>> {
         let (records_before, pending_before) = &self.before;
         let (records, pending) = snapshot(&self.store, self.batch_size).await?;

@@ -46,8 +46,8 @@ struct Shared {
     last_id: AtomicU64,
     /// The batch size limit reported by the first store that the test opened.
     largest_batch: OnceLock<Option<NonZeroUsize>>,
-    /// The group that the test must leave unchanged. It is created lazily with the test's first consumer, because some
-    /// tests start with a store that is not set up.
+    /// An extra consumer group that must be unchanged after the test, to show that the store keeps groups apart. It is
+    /// created with the test's first consumer, because some tests start before the store's tables exist.
     control_group: OnceCell<Option<ControlGroup>>,
 }
 
@@ -74,8 +74,8 @@ impl Context {
         self
     }
 
-    /// Records the store's batch size limit and creates the control group, unless an earlier call already did. The
-    /// store must be set up.
+    /// Remembers the store's batch size limit, and creates the control group (a consumer group that the test must leave
+    /// unchanged). Only the first call has an effect. The store must be set up.
     pub(crate) async fn init_for_store(&self, store: &Store) {
         self.0.largest_batch.get_or_init(|| store.largest_batch());
         let create = || ControlGroup::create(store, self.clamp_batch(usize::MAX));
@@ -99,8 +99,9 @@ impl Context {
         };
     }
 
-    /// Ends the test early unless the store has the optional feature under test. The test then counts as skipped, or as
-    /// failed if the fixture promised the feature.
+    /// Ends the test early if `has_part` is `false`, which means that the store lacks the optional feature under test.
+    ///
+    /// The test then counts as skipped. It counts as failed if `Fixture::promises` says that the store has the feature.
     pub(crate) fn needs(&self, has_part: bool, reason: impl fmt::Display) -> Check {
         if has_part {
             return Ok(());
@@ -115,8 +116,10 @@ impl Context {
         })
     }
 
-    /// Ends the test early, like [`needs`](Self::needs), if `called` failed with `Unsupported`. Make that call after
-    /// setup, because a store may only support a method once its table or index exists.
+    /// Ends the test early if `called`, the result of an optional store method, is an `Unsupported` error. See
+    /// [`needs`](Self::needs) for how that is reported.
+    ///
+    /// Set up the store before calling the optional method, which may be unsupported until its table or index exists.
     pub(crate) fn needs_method<T>(&self, called: inbox_core::Result<T>) -> Check {
         match called {
             Err(error) => self.needs(error.kind() != ErrorKind::Unsupported, error),
@@ -155,8 +158,10 @@ impl Context {
         Duration::from_millis(if self.0.heavy { 200 } else { 40 })
     }
 
-    /// Returns how long to wait for behavior that `law` recommends but does not require. If the fixture promises that
-    /// behavior, we wait until the test itself times out, so that a slow machine does not cause a failure.
+    /// Returns how long the test `law` waits for optional behavior, such as a notification.
+    ///
+    /// If the store's author has declared that the store has this behavior (`Fixture::promises`), giving up fails the
+    /// test. In that case we wait until the whole test times out, so that a slow machine does not cause a failure.
     pub(crate) fn recommendation_timeout(&self, law: Law) -> Duration {
         if self.fixture().promises(law) {
             ENDLESS_WAIT
@@ -170,7 +175,7 @@ impl Context {
         nth_id(self.0.last_id.fetch_add(1, Ordering::Relaxed) + 1)
     }
 
-    /// Returns new ids in ascending order, as stores receive them in a batch.
+    /// Returns new ids in ascending order, which is the order that `try_claim_batch` requires.
     pub(crate) fn new_ids(&self, count: usize) -> Vec<MessageId> {
         let mut ids: Vec<MessageId> = (0..count).map(|_| self.new_id()).collect();
         ids.sort_unstable();

@@ -17,11 +17,11 @@ pub(crate) struct Problem {
     pub(crate) got: String,
     /// Overrides the likely cause of the current test case, if set.
     pub(crate) likely_cause: Option<String>,
-    /// Whether `likely_cause` applies to every store, including one built on `KeyValue`. Most causes assume that the
-    /// store implements the inbox traits directly.
+    /// Whether to show `likely_cause` even to someone who only implemented the low-level `KeyValue` trait. Most causes
+    /// point to a bug in the higher-level store methods, which that person did not write.
     pub(crate) is_general: bool,
-    /// Set if the store merely lacks an optional feature. The test is then skipped with this reason, unless the fixture
-    /// promised the feature.
+    /// Set if the store merely lacks an optional feature. The test is then skipped with this reason, unless
+    /// `Fixture::promises` says that the store has the feature.
     pub(crate) lack: Option<String>,
 }
 
@@ -62,8 +62,8 @@ impl<T> Because for Check<T> {
 impl From<Error> for Problem {
     fn from(error: Error) -> Self {
         let problem = Self::new("no error", describe(&error));
-        // A test case's likely cause explains a wrong result, not an arbitrary error. Keep that cause only for the
-        // error kinds that are known to follow from it.
+        // Each test case names the bug that most likely makes it fail, for the report. That hint would mislead for an
+        // unrelated error, such as a lost connection. Keep the hint only for error kinds that such bugs cause.
         match error.kind() {
             ErrorKind::TransactionEnded
             | ErrorKind::InvalidInput
@@ -88,8 +88,10 @@ pub(crate) fn expect(holds: bool, expected: impl Into<String>, got: impl fmt::Di
     }
 }
 
-/// Like [`expect`], for behavior that is only recommended: a failure skips the test unless the fixture promised the
-/// behavior. A failure still ends the test, so call this after the mandatory checks.
+/// Like [`expect`], for behavior that is only recommended. If `holds` is `false`, the test ends, so call this after the
+/// mandatory checks.
+///
+/// The test then counts as skipped. It counts as failed if `Fixture::promises` says that the store has the behavior.
 pub(crate) fn recommend(holds: bool, expected: &str, got: impl fmt::Display) -> Check {
     expect(holds, expected, got).map_err(|problem| Problem {
         lack: Some(format!("the suite recommends {expected}, but got {}", problem.got)),

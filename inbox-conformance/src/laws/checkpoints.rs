@@ -1,4 +1,5 @@
-//! Tests that a checkpoint row changes only through a successful compare-and-swap, and that nothing else deletes it.
+//! Tests the table of checkpoints, in which consumers save their progress through a broker's log. Only a successful
+//! compare-and-swap may change or delete a row.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -364,8 +365,9 @@ impl Consumer {
         }
     }
 
-    /// Runs a compare-and-swap on a row with the database's current timeline (failover epoch), and checks that it
-    /// returns `should_swap`.
+    /// Runs a compare-and-swap on the row `name`, and checks that it returns `should_swap`.
+    ///
+    /// A swap must also name the database's timeline, a value that changes on failover. We read the current one first.
     async fn swap(&self, name: &str, expected: Option<&str>, new: Option<&str>, should_swap: bool) -> Check {
         let read = self.read(name).await?;
         let mut swap = read.swap(name, new);

@@ -75,8 +75,10 @@ async fn newer_version(cx: &Context, store: &Store) -> Check {
     Ok(store_all(database, &[(key, version)]).await?)
 }
 
-/// Checks that message order and fencing tokens survive a clock that goes backward. Each step opens a new store, like a
-/// new process, so that it cannot rely on remembering the later time.
+/// Checks that message order and fencing tokens survive a clock that goes backward.
+///
+/// After rewinding the clock, we open a new store for each call, as a new process would. A store therefore cannot pass
+/// by remembering in memory the highest time that it has seen.
 async fn clock_goes_back(cx: &Context, store: &Store) -> Check {
     cx.case("two messages of a key, between which the clock goes back", ENGINE_BUG);
     let process = || cx.consumer("clock");

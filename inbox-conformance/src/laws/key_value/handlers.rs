@@ -1,4 +1,5 @@
-//! Tests that `KeyValueInbox` waits for a handler's open transaction only when the database leaves it no choice.
+//! Tests that calls such as lease renewals and dequeues do not block while a message handler has a transaction open.
+//! `KeyValueInbox` may block only if the database forces it to, for example by allowing a single writer.
 
 use std::time::{Duration, Instant};
 
@@ -13,8 +14,8 @@ use crate::context::{Check, Context, Tasks, expect};
 use crate::laws::pending::retention::purge;
 use crate::pending::{Change, HOUR, LONG};
 
-/// Mirrors a timeout in `inbox-key-value`: if a lease renewal cannot begin a transaction within this time, it assumes
-/// that a handler holds the database's only write lock.
+/// A copy of the timeout in `inbox-key-value` after which a lease renewal stops waiting to begin a transaction. The
+/// renewal then assumes that a running handler holds the database's only write lock.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> Check {

@@ -1,5 +1,5 @@
-//! Tests that a `KeyValue` database follows the trait's rules. Also tests behavior of `KeyValueInbox` on that database
-//! which the general laws cannot require of every store.
+//! Tests that a database follows the rules of the `KeyValue` trait. Also tests behavior that is specific to
+//! `KeyValueInbox`, the store that runs on top of such a database.
 
 mod faults;
 mod handlers;

@@ -27,8 +27,11 @@ fn embedded_flag(cx: &Context, database: &AnyDatabase) -> Check {
     expect(!is_wrong, "`is_embedded` returns false", true)
 }
 
-/// Checks that a conflict is detected even if many other commits happen between the two conflicting ones. Passes
-/// trivially if the database keeps the two transactions from overlapping, as a single writer does.
+/// Checks that the database detects a conflict with a long transaction.
+///
+/// Two open transactions increment the same key. The first commits, then 300 unrelated transactions commit, and then
+/// the second tries to commit. No increment may be lost. Passes trivially if the database never lets the two
+/// transactions overlap.
 async fn long_transaction(cx: &Context, [one, other]: [&Store; 2]) -> Check {
     cx.case(
         "two transactions that begin together and add one to a key, of which the second commits after 300 other commits",

@@ -15,7 +15,8 @@ pub(super) type Store = KeyValueInbox<AnyDatabase>;
 /// A lease duration that expires only when a test advances the clock.
 pub(super) const SHORT: Duration = Duration::from_secs(10 * 60);
 
-/// The likely cause of any failure that occurs after the database has passed the tests of the `KeyValue` rules.
+/// The hint that a failure report shows for these tests. The database has already passed its own tests by then, so the
+/// bug is probably in our code on top of it.
 pub(super) const ENGINE_BUG: &str = "a mistake in `inbox-key-value`, unless the database breaks a rule of `KeyValue`";
 
 pub(super) async fn open(cx: &Context) -> Check<Store> {
@@ -26,7 +27,7 @@ pub(super) async fn open(cx: &Context) -> Check<Store> {
     Ok(store)
 }
 
-/// Parks a new message, dequeues it and returns its lease. No other message may be due.
+/// Queues a new message, dequeues it and returns its lease. No other message may be due.
 pub(super) async fn running(consumer: &Consumer, lease: Duration) -> Check<Lease> {
     park_and_take(consumer, consumer.cx.new_id(), lease).await
 }

@@ -10,7 +10,8 @@ use crate::consumer::Consumer;
 use crate::context::{Check, Context, expect};
 use crate::pending::{Change, EXPIRED, LONG, expect_same, ids_of};
 
-/// The backlog size in these tests. A dequeue of one or two messages must take fewer locks than this.
+/// The number of queued messages in these tests. A dequeue of one or two messages must take fewer locks than this,
+/// which shows that it does not lock the whole queue.
 const MANY: usize = 12;
 
 pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
@@ -80,8 +81,8 @@ async fn released_meanwhile(cx: &Context, store: &Store, consumer: &Consumer) ->
     let holder = consumer.clone();
     let same_store = store.clone();
     store.database().controls().after_next_scan = Some(Box::pin(async move {
-        // Rewind the clock during the release. The dequeue has already read the clock, and its next scan only finds
-        // messages that were due by then.
+        // We want the dequeue's second scan to find this message again. That scan only finds messages that were due
+        // when the dequeue began, but a release makes the message due now. Rewind the clock to backdate it.
         same_store.database().controls().clock_ahead -= SHORT;
         let _ = holder.change(Change::Release(lease), true).await;
         same_store.database().controls().clock_ahead += SHORT;

@@ -88,7 +88,7 @@ async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
     // Let the clock tick, so that the other messages sort after the first one even with millisecond timestamps.
     tokio::time::sleep(Duration::from_millis(2)).await;
     consumer.park_all(&due(&messages[1..])).await?;
-    // Restart the test case to clear the step log. The parking steps would otherwise flood a failure report.
+    // Restart the test case to clear its log. The setup above would otherwise flood a failure report.
     start_case();
 
     let ids = ids_of(&messages);
@@ -170,8 +170,10 @@ async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
     expect_all(consumer, "visit_pending", &sorted(visited), ids)
 }
 
-/// Tests counting and purging of many processed records that come after the records of the `pending` messages, which a
-/// purge must keep.
+/// Tests counting and purging the records of many processed messages.
+///
+/// `pending` lists unfinished messages, whose records are older. The purge must keep those records and continue past
+/// them.
 async fn records(consumer: &Consumer, pending: &[MessageId]) -> Check {
     let Consumer { cx, store, group, .. } = consumer;
     let done = cx.new_ids(MANY);
@@ -273,7 +275,8 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
     )
 }
 
-/// Dequeues the messages that `method` has just made due, and returns their leases [spread] across a long batch.
+/// Dequeues the messages that `method` has just made due. Returns their leases in a long batch, which [`spread`] pads
+/// with leases on messages that do not exist.
 async fn take_all(consumer: &Consumer, method: &str) -> Check<Vec<Lease>> {
     let mut leases = Vec::new();
     for _ in boundary_indexes() {

@@ -1,5 +1,5 @@
-//! A failed message waits for its next run or becomes a dead letter. Both can be retried or discarded, and a discarded
-//! message can be retried.
+//! Tests that a failed message either waits for its next run or becomes a dead letter. In either state, an operator can
+//! retry or discard it. A discarded message can still be retried.
 
 use std::time::{Duration, SystemTime};
 

@@ -28,8 +28,9 @@ const EARLY_TOLERANCE: Duration = Duration::from_millis(250);
 /// How much too late a delay or lease may end. This allows for clock skew, and for rounding up to a whole second.
 const LATE_TOLERANCE: Duration = Duration::from_millis(1_250);
 
-/// How far before and after a deadline we check a message. This is longer than the test runs, and much shorter than the
-/// duration under test.
+/// We move the clock to this long before a deadline, and then to this long after it. A message must be available only
+/// the second time. The margin is far longer than the test runs, and far shorter than the one-year duration that we
+/// test this way.
 const MARGIN: Duration = Duration::from_secs(2 * 60 * 60);
 
 /// Returns each operation that takes a duration, paired with the operations that must precede it.
@@ -75,8 +76,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
             }
         }
     }
-    // Advance the clock first. A store that counts the duration from an earlier step will then set a deadline that is
-    // too early.
+    // Let ten minutes pass between preparing the messages and the calls under test. If a store wrongly counts a
+    // duration from the preparation, its deadline is then ten minutes too early, and the test notices.
     consumer.try_advance_clock(HOUR / 6).await?;
     let mut now = consumer.now().await?;
     for case in &cases {

@@ -1,5 +1,5 @@
-//! Tests `acquire`: a message that is still at the broker is leased to one consumer at a time, until its record is
-//! committed.
+//! Tests `acquire`, which leases a message by its id while the message itself stays at the broker. Only one consumer
+//! may hold the lease at a time. Once the message is recorded as processed, nobody can acquire it.
 
 use std::time::Duration;
 

@@ -87,8 +87,10 @@ async fn without_cursors(cx: &Context, consumer: &Consumer) -> Check {
     Err(Problem::new("the purge ends", "`more` is still true"))
 }
 
-/// Claims `ids` and parks those in `dead` as dead letters. Uses one transaction if they fit, because many stores then
-/// give all the records the same timestamp.
+/// Writes a record for each of `ids`, and also stores the ids in `dead` as dead letters.
+///
+/// Uses one transaction if they fit. Many stores then give all the records the same timestamp, which tests that a
+/// purge's cursor does not skip ties.
 async fn commit_together(consumer: &Consumer, ids: &[MessageId], dead: &[MessageId]) -> Check {
     for batch in consumer.cx.batches(ids) {
         let mut tx = consumer.begin().await?;

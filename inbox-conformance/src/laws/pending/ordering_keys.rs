@@ -1,5 +1,5 @@
-//! Tests that a dequeue returns only the first message of each ordering key, and that dead letters and discarded
-//! messages do not block later ones.
+//! Tests that among messages with the same ordering key, a dequeue returns only the earliest. Dead letters and
+//! discarded messages must not block the messages behind them.
 
 use std::time::Duration;
 

@@ -1,5 +1,8 @@
-//! Tests that a parked (pending) message is committed with its claim and read back unchanged, and that parking does not
-//! override another consumer's lease.
+//! Tests `park`, which stores a message in the database for later processing.
+//!
+//! - The message is committed in the same transaction as its deduplication record.
+//! - The message is read back unchanged.
+//! - `park` does not override another consumer's lease.
 
 use std::time::{Duration, SystemTime};
 
@@ -82,8 +85,8 @@ async fn content(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     expect_same(&taken[0], &full)
 }
 
-/// Checks that the store has preserved a parked message's fields. A store may replace or drop NUL characters in text
-/// fields.
+/// Checks that `got`, as read from the store, has the same fields as the original, `parked`. A store may replace or
+/// drop NUL characters in text fields.
 fn expect_same(got: &PendingMessage, parked: &PendingMessage) -> Check {
     let text = |text: &str| text.replace(['\0', '\u{fffd}'], "");
     let texts = |pending: &PendingMessage| {

@@ -1,4 +1,4 @@
-//! Tests that the batch methods for parking, settling, renewing and releasing behave like one call per message.
+//! Tests that batch methods, such as `park_batch` and `renew_batch`, behave like one call per message.
 
 use std::time::Duration;
 
@@ -70,8 +70,8 @@ async fn park(cx: &Context, consumer: &Consumer) -> Check {
     consumer.take_only(due.message.id, LONG).await.map(drop)
 }
 
-/// Returns leases on three running messages. The first lease has already been taken over, and the other two last for
-/// `duration`.
+/// Returns leases on three running messages. The first lease is invalid: it expired, and its message was dequeued
+/// again. The other two last for `duration`.
 async fn three_leases(consumer: &Consumer, duration: Duration) -> Check<Vec<Lease>> {
     let ids = [(); 3].map(|()| consumer.cx.new_id());
     let messages = ids.map(|id| consumer.message(id, Waiting));
@@ -99,7 +99,7 @@ async fn settle(cx: &Context, consumer: &Consumer) -> Check {
         .find(leases[1].id)
         .await?
         .and_then(|record| record.processed_at);
-    // Let the clock tick, so that settling gives the record a later timestamp even with millisecond resolution.
+    // Completing a message updates its record's timestamp. Sleep so that the update shows at millisecond resolution.
     tokio::time::sleep(Duration::from_millis(2)).await;
     let mut tx = consumer.begin().await?;
     consumer.settle_batch(&mut tx, &leases, &expected).await?;

@@ -138,13 +138,13 @@ async fn race(
     results.sort_unstable();
     let outcome = comparable(pair, [results[0].1, results[1].1], one.stored(id).await?);
     let mut allowed = Vec::new();
-    // Accept the outcome of either order, and also of only one operation taking effect, because the other may skip a
-    // locked message.
+    // Accept the outcome of running the operations in either order. Also accept the outcome of running just one,
+    // because an operation may do nothing if it finds the message locked.
     for indexes in [&[0, 1][..], &[1, 0], &[0], &[1]] {
         allowed.push(in_order(history, pair, indexes, id).await?);
     }
-    // A store may let `park` replace a failed lease before its retry delay has passed. Model that as a failure without
-    // a delay.
+    // If `Fail` runs first, the model rejects `Park` until the retry delay has passed. A store may also accept `Park`
+    // at once. To allow that outcome, run the model again with a delay of zero.
     if let [park @ Park(..), Fail(Some(_))] = pair {
         allowed.push(in_order(history, [park, Fail(Some(Duration::ZERO))], &[1, 0], id).await?);
     }
@@ -165,8 +165,10 @@ async fn in_order(history: &[Operation], pair: [Operation; 2], indexes: &[usize]
     Ok(comparable(pair, results, model.stored(id).await?))
 }
 
-/// Builds a race outcome, ignoring the results of renewals and purges. A renewal does not wait for a competing lock,
-/// and a purge returns no per-message result.
+/// Builds a race outcome, ignoring whether a renewal or a purge reported success.
+///
+/// A renewal never waits for the other operation's transaction, so its result may fit neither serial order. A purge
+/// does not report on individual messages.
 fn comparable(pair: [Operation; 2], results: [bool; 2], stored: Stored) -> Outcome {
     (
         [0, 1].map(|index| results[index] && !matches!(pair[index], Renew(_) | Purge)),

@@ -1,5 +1,7 @@
-//! Tests that `replace` deletes or overwrites a pending message atomically with the caller's transaction, and leaves
-//! records and messages in the `Leased` state alone.
+//! Tests that `replace` deletes or overwrites a pending message atomically with the caller's transaction.
+//!
+//! `replace` must not touch the message's deduplication record. It must also ignore a `Leased` message, which is one
+//! that the broker still holds.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,5 @@
-//! Tests that neither a purge nor `forget` deletes the record of a pending message, unless the message was discarded.
+//! Tests that neither a purge nor `forget` deletes the deduplication record of a message that is still queued or
+//! dead-lettered. Otherwise, a redelivery would be processed too. The record of a discarded message may be deleted.
 
 use std::time::Duration;
 

@@ -12,7 +12,8 @@ use crate::pending::{HOUR, expect_same};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("scan").await?;
-    // Park the messages in ascending id order, because a store may break timestamp ties by id.
+    // Store the messages in ascending id order. A store may break timestamp ties by id, and we want it to list the
+    // messages in the order in which we stored them.
     let mut ids: Vec<MessageId> = (0..8).map(|_| cx.new_id()).collect();
     ids.sort_unstable();
     let kinds = [

@@ -21,7 +21,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     renewed_in_time(cx, &one.of_group("renewed")).await
 }
 
-/// Parks a message without a delay, dequeues it and returns its lease.
+/// Queues a message without a delay, dequeues it and returns its lease.
 pub(crate) async fn park_and_take(consumer: &Consumer, id: MessageId, lease: Duration) -> Check<Lease> {
     consumer
         .park(&[consumer.message(id, PendingState::Waiting)], Duration::ZERO)
@@ -42,7 +42,7 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
     );
     let lease = park_and_take(consumer, id, LONG).await?;
     let parked_at = processed_at(consumer, id).await?;
-    // Let the clock tick, so that settling gives the record a later timestamp even with millisecond resolution.
+    // Completing a message updates its record's timestamp. Sleep so that the update shows at millisecond resolution.
     tokio::time::sleep(Duration::from_millis(2)).await;
     for commit in [false, true] {
         let mut tx = consumer.begin().await?;

@@ -1,5 +1,7 @@
-//! Tests `take` (dequeue): a due message is leased to one consumer at a time, and each run counts as an attempt. A
-//! message whose last run was interrupted is returned on its own.
+//! Tests `take` (dequeue): a due message is leased to one consumer at a time, and each run counts as an attempt.
+//!
+//! A message whose lease has expired may have crashed its consumer. It must be dequeued alone, so that it cannot bring
+//! down other messages too.
 
 use std::time::Duration;
 

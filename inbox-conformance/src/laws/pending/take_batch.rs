@@ -156,8 +156,8 @@ fn all(lease: Duration) -> Take {
     Take::new(100, lease).per_key(100)
 }
 
-/// Parks one message per delay, all with the ordering key `key`. Returns their ids in queue order, which differs from
-/// id order.
+/// Queues one message for each of `delays`, all with the ordering key `key`. Returns their ids in queue order. The ids
+/// are not ascending, so a store that orders by id fails.
 async fn park(consumer: &Consumer, key: &str, delays: &[Duration]) -> Check<Vec<MessageId>> {
     let message = |_| {
         let mut message = consumer.message(consumer.cx.new_id(), PendingState::Waiting);
@@ -183,7 +183,7 @@ async fn take_start_of(consumer: &Consumer, ids: &[MessageId], take: Take) -> Ch
     Ok(taken.iter().map(|taken| taken.message.lease()).collect())
 }
 
-/// Dequeues and settles messages until none is due, and checks that they are exactly `ids`, in order.
+/// Dequeues and completes messages until none is due, and checks that they are exactly `ids`, in order.
 pub(crate) async fn drain(consumer: &Consumer, mut ids: &[MessageId]) -> Check {
     loop {
         let leases = take_start_of(consumer, ids, all(LONG)).await?;

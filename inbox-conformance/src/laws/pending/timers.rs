@@ -30,7 +30,7 @@ enum Action {
     /// Sets the timer to deliver a message with this id.
     Set(MessageId),
     Cancel,
-    /// Fires the timer, given its dequeued slot (the pending row that stores the timer).
+    /// Fires the timer. Holds the timer's database row, as the consumer dequeued it.
     Fire(Box<PendingMessage>),
     Take,
     Run(Lease),
@@ -52,7 +52,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     ];
     let mut groups = (1..).map(|number| format!("timers {number}"));
     for stage in [Stage::NotSet, Stage::Due, Stage::Fired, Stage::Running] {
-        // Each pair selects the two racing actions: 0 sets the timer, 1 cancels it, and 2 is the consumer's next step.
+        // Each pair selects the two racing actions. 0 sets the timer, and 1 cancels it. 2 is what a consumer does next
+        // at this stage: fire the timer, dequeue its message, or run that message.
         for (first, second) in [(0, 0), (0, 1), (1, 0), (1, 1), (0, 2), (2, 0), (1, 2), (2, 1)] {
             let group = groups.next().unwrap_or_default();
             let [one, other] = consumers.each_ref().map(|consumer| consumer.of_group(&group));
@@ -114,7 +115,8 @@ async fn prepare(consumer: &Consumer, stage: Stage, id: MessageId) -> Check<Acti
     })
 }
 
-/// Fires and processes whatever remains after the race, as consumers would, and checks that no pending rows are left.
+/// Cleans up after the race as consumers would: fires any remaining timer, and processes its message. Then checks that
+/// no timer or message is left in the store.
 async fn finish(consumer: &Consumer, results: &[ActionResult], step: &Action) -> Check {
     let slots = slots(consumer)?;
     if !matches!(step, Action::Take) {
@@ -141,8 +143,10 @@ async fn finish(consumer: &Consumer, results: &[ActionResult], step: &Action) ->
     Ok(())
 }
 
-/// Checks the outcome of a race. Each time the timer was set, either its message had exactly one effect, or exactly one
-/// result reported it as cancelled.
+/// Checks that the race neither lost nor repeated a timer.
+///
+/// Each `Set` schedules one message, which must be processed at most once. The number of messages that were never
+/// processed must equal the number of cancellations that `results` reports.
 async fn verify(cx: &Context, old: Option<MessageId>, actions: &[Action], results: &[ActionResult]) -> Check {
     let new = actions.iter().filter_map(|action| match action {
         Action::Set(id) => Some(*id),
@@ -251,8 +255,10 @@ async fn write(
     }))
 }
 
-/// Fires a timer the way the real consumer does: replaces its row with a pointer to the message, and enqueues that
-/// message. Returns `TooLate` if the row has changed since it was dequeued.
+/// Fires a timer the way the real consumer does. Enqueues the timer's message, and overwrites the timer's row with that
+/// message's id, so that a later cancel can find the message.
+///
+/// Returns `TooLate` if the row has changed since it was dequeued as `seen`.
 async fn fire(
     consumer: &Consumer,
     store: &dyn Pending<Tx = Tx>,

@@ -111,8 +111,10 @@ async fn expect_rejected(consumer: &Consumer, lease: Lease, excluded: &ExcludedO
     Ok(())
 }
 
-/// Checks that an operator's change based on an outdated view is rejected, even if the message has since run again and
-/// returned to the same state.
+/// Checks that the store rejects an operator's change if the message has changed since the operator looked at it.
+///
+/// The operator sees a failed message. The message is then retried and ends up in the same state, so only its fencing
+/// token differs. The operator's retry, discard, restore or repair must now be rejected.
 async fn revisions(consumer: &Consumer, round: &[Operation], excluded: &ExcludedOperations) -> Check {
     let cx = &consumer.cx;
     let lease = no_lease(consumer.cx.new_id());

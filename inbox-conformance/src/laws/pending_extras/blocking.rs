@@ -44,8 +44,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
         (false, Decision::Batch(PendingChange::Discard)),
         (false, Decision::Repair),
     ];
-    // Also test an error that marks the message as possibly having effects. The SQL stores represent such a dead letter
-    // differently, so that the tools of older releases cannot retry it.
+    // `CHECK_EFFECTS` is the error text that warns that a failed handler's writes may have been committed. Test it too,
+    // because the SQL stores save such a dead letter in a different state, which keeps older operator tools from
+    // retrying it.
     let errors = ["it failed", PendingMessage::CHECK_EFFECTS];
     let cases = decisions.into_iter().flat_map(|case| errors.map(|error| (case, error)));
     for (number, ((is_parked, decision), error)) in cases.enumerate() {
@@ -65,8 +66,11 @@ pub(crate) async fn law(cx: &Context) -> Check {
     nothing_to_block(cx, &one).await
 }
 
-/// Creates a blocking dead letter and two later messages with its ordering key: one stored with it, and one enqueued
-/// after it began to block. Returns all three ids, dead letter first.
+/// Creates three messages with the same ordering key, and returns their ids:
+///
+/// 1. A dead letter that blocks the other two.
+/// 2. A message that is stored together with the first.
+/// 3. A message that is enqueued after the first has begun to block.
 async fn block(consumer: &Consumer, is_parked: bool, error: &str) -> Check<Vec<MessageId>> {
     let mut messages = consumer.messages(&[Some("a"); 3]);
     if is_parked {
@@ -145,7 +149,7 @@ async fn expect_listed(consumer: &Consumer, ids: &[MessageId], error: &str) -> C
     Ok(())
 }
 
-/// Checks that the dead letter survives a purge, `forget`, and a discard that is meant for a waiting message.
+/// Checks that the dead letter survives a purge, `forget`, and a conditional discard that expects the `Waiting` state.
 async fn expect_kept(consumer: &Consumer, id: MessageId) -> Check {
     let cx = &consumer.cx;
     let store = consumer.pending()?;

@@ -1,5 +1,7 @@
-//! Tests the recommended behavior after a failed enqueue: the commit either fails or stores no record without its
-//! message.
+//! Tests a caller that ignores a failed enqueue and commits anyway.
+//!
+//! An enqueue writes both a deduplication record and the message. If only the record were committed, enqueuing again
+//! would count as a duplicate, and the message would be lost. The commit should either fail or store both or neither.
 
 use std::time::Duration;
 

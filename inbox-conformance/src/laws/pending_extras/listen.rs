@@ -40,7 +40,7 @@ async fn enqueue_until_woken(listener: &Consumer, sender: &Consumer, calls: &Not
     calls.notified().await;
     cx.step("got the first call; another consumer enqueued messages until the next one");
     loop {
-        // Drain the queue first. A store may withhold notifications until a dequeue has come back empty.
+        // Drain the queue first, because a store may notify only idle consumers, whose last dequeue found nothing.
         while !listener.take(10, LONG).await?.is_empty() {}
         enqueue(sender, &sender.messages(&[None])[0]).await?;
         if timeout(5 * cx.head_start(), calls.notified()).await.is_ok() {

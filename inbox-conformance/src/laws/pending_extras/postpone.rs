@@ -44,8 +44,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
         "that a postponed attempt does not count",
         format!("{attempts} attempt(s)"),
     )?;
-    // Expect only what the default `bring_forward` can do. It reads the time through `Checkpoints`, so it needs a store
-    // that has them, and it skips the one postponed message that has used attempts.
+    // `brought` is out of three postponed messages. Require only what the default `bring_forward` does: it skips the
+    // message that has already used attempts, which leaves two. In a store without `Checkpoints`, it cannot read the
+    // store's clock, and does nothing.
     let min_expected = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
     recommend(
         brought >= min_expected,
@@ -54,8 +55,10 @@ pub(crate) async fn law(cx: &Context) -> Check {
     )
 }
 
-/// Tests `bring_forward`, and returns how many messages it made due. A store may skip eligible messages, so we only
-/// require that it touches no other messages and changes nothing but the due time.
+/// Tests `bring_forward`, which makes postponed messages due now. Returns how many messages became due.
+///
+/// A store may skip postponed messages, so we do not require a minimum here. We check that it changes only postponed
+/// messages, and only their due time.
 async fn bring_forward(cx: &Context) -> Check<usize> {
     let consumer = cx.consumer("bring forward").await?;
     cx.case(
@@ -101,8 +104,8 @@ async fn bring_forward(cx: &Context) -> Check<usize> {
         let parked = parked.ok_or_else(|| Problem::new("only postponed messages", pending.message.id.to_string()))?;
         expect_same(&[pending.message.attempt], &[parked.message.attempt + 1])?;
     }
-    // The running messages still have the postponement reason as their error, and a future `available_at` (their lease
-    // expiry). `bring_forward` must not mistake them for postponed messages.
+    // The messages are now running, but still look postponed: their error text is unchanged, and `available_at` (now
+    // the lease expiry) is in the future. If `bring_forward` made them due, they would be dequeued twice.
     bring(&consumer.group, SystemTime::UNIX_EPOCH, 9).await?;
     let again = ids_of(&consumer.take(9, LONG).await?);
     let is_taken_twice = ids_of(&taken).iter().any(|id| again.contains(id));

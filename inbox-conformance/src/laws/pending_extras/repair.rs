@@ -1,4 +1,5 @@
-//! Tests that `repair` replaces the headers and payload of a message that is not leased, and keeps its record.
+//! Tests that `repair` replaces the headers and payload of a stored message, unless a consumer is running it. A
+//! redelivery must still count as a duplicate afterward.
 
 use std::time::Duration;
 

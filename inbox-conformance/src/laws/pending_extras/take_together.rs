@@ -1,5 +1,5 @@
-//! Tests the recommendation that messages with expired leases are dequeued in one batch when the caller does not need
-//! them isolated.
+//! Tests `Take::isolates_interrupted(false)`. A message whose lease has expired is normally dequeued alone, because it
+//! may have crashed its consumer. With this setting, a store should return such messages in one batch.
 
 use std::time::Duration;
 

@@ -26,8 +26,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     consumer.store.fixture.advance_clock(2 * HOUR).await?;
     consumer.commit(tx).await?;
     consumer.process_all(&[after]).await?;
-    // Check only how the offset between the database's clock and ours has changed. The `time` law checks the offset
-    // itself.
+    // The database's clock may differ from ours, so measure each record relative to the first one. The test in
+    // `time.rs` checks that the two clocks agree.
     for (id, hours) in [(during, 0.0), (after, 2.0)] {
         let advanced = hours_ahead(&consumer, id).await? - first;
         expect(

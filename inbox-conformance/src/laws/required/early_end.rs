@@ -36,7 +36,7 @@ async fn ended(cx: &Context, consumer: &Consumer, other: &Consumer, commits: boo
     }
     let mut written = 1;
     if writes_afterwards {
-        // The store may reject a write after the transaction has ended, so count the effect only if it succeeds.
+        // The store may reject a write after the transaction has ended, so count only a write that succeeds.
         written += u64::from(consumer.write_effect(&mut tx, id).await.is_ok());
     }
     let ended = if commits {
@@ -49,7 +49,8 @@ async fn ended(cx: &Context, consumer: &Consumer, other: &Consumer, commits: boo
     let Err(error) = ended else {
         return Err(Problem::new("an error", "Ok"));
     };
-    // A store is not required to know whether the handler committed or rolled back.
+    // The handler ended the transaction itself, and the error may say whether by commit or by rollback. A store need
+    // not know, and then there is nothing more to check.
     let Some(end) = error.early_end() else { return Ok(()) };
 
     cx.step(format!(

@@ -1,4 +1,5 @@
-//! Tests that a claim's payload fingerprint is stored, and that every `Duplicate` reports it.
+//! Tests that the store saves the fingerprint (payload hash) of a message's first delivery, and returns it with every
+//! later `Duplicate` result.
 
 use inbox_core::{Claim, Delivery, Fingerprint};
 

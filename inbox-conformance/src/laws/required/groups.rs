@@ -77,8 +77,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     Ok(())
 }
 
-/// Claims all keys, in one transaction if they fit. Checks that each key is new, and that each has its own record after
-/// the commit.
+/// Checks that the store tells all `keys`, which are pairs of consumer group and message id, apart. The first claim of
+/// each key must be `New`, the second must be `Duplicate`, and each key must have its own record.
 async fn distinct(cx: &Context, case: String, keys: Vec<(Consumer, MessageId)>) -> Check {
     cx.case(
         case,

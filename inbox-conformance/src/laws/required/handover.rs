@@ -31,8 +31,9 @@ async fn hand_over(cx: &Context, one: &Consumer, other: &Consumer, ending: &str)
         async move { other.process(id).await }
     }));
     let mut claims = others.within(cx.head_start()).await?;
-    // A store that detects conflicts at commit lets another consumer claim and commit the message first. `Duplicate` is
-    // wrong only if nobody has done so.
+    // Our claim is still uncommitted, so the others normally must not get `Duplicate`. But a store that detects
+    // conflicts only at commit lets one of them get `New` and commit before us. `Duplicate` is then correct for the
+    // rest.
     let early_duplicate = claims.iter().any(Claim::is_duplicate) && !claims.iter().any(Claim::is_new);
     expect(!early_duplicate, "they wait, or get InFlight", "Duplicate")?;
 

@@ -14,14 +14,17 @@ const NO_ADDRESS: &str = "the fixture names no server, so cut connections were n
 /// The maximum number of effects per transaction. We limit it because each effect costs a round trip.
 const MAX_EFFECTS: usize = 130;
 
-/// The size of a test transaction, and the part of it during which the connection is cut.
+/// The size of a test transaction. It claims `messages` messages and makes `early_effects` handler writes before we
+/// start trying to cut its connection.
 #[derive(Clone, Copy)]
 struct Shape {
     messages: usize,
     early_effects: usize,
-    /// Effects written after the cut is armed. The connection is cut during these writes or during the commit.
+    /// The number of handler writes just before the commit. The proxy cuts the connection during these writes or during
+    /// the commit.
     late_effects: usize,
-    /// How many successive requests to try as the cut point. Each cut point gets its own transaction.
+    /// We repeat the transaction, cutting the connection at the first request, then at the second, and so on. This is
+    /// the maximum number of repetitions.
     max_requests: usize,
 }
 
@@ -125,8 +128,8 @@ impl Network {
         Ok(())
     }
 
-    /// Begins a transaction through the proxy, claims `ids` and writes the early effects. All effects are named after
-    /// the first message, so that one count covers them.
+    /// Runs the part of the transaction before the connection is cut: claims `ids`, and makes `shape.early_effects`
+    /// handler writes. All writes are named after `ids[0]`, so that one `count_effects` call counts them all.
     async fn begin(&self, shape: Shape, ids: &[MessageId]) -> Result<Tx> {
         let (mut tx, _) = claim(&self.behind_proxy, ids).await?;
         for _ in 0..shape.early_effects {
@@ -180,8 +183,10 @@ impl Network {
         }
     }
 
-    /// Counts the messages that have a record, by claiming them over a direct connection. We commit these claims so
-    /// that a delayed commit from the cut connection cannot succeed after the count.
+    /// Counts how many of `ids` are recorded as processed, over a connection that bypasses the proxy.
+    ///
+    /// The cut connection's commit could still reach the server after we count. To prevent that, we count by claiming
+    /// the ids and committing, which makes a late commit of the same ids fail.
     async fn count_duplicates(&self, ids: &[MessageId]) -> Result<usize> {
         let (tx, claims) = claim(&self.direct, ids).await?;
         self.direct.store.commit(tx).await?;

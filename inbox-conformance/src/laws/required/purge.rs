@@ -29,8 +29,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
     let (age, fresh) = match consumer.store.fixture.advance_clock(2 * HOUR).await {
         Ok(()) => (HOUR, cx.new_ids(5)),
-        // The fixture cannot skip hours, so wait two seconds and purge with a one-second cutoff. Add no fresh records
-        // in this case, because they could age past that cutoff too.
+        // This database's clock cannot jump ahead by hours. Instead, wait two seconds, and purge records older than one
+        // second. Add no fresh records in this case, because they could soon be older than one second too.
         Err(error) if error.kind() == ErrorKind::Unsupported => {
             consumer.store.fixture.advance_clock(Duration::from_secs(2)).await?;
             (Duration::from_secs(1), Vec::new())

@@ -68,7 +68,8 @@ async fn rolled_back(cx: &Context, consumer: &Consumer, other: &Consumer) -> Che
     Ok(())
 }
 
-/// Checks that another consumer sees both the record and the effect, or neither of them.
+/// Checks that another consumer sees the message's deduplication record and the handler's write if `both` is `true`,
+/// and neither of them otherwise.
 async fn expect_both(cx: &Context, other: &Consumer, id: inbox_core::MessageId, both: bool) -> Check {
     cx.step("another consumer looked for the record and the effect");
     let record = other.find(id).await?.is_some();
@@ -78,8 +79,8 @@ async fn expect_both(cx: &Context, other: &Consumer, id: inbox_core::MessageId, 
     cx.expect_effects(id, u64::from(both)).await
 }
 
-/// Cancels a commit at each await point. The transaction may or may not be stored, but the record and the effect must
-/// stay atomic.
+/// Cancels a commit at each await point. The deduplication record and the handler's write must then either both be
+/// stored or both be missing.
 async fn cancelled_commit(cx: &Context, consumer: &Consumer) -> Check {
     for polls in 1..=40 {
         let id = cx.new_id();

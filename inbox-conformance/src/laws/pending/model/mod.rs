@@ -96,8 +96,8 @@ impl Group {
     }
 }
 
-/// One operation sequence, run on two groups with the same message ids. The first group uses the single-message
-/// methods, and the second uses the batch methods.
+/// One operation sequence, run on two consumer groups with the same message ids. The first group calls the store's
+/// single-message methods, and the second calls its batch methods.
 struct Run<'r> {
     cx: &'r Context,
     groups: [Group; 2],

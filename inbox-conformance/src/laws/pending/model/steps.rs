@@ -35,7 +35,7 @@ pub(super) const SCRIPTS: [&[(usize, Operation)]; 4] = [
         (0, Take), (0, Postpone(NOW)), (0, Take), (0, Fail(None)), (0, Enqueue(NOW)),
         (0, Discard), (0, Restore), (0, Repair), (0, Discard), (0, Repair), (0, Cancel), (0, Purge),
     ],
-    // A message that is leased with `acquire` while it is still at the broker.
+    // A message that stays at the broker, so that the store at first holds only its lease (`Acquire`).
     &[
         (0, Acquire(EXPIRED)), (0, Acquire(HOUR)), (0, Renew(LONG)), (0, Retry), (0, Discard), (0, Forget), (0, Purge),
         (0, Release), (0, Take), (0, Acquire(LONG)), (0, Settle), (0, Forget),
@@ -46,8 +46,8 @@ pub(super) const SCRIPTS: [&[(usize, Operation)]; 4] = [
     &[(0, Set(NOW)), (0, Take), (0, Fail(None)), (0, Set(HOUR)), (0, Cancel), (0, Process), (0, Forget)],
 ];
 
-/// The operations that random sequences draw from. `Take` and `Park` appear several times, because most other
-/// operations need a parked or leased message.
+/// The operations that random sequences draw from. `Park` (store a message) and `Take` (dequeue) appear several times,
+/// because most other operations need a stored or leased message.
 #[rustfmt::skip]
 pub(super) const RANDOM: &[Operation] = &[
     Process, Park(Waiting, false), Park(Waiting, true), Park(Waiting, true), Park(Dead, true), Enqueue(NOW),
@@ -66,13 +66,15 @@ pub(super) async fn is_specified(operation: Operation, id: MessageId, model: &Co
     let active = rows.iter().filter(|row| matches!(row.state, Waiting | Running));
     Ok(match operation {
         TakeFor(_) => active.count() == 1,
-        // When a message loses its expired lease to an earlier message with the same ordering key, a store may report
-        // it as either waiting or running.
+        // Suppose that a message's lease has expired, and an earlier message has the same ordering key. Dequeuing the
+        // earlier message revokes that lease. Stores may then report the later message as either waiting or running, so
+        // we skip the dequeue.
         Take => {
             let mut followers = active.filter(|row| row.ordering_key.is_some()).skip(1);
             !followers.any(|row| row.state == Running && is_due(row))
         }
-        // After a leased message has failed, a store may reject parking it until its retry delay has passed.
+        // Suppose that a message leased with `acquire` has failed, and its retry delay has not passed. Stores may
+        // either accept or reject `Park` (storing the message for later), so we skip it.
         Park(..) => leased.is_none_or(|row| row.error.is_empty() || is_due(row)),
         Process | Enqueue(_) | Finish | Fail(None) | Block | Postpone(_) => leased.is_none(),
         _ => true,

@@ -47,8 +47,11 @@ impl Value {
 pub(super) struct View(BTreeMap<FieldId, Value>);
 
 impl View {
-    /// Compares this view of the store with the model's view, skipping fields that either lacks because some methods
-    /// are optional. `before` holds the store's and the model's views from before `last_method` was called.
+    /// Compares this snapshot of the store with the reference model's snapshot. Skips fields that only one of them has,
+    /// because some store methods are optional.
+    ///
+    /// `before` is `[store, model]` from before the call to `last_method`. A field that did not change in the model
+    /// must keep its exact value in the store.
     pub(super) fn compare(&self, model: &Self, before: &[Self; 2], last_method: &str) -> Check {
         for (name, got) in &self.0 {
             let Some(modelled) = model.0.get(name) else { continue };
@@ -112,8 +115,8 @@ impl Fields<'_> {
         self.text("state", Some(pending.state));
         self.text("group", &pending.group);
         self.text("attempts", message.attempt);
-        // Treat all due times of already due messages as equal. A store may move such a message back to give other
-        // ordering keys a turn.
+        // A store may change an overdue message's due time to a later time that is still in the past, so that other
+        // ordering keys go first. We therefore treat all past due times as equal.
         let soon = self.start + Duration::from_millis(TOLERANCE_MILLIS);
         let is_due = pending.state == PendingState::Waiting && pending.available_at.is_some_and(|at| at < soon);
         self.time(
@@ -178,8 +181,8 @@ impl Reader {
         }
     }
 
-    /// Awaits a call to an optional method. Returns `None` if the fixture opts out of `law` or the store returns
-    /// `Unsupported`.
+    /// Awaits a call to an optional store method. Returns `None` if that method's test, `law`, is disabled for this
+    /// store, or if the store returns `Unsupported`.
     async fn optional<T>(&self, law: Law, call: impl Future<Output = Result<T>>) -> Result<Option<T>> {
         if !can_test(law, &self.consumer.cx) {
             return Ok(None);

@@ -15,8 +15,8 @@ pub(super) enum State {
     Held,
     /// The message's lease has expired, but its token is still valid because nobody has taken it over.
     Expired,
-    /// The message's expired lease became invalid when another message with its ordering key was dequeued. A store may
-    /// report it as either waiting or running.
+    /// The message's lease expired, and then another message with the same ordering key was dequeued, which invalidates
+    /// the lease's token. A store may report the message as either waiting or running.
     Revoked,
     Dead,
     Blocking,
@@ -55,8 +55,9 @@ pub(super) struct Model {
 }
 
 impl Model {
-    /// Returns the queue of `row`'s ordering key, in order, without non-blocking dead letters and discarded messages. A
-    /// message without a key forms its own queue.
+    /// Returns the messages that share `row`'s ordering key, in order. A message without a key forms its own queue.
+    ///
+    /// Leaves out `Dead` and `Discarded` messages, because they do not hold up later ones.
     fn queue(&self, row: &Row) -> Vec<Row> {
         let is_queued = |other: &Row| !matches!(other.state, State::Dead | State::Discarded);
         let rows = self.rows.iter().copied();
@@ -115,8 +116,10 @@ impl Model {
         )
     }
 
-    /// Records the leases of newly dequeued messages. Returns the expired leases of other messages with the same
-    /// ordering keys, which are now invalid.
+    /// Records the leases of newly dequeued messages.
+    ///
+    /// Dequeuing a message invalidates any expired lease on another message with the same ordering key. Returns the
+    /// leases that were invalidated this way.
     pub(super) fn lease(&mut self, taken: &[PendingMessage], state: State) -> Vec<Lease> {
         let mut revoked = Vec::new();
         let lease_of = |row: &Row| Some(taken.iter().find(|taken| taken.message.id == row.id)?.message.lease());
