@@ -10,8 +10,8 @@ use crate::{Entry, KeyValue, KeyValueInbox};
 
 const PAGE: usize = 256;
 
-/// Messages updated per transaction. This is small because some databases allow few operations per transaction, and
-/// `KeyValue` implementations that predate `transaction_limit` do not report that.
+/// Messages updated per transaction. We keep this small because a database may limit the size of a transaction without
+/// telling us: older `KeyValue` implementations have no `transaction_limit` method.
 const PER_TRANSACTION: usize = 16;
 
 impl<K: KeyValue> KeyValueInbox<K> {
@@ -52,8 +52,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
                     return Ok(found);
                 }
                 let pending = self.message_of(keys, &entry).await?.filter(&predicate);
-                // The due index can hold several hints (reminders to check a queue) for one ordering key. They all
-                // resolve to the same message, so deduplicate the ids.
+                // Several index entries can point to the same ordering key's queue. Each of them yields that queue's
+                // first message, so deduplicate the ids.
                 let id = pending
                     .map(|pending| pending.message.id)
                     .filter(|id| !found.contains(id));

@@ -11,8 +11,9 @@ use crate::{KeyValue, KeyValueInbox};
 #[async_trait]
 impl<K: KeyValue> Checkpoints for KeyValueInbox<K> {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
-        // Read the timeline (the database's failover epoch) before the rows. If a failover happens between the two
-        // reads, we return the old timeline and the caller's compare-and-swap fails.
+        // `clock.timeline` changes when the database may have lost commits, as in a failover. The caller passes it back
+        // when it updates a checkpoint, and the update fails if the timeline has changed. We read it before the rows,
+        // so that a failover between the two reads also fails that update.
         let (clock, keys, mut rows) = (self.clock(None).await?, Keys(group), Vec::new());
         for (key, value) in self
             .pages(format::with_prefix(keys.checkpoint(prefix)), 10_000)

@@ -18,11 +18,10 @@ pub type Write = (Vec<u8>, Option<Vec<u8>>);
 ///
 /// # Rules
 ///
-/// 1. **Locks serialize transactions.** Suppose a transaction has [locked](Self::lock) a key, and a second transaction
-///    locks and writes that key before the first ends. Then either one waits for the other to end and sees its writes,
-///    or at most one of them commits. This also applies to a key without a value, and to a transaction that writes only
-///    other keys, so snapshot isolation is not enough. Comparing the version of each locked key at commit time is
-///    enough.
+/// 1. **Locks serialize transactions.** Suppose transaction A has [locked](Self::lock) a key, and transaction B locks
+///    and writes that key before A ends. Then either one transaction waits for the other to end and sees its writes, or
+///    at most one of them commits. This must hold even if the key has no value, and even if A writes only other keys.
+///    Snapshot isolation is therefore not enough. Comparing the version of each locked key at commit time is enough.
 /// 2. **Commit means stored.** A commit returns `Ok` only if all writes, including the handler's, are durable.
 ///    Otherwise, none of them is ever visible. No other transaction or scan may see a write before it is durable,
 ///    because a duplicate is acknowledged without a commit. A database that recovers its log after being killed must
@@ -62,9 +61,10 @@ pub trait KeyValue: Send + Sync + 'static {
     /// Reads a key, including the transaction's own writes, and protects it from concurrent writers as described in
     /// [rule 1](KeyValue#rules).
     ///
-    /// In a single-writer or serializable database, this is a plain read. A database that can only lock existing rows
-    /// may insert a row without a value for an absent key. The caller writes or deletes every absent key that it locked
-    /// before it commits.
+    /// In a single-writer or serializable database, this is a plain read.
+    ///
+    /// If your database can only lock existing rows, you may lock an absent key by inserting a row without a value. You
+    /// need not clean up that row: before it commits, the inbox writes or deletes every absent key that it locked.
     ///
     /// Snapshot isolation does not protect a key that is only read. In such a database, write the value back.
     async fn lock(&self, tx: &mut Self::Tx, key: &[u8]) -> Result<Option<Vec<u8>>>;
@@ -92,8 +92,9 @@ pub trait KeyValue: Send + Sync + 'static {
     /// exceeds it at commit time. The inbox cannot count what handlers write, so when the database itself rejects a
     /// transaction as too large, return [`ErrorKind::InvalidInput`].
     ///
-    /// With a limit, purges and lease renewals are split across transactions. Batches, dequeues and batches of due
-    /// timers contain one message per 16 keys, which leaves each handler at least 7 keys.
+    /// With a limit, purges and lease renewals are split across transactions. The inbox also reserves 16 keys per
+    /// message when it sizes a batch of messages, a dequeue or a batch of due timers. For example, a limit of 160 keys
+    /// allows 10 messages. At least 7 of each message's 16 keys are left for its handler.
     ///
     /// A transaction that is still too large fails with `InvalidInput` and stores nothing. A consumer then halves the
     /// batch. A message that is too large on its own uses up its attempts.
@@ -139,10 +140,15 @@ pub trait KeyValue: Send + Sync + 'static {
     ///
     /// One way to detect it is to set a savepoint in [`begin`](Self::begin), and check that the savepoint still exists.
     ///
-    /// On MariaDB and MySQL, a deadlock also removes the savepoint. To tell a deadlock from a commit, turn `autocommit`
-    /// off, insert a row with a random key in `begin`, and delete that row in `commit`. Start this method with
-    /// `SHOW ERRORS`. If that reports error 1213 and the row is gone, return [`ErrorKind::Conflict`], which does not
-    /// count as an attempt. This only misses a handler that commits after a rollback and then deadlocks.
+    /// On MariaDB and MySQL, a deadlock also removes the savepoint. To tell a deadlock from a handler's commit:
+    ///
+    /// 1. Turn `autocommit` off.
+    /// 2. Insert a row with a random key in `begin`, and delete that row in `commit`. A handler's commit stores the
+    ///    row, whereas a deadlock rolls it back.
+    /// 3. Start `rollback` with `SHOW ERRORS`. If that reports error 1213 (deadlock) and the row is gone, return
+    ///    [`ErrorKind::Conflict`], which does not count as an attempt.
+    ///
+    /// This check only misses a handler that commits after a rollback and then deadlocks.
     async fn rollback(&self, tx: Self::Tx) -> Result<()> {
         drop(tx);
         Ok(())
@@ -207,9 +213,9 @@ impl Scan {
 pub struct Clock {
     /// The current time, on the clock that all processes share.
     pub now: SystemTime,
-    /// An opaque epoch that changes whenever the database may have lost a commit, such as the server's start time. When
-    /// it changes, consumers check for lost messages. See
-    /// [`CheckpointRows::timeline`](inbox_core::CheckpointRows::timeline).
+    /// An opaque value that changes whenever the database may have lost a commit. The server's start time is an
+    /// example. When the value changes, consumers check whether the database has lost messages that they already
+    /// processed. See [`CheckpointRows::timeline`](inbox_core::CheckpointRows::timeline).
     pub timeline: String,
 }
 

@@ -5,13 +5,13 @@
 //!
 //! | Key suffix | Value |
 //! | --- | --- |
-//! | `r`, id, 0 | the record: its timestamp, and its fingerprint if it has one |
-//! | `r`, id, 1 | the byte 0, then the stored answer |
+//! | `r`, id, 0 | the record: its timestamp, and its fingerprint (a hash of the message's content) if it has one |
+//! | `r`, id, 1 | the byte 0, then the stored answer (the handler's result) |
 //! | `m`, id, 0 | the pending message without its headers and payload, as JSON |
 //! | `m`, id, 1 | a lease renewal: the fencing token and the new expiry |
 //! | `m`, id, 2 | the headers as JSON, a newline, and the payload |
 //! | `h`, queue | the holders: ids of the messages leased by the last dequeue from this queue |
-//! | `q`, queue, time parked, id | the byte 0 |
+//! | `q`, queue, the pending message's creation time, id | the byte 0 |
 //! | `c`, name | the byte 0, then a checkpoint's text |
 //! | an [`Index`] tag, a time, an eight-byte tiebreaker, id | depends on the [`Index`] |
 //!
@@ -54,16 +54,20 @@ pub(crate) fn queue_of(ordering_key: &str) -> Queue {
 pub(crate) enum Index {
     /// Records, by timestamp.
     Age = b'a',
-    /// All pending messages, by the time they were parked. The value is the name of the message's state.
+    /// All pending messages, by creation time. The value is the name of the message's state.
     List = b'l',
-    /// Waiting messages without an ordering key, by due time. Ordering keys are represented by hints instead: entries
-    /// that tell a dequeue to check the queue named in their value.
+    /// Waiting messages without an ordering key, by due time.
+    ///
+    /// Waiting messages with an ordering key are not listed one by one. For those, this index holds *hints*. A hint's
+    /// value names an ordering key's queue, and its time says when a dequeue should check that queue.
     Due = b'd',
     /// Running messages, by original lease expiry (ignoring renewals). The value is the message's queue, if it has an
     /// ordering key.
     Running = b'u',
-    /// Discarded messages by discard time, and leased messages by lease expiry. A purge measures their age from this
-    /// time.
+    /// Pending messages that a purge may delete, by the time from which the purge measures their age:
+    ///
+    /// - `Discarded` messages, by the time an operator discarded them.
+    /// - `Leased` messages (leases on messages that the broker still has), by lease expiry.
     Ended = b'e',
     /// Lease renewals, by their new expiry.
     Renewed = b'n',
@@ -148,8 +152,10 @@ impl Keys<'_> {
     }
 }
 
-/// Returns the range of keys that start with `prefix`. The exclusive upper bound is `prefix` plus the byte 255, which
-/// is safe because neither an encoded time nor a name begins with that byte.
+/// Returns the range of keys that start with `prefix`.
+///
+/// The range ends at `prefix` plus the byte 255, so it would miss a key that continues with that byte. In our keys, the
+/// prefix is followed by a timestamp or by UTF-8 text, and neither begins with 255.
 pub(crate) fn with_prefix(prefix: Vec<u8>) -> Range<Vec<u8>> {
     let end = [&prefix[..], &[u8::MAX]].concat();
     prefix..end
@@ -186,7 +192,7 @@ pub(crate) fn time_in_entry(key: &[u8]) -> Result<SystemTime> {
     read_time(key.last_chunk::<32>().ok_or_else(corrupt)?)
 }
 
-/// Decodes the time at which a message was parked from a key built by [`Keys::in_queue`].
+/// Decodes the pending message's creation time from a key built by [`Keys::in_queue`].
 pub(crate) fn time_in_queue(key: &[u8]) -> Result<SystemTime> {
     read_time(key.last_chunk::<24>().ok_or_else(corrupt)?)
 }

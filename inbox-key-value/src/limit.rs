@@ -5,12 +5,12 @@ use std::num::NonZeroUsize;
 
 use inbox_core::{Error, ErrorKind, Result};
 
-/// Upper bound on the keys that any operation locks or writes for one message. Firing a timer needs 13. A retry needs
-/// 9, which leaves 7 for the handler's own writes.
+/// How many keys of a transaction's limit we reserve per message. No operation locks or writes more than this for one
+/// message: firing a timer, for example, needs 13. A retry needs 9, which leaves 7 of the 16 for the handler's writes.
 pub(crate) const KEYS_PER_MESSAGE: usize = 16;
 
-/// The smallest key limit that we accept. It must fit the evaluation of a recurring schedule, which is the largest
-/// transaction that cannot be split.
+/// The smallest key limit that we accept. Our largest transaction that cannot be split must fit. That is the one that
+/// checks a recurring schedule for due runs.
 const MIN_KEYS: usize = 2 * KEYS_PER_MESSAGE;
 
 /// A database's maximum transaction size, returned by
@@ -104,8 +104,10 @@ impl TxSize {
     }
 }
 
-/// Returns whether `error` may mean that the transaction was too large, so that a smaller one could succeed. We budget
-/// keys in advance, but only learn the size in bytes after doing the work.
+/// Returns whether `error` may mean that the transaction was too large, so that a smaller one could succeed.
+///
+/// Callers cannot always avoid this error. They can estimate the number of keys in advance, but they only learn the
+/// size in bytes after doing the work.
 pub(crate) fn is_too_large(error: &Error) -> bool {
     error.kind() == ErrorKind::InvalidInput
 }

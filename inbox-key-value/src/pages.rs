@@ -12,12 +12,12 @@ use crate::{Entry, KeyValue, KeyValueInbox, Scan};
 /// The maximum number of entries that a [`Scan`] may request. Pages this large suit indexes, whose entries are small.
 pub(crate) const MAX_PAGE_SIZE: usize = 10_000;
 
-/// How soon after its claim we expect a message to be parked. This nearly always holds, because one transaction does
-/// both.
+/// The longest time that we expect between writing a message's deduplication record and storing the message as pending.
+/// The gap is nearly always shorter, because one transaction does both.
 const TIME_TO_PARK: Duration = Duration::from_secs(5);
 
-/// Page size bounds, in entries, for scans of full messages. The minimum covers one message: its row, renewal and
-/// content.
+/// The minimum and maximum page size, in entries, for scans of whole messages. A page must fit one message, which has
+/// up to three entries: its row, its lease renewal and its content.
 const MIN_PARTS: usize = 3;
 const MAX_PARTS: usize = 1_000;
 
@@ -84,8 +84,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
 
     /// Filters a page of [`Index::Age`] entries down to the records that probably have no pending message.
     ///
-    /// This only detects messages that were parked at about the time of their claim. A few of the returned records may
-    /// still be pending, so the caller must check each one.
+    /// We only look for pending messages that were created at about the same time as these records. A few of the
+    /// returned records may therefore still have a pending message, and the caller must check each one.
     pub(crate) async fn likely_processed(&self, keys: Keys<'_>, mut records: Vec<Entry>) -> Result<Vec<Entry>> {
         let (Some((first, _)), Some((last, _))) = (records.first(), records.last()) else {
             return Ok(records);

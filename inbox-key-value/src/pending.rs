@@ -97,8 +97,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
             .await?)
     }
 
-    /// Ends leases without counting their attempts. If `reason` is `None`, the messages keep their last errors. The
-    /// methods that `with_single_forms!` generates call this by name.
+    /// Ends leases without counting their attempts. If `reason` is `None`, the messages keep their last errors.
+    ///
+    /// Do not rename this method: the code that the `with_single_forms!` macro generates calls it.
     async fn give_back(
         &self,
         group: &ConsumerGroup,

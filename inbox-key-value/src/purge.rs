@@ -49,8 +49,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
         } else {
             self.purge_index(group, Index::Ended, cutoff).await?;
             self.purge_index(group, Index::Renewed, cutoff).await?;
-            // Timers are stored in a companion group. That group has no records, so it is never purged on its own, and
-            // we clean up its expired renewals here.
+            // A group's timers are stored under a separate, internal group name (`slots`). That internal group has no
+            // deduplication records, so no purge runs for it. We delete its expired lease renewals here instead.
             if let Ok(slots) = Slot::group(group) {
                 self.purge_index(&slots, Index::Renewed, cutoff).await?;
             }
@@ -99,8 +99,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
             for id in ids_in::<Vec<_>>(&page)? {
                 let is_purgeable = match states.get(&id) {
                     None => true,
-                    // `Index::Ended` does not reflect renewals, so read the message to get its real lease expiry. The
-                    // extra lookup is affordable because a leased message rarely has a record.
+                    // The set `ended` is based on original lease expiries, but this lease may have been renewed. Read
+                    // the message to get the real expiry. The extra read is rare, because a message in the `Leased`
+                    // state usually has no deduplication record yet.
                     Some(Leased) => {
                         let pending = self.peek_pending(keys, id, Part::Renewal).await?;
                         pending.is_none_or(|pending| has_ended(&pending, cutoff))
@@ -142,8 +143,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(true)
     }
 
-    /// Returns whether the message is pending. If it is not, its row key is now locked, so nobody can park the message
-    /// until this transaction ends.
+    /// Returns whether the message is pending. If it is not, its row's key is now locked, so nobody can store the
+    /// message as pending until this transaction ends.
     async fn is_pending(&mut self, id: MessageId) -> Result<bool> {
         Ok(self.store.peek(self.keys.part(id, Part::Row)).await?.is_some() || self.lock_row(id).await?.is_some())
     }

@@ -1,10 +1,15 @@
-//! Lease renewal. Renewals are stored apart from the message's row, because the handler's open transaction may already
-//! have locked and deleted (settled) that row.
+//! Lease renewal.
 //!
-//! A renewed message therefore stays in [`Index::Running`] under its original expiry, and dequeues skip it if it has a
-//! live entry in [`Index::Renewed`]. That index has no fencing tokens, so any operation that marks a message as running
-//! deletes the renewal of its previous lease. A stale renewal can survive through a race or an older version of this
-//! crate. At worst, it delays the retry of an interrupted message until the renewal expires.
+//! A handler's transaction deletes ("settles") the message's row before the handler runs, which keeps the row locked. A
+//! renewal cannot update that row, so it is stored under a separate key.
+//!
+//! As a result, [`Index::Running`] keeps listing a renewed message under its original expiry. To see whether the lease
+//! has really expired, a dequeue also looks for the message's id in [`Index::Renewed`].
+//!
+//! That index does not say which lease was renewed, so an old renewal would seem to extend the message's next lease
+//! too. Any operation that marks a message as running therefore deletes the old renewal. A race or an older version of
+//! this crate can still leave one behind. At worst, a message whose consumer crashed is then not retried until the old
+//! renewal expires.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -19,8 +24,8 @@ use crate::rows::{is_due, row_in, time_after};
 use crate::tx::{UnitOfWork, for_each_chunked};
 use crate::{KeyValue, KeyValueInbox};
 
-/// How long a renewal of already settled messages waits to begin a transaction. After that, we assume that the
-/// handler's open transaction holds the database's only write lock.
+/// How long we wait to begin a transaction for renewing leases whose handlers have their own transactions open. After
+/// this timeout, we assume that the database allows only one writer, and that a handler holds the write lock.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// In-process lease state, keyed by fencing token. It lets us renew leases while a handler's transaction holds the only
@@ -29,8 +34,8 @@ const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) struct Renewals {
     /// The leases renewed in memory, by fencing token. Only used for embedded databases.
     ends: Mutex<HashMap<i64, InMemoryRenewal>>,
-    /// The leases (id and token) whose messages were settled in a transaction of this process. The weak reference is
-    /// live for as long as that transaction is open.
+    /// The leases (message id and fencing token) whose pending rows were deleted by a transaction of this process. The
+    /// weak reference is live for as long as that transaction is open.
     settled: Mutex<HashMap<(MessageId, i64), Weak<()>>>,
 }
 
@@ -120,8 +125,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
             return Ok(results);
         }
         let mut unresolved = results.iter().zip(leases).filter(|(result, _)| result.is_none());
-        // If open transactions have settled all remaining leases and we cannot begin another transaction, assume that a
-        // handler holds the only write lock. Nobody can dequeue those messages either, so report their leases as valid.
+        // A handler's transaction deletes ("settles") the message's row and stays open while the handler runs. In a
+        // single-writer database, we cannot begin a transaction to renew the lease during that time. But nobody can
+        // begin one to take over the lease either, so we report the lease as valid.
         if unresolved.all(|(_, lease)| self.renewals().is_settled(*lease)) && !self.can_begin().await {
             return Ok(results.iter().map(|result| result.unwrap_or(true)).collect());
         }
@@ -157,8 +163,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
             let (until, entry) = (time_after(now, duration)?, row.key_in(keys, Index::Running));
             renewals.insert(token, InMemoryRenewal { until, entry });
         }
-        // Read the clock again, now that the renewal is visible. A dequeue reads the clock before the renewals, so if
-        // the old lease still has not expired, any dequeue that considers it expired will also see this renewal.
+        // If the old lease expired before we stored the renewal, a dequeue may already be taking over the message. Read
+        // the clock again to rule that out. If the old lease is still valid now, a dequeue can only find it expired
+        // later. That dequeue reads the renewals after the clock, so it will see ours.
         Ok((!is_due(&held, self.clock(None).await?.now)).then_some(true))
     }
 
@@ -173,8 +180,9 @@ impl<K: KeyValue> KeyValueInbox<K> {
 
 impl<K: KeyValue> UnitOfWork<'_, K> {
     async fn renew(&mut self, (id, token): (MessageId, i64), duration: Duration) -> Result<bool> {
-        // A consumer that takes over an expired lease also writes the renewal key. Locking that key serializes us with
-        // the takeover: either we see the new token, or the other consumer sees our renewal.
+        // Another consumer may be taking over this lease because it has expired. That consumer locks and writes the
+        // same renewal key, so one of us goes first. If the other consumer is first, we see its new fencing token and
+        // give up. If we are first, it sees our renewal and leaves the message alone.
         let old = self.lock_renewal(id).await?;
         if self.store.peek_lease(self.keys, id, token).await?.is_none() {
             return Ok(false);
@@ -184,8 +192,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(true)
     }
 
-    /// Deletes the renewal of a message's previous lease if it has not expired, because it would make dequeues skip the
-    /// message.
+    /// Deletes an unexpired renewal that is left over from the message's previous lease. Dequeues look up renewals by
+    /// message id only, so they would think that the old renewal extends the new lease.
     pub(crate) async fn delete_renewal(&mut self, id: MessageId) -> Result<()> {
         let old = self.lock_renewal(id).await?;
         if old.is_some_and(|old| self.now < old.until) {
@@ -210,7 +218,9 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         value.as_deref().map(Renewal::read).transpose()
     }
 
-    /// Returns whether a locked message is due, or its lease has expired even with renewals. If the lease has expired,
+    /// Returns whether a message's `available_at` has passed. The caller must have locked the row.
+    ///
+    /// For a message with a lease, that time is the lease expiry, including renewals. If we report a lease as expired,
     /// nobody can renew it until this transaction ends.
     pub(crate) async fn has_expired(&mut self, row: &Row) -> Result<bool> {
         if !row.is_held() || !is_due(&row.pending, self.now) {
@@ -219,8 +229,9 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         let renewal = self.lock_renewal(row.id()).await?;
         let has_expired = self.store.effective_available_at(&row.pending, renewal) <= Some(self.now);
         if let Some(until) = row.pending.available_at.filter(|_| has_expired) {
-            // Write the renewal key to force a conflict with any concurrent renewal. This must store a value: in a
-            // database that compares versions at commit, deleting an absent key changes nothing.
+            // The lease's holder may be renewing it right now. Write the renewal key, so that the two transactions
+            // conflict. We store a value even if there was none, because some databases detect conflicts by comparing
+            // key versions at commit, and deleting an absent key would not change its version.
             let token = row.token();
             self.put_renewal(row.id(), None, renewal.or(Some(Renewal { token, until })));
         }

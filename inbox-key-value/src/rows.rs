@@ -27,8 +27,8 @@ impl Row {
         self.is_held() && self.token() == token
     }
 
-    /// Returns the queue of the message's ordering key if the message holds up later ones there: it is waiting,
-    /// running, or a dead letter that blocks its key.
+    /// Returns the queue that the message is in, if any. A message with an ordering key is in that key's queue while it
+    /// is waiting, running, or a dead letter that blocks later messages.
     pub(crate) fn queue(&self) -> Option<Queue> {
         let is_queued = matches!(self.pending.state, Waiting | Running) || self.pending.blocks_key;
         self.pending.ordering_key.as_deref().filter(|_| is_queued).map(queue_of)
@@ -52,8 +52,8 @@ impl Row {
         entries
     }
 
-    /// Returns the message's key in an index sorted by `available_at`, with ties broken by the time it was parked.
-    /// Returns `None` if the message has no `available_at`.
+    /// Returns the message's key in an index sorted by `available_at`, with ties broken by `created_at`. Returns `None`
+    /// if the message has no `available_at`.
     pub(crate) fn key_in(&self, keys: Keys<'_>, index: Index) -> Option<Vec<u8>> {
         let rank = time_bytes(self.pending.created_at);
         Some(keys.ranked(index, self.pending.available_at?, rank, self.id().as_bytes()))
@@ -72,8 +72,9 @@ pub(crate) fn time_after(now: SystemTime, delay: Duration) -> Result<SystemTime>
 }
 
 impl<K: KeyValue> KeyValueInbox<K> {
-    /// Reads a committed message without locking it, including all parts up to and including `last`. Renewals are
-    /// applied to its lease expiry.
+    /// Reads a committed message without locking it. If its lease was renewed, `available_at` is the renewed expiry.
+    ///
+    /// A message is stored in three parts: row, lease renewal and content. The read stops after the part `last`.
     pub(crate) async fn peek_pending(
         &self,
         keys: Keys<'_>,
@@ -171,8 +172,9 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         if new.is_none() {
             self.write(self.keys.part(id, Part::Content), None);
         }
-        // Tell the next dequeue to check this ordering key's queue by leaving a hint. A running message needs none,
-        // because dequeues find it in `Index::Running` when its lease expires.
+        // A change to this message may let a message in its ordering key's queue run. We therefore write a hint: a
+        // due-index entry that tells the next dequeue to check the queue. A running message needs no hint, because
+        // dequeues find it in `Index::Running` when its lease expires.
         let needs_hint = new.is_none_or(|new| new.pending.state != Running);
         for (row, is_queued) in [(old, false), (new, true)] {
             let Some((row, queue)) = row.and_then(|row| Some((row, row.queue()?))) else {
@@ -187,8 +189,10 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         }
     }
 
-    /// Writes a hint: a due-index entry that tells dequeues to check `queue` at `time`. A different `nonce` creates a
-    /// separate entry, which a dequeue that is already in progress will not delete.
+    /// Writes a hint: a due-index entry that tells dequeues to check `queue` at `time`.
+    ///
+    /// `nonce` becomes part of the entry's key. A dequeue deletes the hints that it has scanned, so if a new hint
+    /// reused one of their keys, it could be deleted without having been seen.
     pub(crate) fn hint(&mut self, queue: &Queue, time: SystemTime, nonce: [u8; 16]) {
         let rank = std::array::from_fn(|index| queue[index]);
         self.write(self.keys.ranked(Index::Due, time, rank, &nonce), Some(queue.into()));
@@ -217,8 +221,9 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         self.put_message(old.as_ref(), message, parked, delay).map(|()| true)
     }
 
-    /// Stores a message with its headers and payload. The caller must have locked its row. The `parked` time determines
-    /// the message's position among those with the same ordering key.
+    /// Stores a message with its headers and payload. The caller must have locked its row.
+    ///
+    /// `parked` becomes the message's creation time, by which messages with the same ordering key are sorted.
     pub(crate) fn put_message(
         &mut self,
         old: Option<&Row>,
@@ -243,8 +248,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(())
     }
 
-    /// Returns a fencing token greater than all of the message's earlier tokens. Tokens follow the clock, so this holds
-    /// even if the message was deleted and parked again.
+    /// Returns a fencing token greater than all of the message's earlier tokens. A token is at least the current time
+    /// in microseconds, so tokens keep growing even if the row was deleted and stored again.
     pub(crate) fn next_token(&self, row: &Row) -> i64 {
         self.store
             .next_number(micros(self.now).max(row.token().saturating_add(1)))

@@ -157,7 +157,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
                         self.peek_pending(keys, id_in(&key)?, Part::Renewal).await?,
                         time_in_entry(&key)?,
                     );
-                    // The message may have changed since the index scan, so check its state and position again.
+                    // The message may have changed since the index scan, so check that its state is still wanted and
+                    // that its creation time still matches the index entry.
                     listed.extend(pending.filter(|pending| is_wanted(pending.state) && pending.created_at == parked));
                 }
             }

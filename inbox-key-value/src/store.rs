@@ -48,8 +48,10 @@ impl<K: KeyValue> KeyValueInbox<K> {
         &self.0.renewals
     }
 
-    /// Returns a number that is at least `at_least` and greater than any this store has returned before. It serves as a
-    /// fencing token or parking time. Callers derive `at_least` from the clock, so processes need no shared counter.
+    /// Returns a number that is at least `at_least` and greater than any this store has returned before.
+    ///
+    /// We use these numbers as fencing tokens and as creation times (in microseconds) of pending messages. Callers
+    /// derive `at_least` from the database's clock, so the numbers also grow across processes without a shared counter.
     pub(crate) fn next_number(&self, at_least: i64) -> i64 {
         self.0.last_number.fetch_max(at_least - 1, Ordering::Relaxed);
         self.0.last_number.fetch_add(1, Ordering::Relaxed) + 1

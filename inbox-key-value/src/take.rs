@@ -2,11 +2,14 @@
 //!
 //! Index scans only propose candidates. We check each candidate again under its row lock.
 //!
-//! Messages with the same ordering key form a queue. A transaction that changes a queued message does not lock the
-//! queue. It writes a *hint* instead: a due-index entry that tells dequeues to check that queue. Dequeues from one
-//! queue serialize on its holders key, which lists the messages leased last, and delete only the hints that they
-//! scanned before checking the queue. As a result, no change is missed, and dequeues do not keep skipping over the same
-//! waiting messages.
+//! Messages with the same ordering key form a queue. If the due index listed all of them, every dequeue would have to
+//! skip the ones that are waiting for their turn. The index holds *hints* instead: entries that say "check this queue".
+//!
+//! - A transaction that changes a queued message writes a new hint. It does not lock the queue.
+//! - A dequeue scans the hints, checks their queues, and then deletes only the hints that it scanned. A hint that was
+//!   written in the meantime survives, so no change is missed.
+//! - Each queue has a *holders* key, which lists the messages that were last leased from the queue. A dequeue locks
+//!   this key, so that two dequeues cannot lease from one queue at once.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -72,10 +75,11 @@ struct LeaseBatch {
 /// The result of checking a candidate message or an ordering key's queue for work.
 enum Inspection {
     Due(Box<LeaseBatch>),
-    /// Nothing can run until a lease expires, or another hint (a due-index reminder to check the queue) becomes due.
+    /// There is nothing to lease now. A later dequeue finds the message or queue again when a lease expires or another
+    /// due-index entry becomes due.
     Nothing,
-    /// Another transaction is changing the queue. It may roll back, so we must keep the queue's hints and check again
-    /// later.
+    /// Another transaction is changing the queue, so we cannot tell whether a message is due. We must keep the queue's
+    /// entries in the due index. If that transaction rolls back, they are what makes a later dequeue check the queue.
     Locked,
 }
 
@@ -108,8 +112,8 @@ impl<K: KeyValue> KeyValueInbox<K> {
             .await?;
         let renewals = self.active_renewals(keys, end).await?;
         running.retain(|(key, _)| !renewals.covers(key));
-        // Scan some extra entries. One ordering key can have several hints (reminders to check its queue) in the index,
-        // so not every entry yields a message.
+        // Scan some extra entries, because not every entry yields a message. For example, several entries in the due
+        // index can point to the same ordering key's queue.
         let mut pages = self.pages(keys.before(Index::Due, end), (take.limit as usize).saturating_add(32));
         loop {
             let due = pages.next().await?.unwrap_or_default();
@@ -158,8 +162,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
     ) -> Result<TakeResult> {
         let (messages, bytes) = (take.limit, take.bytes);
         let (mut budget, mut batches) = (Budget { messages, bytes }, Vec::new());
-        // For each queue that we inspected, whether we have acted on its hints (due-index reminders to check the queue)
-        // and can delete them.
+        // A hint is a due-index entry that asks us to check an ordering key's queue. This map lists the queues that we
+        // have checked. `true` means that we are done with the queue and can delete its hints.
         let mut hints_handled: HashMap<Queue, bool> = HashMap::new();
         let mut examined = 0;
         for (key, value) in running.iter().chain(due) {
@@ -202,8 +206,9 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
             taken.extend(self.lease(&batch, renewals, take).await?);
         }
         for (key, value) in due {
-            // Delete the hints that we have acted on, but keep any dated in the future. The scan can include those if
-            // the clock has gone backward since.
+            // Delete the hints (entries that ask us to check a queue) of the queues that we are done with. If the clock
+            // has gone backward since the scan, a hint may not be due yet. Keep such a hint, so that the queue is
+            // checked again at the hint's time.
             let is_handled = hints_handled.get(&value[..]) == Some(&true) && format::time_in_entry(key)? <= self.now;
             if is_handled && self.tx.size.has_room_for(1) {
                 self.write(key.clone(), None);
@@ -222,8 +227,10 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         }))
     }
 
-    /// Locks and returns a message if it is due, still waiting or running, and still in `queue`. Returns `None` without
-    /// waiting if another transaction has locked it.
+    /// Locks and returns a message if it is due and still waiting or running. The message must also still belong to
+    /// `queue`, which is `None` for a message without an ordering key.
+    ///
+    /// Returns `None` without waiting if another transaction has locked the message.
     async fn lock_due(&mut self, id: MessageId, queue: Option<Queue>) -> Result<Option<Row>> {
         let is_active = |row: &Row| matches!(row.pending.state, inbox_core::PendingState::Waiting | Running);
         match self.try_lock_row(id).await? {
@@ -266,8 +273,11 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         if self.has_expired(&row).await? {
             return Ok(LeaseBatch::of(row, ids, expired));
         }
-        // The first message is not due yet, so schedule a hint to check the queue when it is. A renewed lease needs no
-        // hint: its original expiry has passed, so dequeues already find it in `Index::Running`.
+        // The queue's first message is not due yet. Write a due-index entry (a hint), so that a dequeue checks this
+        // queue again at the message's due time.
+        //
+        // If `available_at` is in the past, the message is running on a renewed lease and needs no hint. It stays in
+        // `Index::Running` under that past time, so dequeues find it as soon as the renewal expires.
         if let Some(time) = row.pending.available_at.filter(|time| self.now < *time) {
             self.hint(&queue, time, [0; 16]);
         }
@@ -286,8 +296,11 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         Ok(())
     }
 
-    /// Leases the batch, and invalidates the other expired leases in its queue. The returned messages carry their new
-    /// leases but their previous states.
+    /// Leases the batch's messages. Also changes the fencing tokens of the queue's other expired leases, so that their
+    /// old holder can no longer use them.
+    ///
+    /// Each returned message has its new lease, but the `state` that it had before. This lets the caller tell a waiting
+    /// message from one whose consumer was interrupted.
     async fn lease(
         &mut self,
         batch: &LeaseBatch,

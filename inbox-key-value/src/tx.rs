@@ -17,8 +17,9 @@ use crate::{KeyValue, KeyValueInbox, TransactionLimit};
 /// when dropped.
 pub struct KeyValueTx<T> {
     pub(crate) inner: T,
-    /// The messages settled (finished) in this transaction. We refresh their record timestamps only at commit, because
-    /// locking the records earlier would make duplicates wait for the handler.
+    /// The pending messages that this transaction processes. Their deduplication records get a new timestamp just
+    /// before the commit. Doing that earlier would lock the records, and a duplicate delivery would then have to wait
+    /// for the handler.
     pub(crate) settled: Vec<Key>,
     /// The ordering-key queue entries that this transaction has added (`true`) or removed (`false`). Scans do not show
     /// them until it commits.
@@ -27,7 +28,8 @@ pub struct KeyValueTx<T> {
     /// Dropped when the transaction ends. Lease renewal holds weak references to it, to tell whether the transaction is
     /// still open.
     pub(crate) liveness: Arc<()>,
-    /// Makes the keys of this transaction's hints (due-index reminders to check a queue) unique across transactions.
+    /// A random value that goes into the keys of this transaction's "check this queue" entries in the due index, so
+    /// that they never share a key with another transaction's entries.
     pub(crate) nonce: uuid::Uuid,
     pub(crate) size: TxSize,
 }
@@ -119,8 +121,10 @@ impl<'w, K: KeyValue> UnitOfWork<'w, K> {
         self.writes.insert(key, value);
     }
 
-    /// Flushes the buffered writes to the database. Returns whether the operation wrote anything, not counting the
-    /// cleanup of absent keys.
+    /// Flushes the buffered writes to the database, and returns whether there were any.
+    ///
+    /// Also deletes the keys that had no value when we locked them and that we did not write. The database may have
+    /// inserted an empty row to lock such a key.
     pub(crate) async fn finish(mut self) -> Result<bool> {
         let has_writes = !self.writes.is_empty();
         for key in self.absent {
@@ -201,8 +205,10 @@ macro_rules! for_each_chunked {
 }
 pub(crate) use for_each_chunked;
 
-/// Collects `count` results by calling `part` with the range of indexes that still need one. `part` must return results
-/// for a non-empty prefix of that range. Halves the range if the transaction is too large.
+/// Processes `count` items in as many transactions as necessary, and returns one result per item.
+///
+/// `part` runs one transaction for a range of item indexes. It may stop early, but must process at least the first
+/// item. If a transaction is too large, we retry with half as many items.
 pub(crate) async fn in_chunks<T, F: Future<Output = Result<Vec<T>>>>(
     count: usize,
     part: impl Fn(Range<usize>) -> F,
