@@ -46,8 +46,9 @@ impl Checkpoints for MongoInbox {
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
         let mut tx = self.0.begin_internal().await?;
         let is_written = tx.run(&self.0, |ops| Box::pin(write(ops, group, swap))).await?;
-        // Anything that changes the timeline (a failover, restart or restore) also aborts open transactions. If the
-        // commit succeeds, the write above therefore happened on the timeline that we read here.
+        // We may only commit if the database has not failed over, restarted or been restored since the caller read the
+        // checkpoint. Any of those events changes the `timeline` string. Such an event cannot slip in between this
+        // check and the commit, because it would also abort our open transaction.
         if self.timeline().await?.0 == swap.timeline && is_written {
             return self.commit(tx).await.map(|()| true);
         }

@@ -200,8 +200,10 @@ pub fn driver_error(error: Error) -> DriverError {
     }
 }
 
-/// Converts an inbox error to the driver's error type, so that a handler deals with only one error type. Only the
-/// message is kept, because `MongoTx` itself tracks why the transaction failed.
+/// Converts an inbox error to the driver's error type, so that a handler deals with only one error type.
+///
+/// The result has only the error's text. The store does not need the rest back from the handler, because `MongoTx`
+/// itself remembers why the transaction failed.
 pub(crate) fn to_handler_error(error: &Error) -> DriverError {
     DriverError::custom(error.to_string())
 }

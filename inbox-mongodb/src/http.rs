@@ -1,7 +1,8 @@
 //! Lets `Inbox::enqueue`, `Outbox::send` and timers accept an HTTP request's transaction (`inbox_http::Tx`).
 //!
-//! Deref coercion handles this for stores with a single `EnqueueIn` impl, but `MongoInbox` also accepts a
-//! `ClientSession`. The orphan rule requires the extra impl to be in this crate.
+//! `inbox_http::Tx` dereferences to the store's transaction, and for most stores the compiler applies that coercion by
+//! itself. `MongoInbox` accepts two transaction types (`MongoTx` and `ClientSession`), so the compiler cannot infer the
+//! target, and we need an explicit impl. The orphan rule requires that impl to be in this crate.
 
 use std::time::Duration;
 

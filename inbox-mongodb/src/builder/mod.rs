@@ -64,8 +64,9 @@ impl Builder {
 
     /// Tells the store the value of the server's `transactionLifetimeLimitSeconds` setting.
     ///
-    /// A transaction that exceeds this limit counts as a handler failure rather than an outage. This method does not
-    /// change the limit on the server. The minimum is 1 second.
+    /// The server aborts a transaction that runs longer than this limit. The store uses the value to count such an
+    /// abort as a handler failure rather than an outage. This method does not change the limit on the server. The
+    /// minimum is 1 second.
     ///
     /// By default, the store queries the server for the limit. That is not possible with the strict Stable API, or in a
     /// sharded cluster without the `inprog` privilege. In those cases the store assumes 60 seconds.

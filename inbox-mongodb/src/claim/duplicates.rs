@@ -96,7 +96,8 @@ impl TxOps<'_, '_> {
         if !unconfirmed.is_empty() {
             claims.extend(unconfirmed.iter().map(|id| (*id, Claim::InFlight(InFlight::new()))));
             for mut own in self.own_records(group, &unconfirmed).await? {
-                // The `unfinished` flag warns other transactions of an early commit. Ignore it on our own records.
+                // If a committed record has `unfinished` set, a handler committed the transaction itself, too early.
+                // This record is from our own open transaction, where the flag is only a precaution, so ignore it.
                 own.unfinished = false;
                 claims.extend([duplicate(own)]);
             }
@@ -115,9 +116,11 @@ impl TxOps<'_, '_> {
             records.retain(|record| record.by == Some(stamp));
             return Ok(records);
         }
-        // The caller's transaction has no stamp that identifies its writes. Instead, a record is its own if it is
-        // visible inside the transaction but not outside it, on the same primary. We read inside the transaction last:
-        // a failover would have aborted it, so a successful read proves that the primary is unchanged.
+        // The application started this transaction, so its records carry no transaction id that we could match.
+        // Instead, we count a record as its own if the record is visible inside the transaction but not outside.
+        //
+        // That only holds if both reads go to the same primary, so we read inside the transaction last. A failover
+        // would have aborted the transaction, and that read would fail.
         let Some(committed) = self.conn.committed_anywhere(group, ids).await? else {
             return Ok(Vec::new());
         };

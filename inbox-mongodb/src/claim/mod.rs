@@ -1,8 +1,10 @@
-//! Claims messages.
+//! Claims messages by inserting their deduplication records.
 //!
 //! Claims rely on the unique `_id` index: if a concurrent transaction has written the same `_id`, the server aborts
-//! ours with a write conflict. We avoid a blind insert, because a duplicate key error would also abort the transaction
-//! for an ordinary duplicate.
+//! ours with a write conflict.
+//!
+//! We cannot simply insert the record and catch the duplicate key error, because that error aborts the transaction too.
+//! We upsert instead, or read before we insert.
 
 pub(crate) mod by_age;
 mod duplicates;

@@ -8,12 +8,16 @@ use crate::connection::Connection;
 use crate::schema::record::IDS_PER_COMMAND;
 use crate::transaction::MongoTx;
 
-/// A batch below this payload size, with at most `IDS_PER_COMMAND` messages, fits even the smallest server cache.
+/// The total payload size from which we suspect that a batch does not fit into the server's cache. A smaller batch fits
+/// even the smallest cache, as long as it has at most `IDS_PER_COMMAND` messages.
 const LARGE_BATCH_BYTES: usize = 1 << 20;
 
 impl MongoTx {
-    /// Improves the `Busy` error of a large batch that kept conflicting until it timed out. If the same messages can be
-    /// claimed in small transactions, nobody else holds them, and the new error blames the server's cache size.
+    /// Improves the `Busy` error of a large batch that kept getting write conflicts until it timed out.
+    ///
+    /// The server also reports a write conflict when a transaction does not fit into its cache. To check for that, we
+    /// claim the same messages in small transactions. If that works, no other transaction is in the way, and we return
+    /// an error that blames the cache size.
     pub(crate) async fn explain_large_batch(
         &mut self,
         error: Error,

@@ -1,5 +1,5 @@
-//! Makes postponed messages due immediately. Only `available_at` changes, so the [queue invariant](super::queue) is not
-//! affected.
+//! Makes postponed messages due immediately. Only `available_at` changes, so each message keeps its place in its
+//! ordering key's [queue](super::queue), and no other message needs an update.
 
 use std::collections::HashMap;
 use std::time::SystemTime;

@@ -9,8 +9,10 @@ use crate::schema::row::Stage;
 use crate::transaction::TxOps;
 
 impl TxOps<'_, '_> {
-    /// Enqueues a batch of messages. A handler may ignore our error and commit anyway, so an error must either end the
-    /// transaction or leave no record without its pending row.
+    /// Enqueues a batch of messages, by writing a deduplication record and a pending row for each.
+    ///
+    /// A record without its row would make the message look processed. A handler may ignore our error and commit
+    /// anyway, so any error between the two writes must be one that ends the transaction.
     pub(crate) async fn enqueue(&mut self, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<Result<Enqueued>>> {
         let Some(&(PendingMessage { group, .. }, _)) = messages.first() else {
             return Ok(Vec::new());

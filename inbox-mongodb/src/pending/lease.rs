@@ -35,8 +35,9 @@ impl LeaseOutcome<'_> {
             Self::Dead { error } => (Stage::Dead.into(), Bson::Null, Some(error)),
             Self::Blocking { error } => (blocking(), Bson::Null, Some(error)),
         };
-        // A `Leased` row only tracks a lease, while the broker still owns the message. It stays `Leased` and always
-        // gets a due time, so that a redelivery can acquire it again.
+        // A `Leased` row is only a lease on a message that the broker still has, so the retry must come from a
+        // redelivery. Whatever the outcome, the row stays `Leased` and gets a due time, after which a redelivery can
+        // acquire the lease again.
         let is_leased = bson!({ "$eq": ["$state", Stage::Leased] });
         let mut fields = revocation();
         fields.extend(doc! {
@@ -53,7 +54,8 @@ impl LeaseOutcome<'_> {
     }
 }
 
-/// Returns the `$set` fields that revoke a lease: they bump the fencing token and release the ordering key (`holds`).
+/// Returns the `$set` fields that revoke a lease. They increment the fencing token, and remove the `holds` field, which
+/// reserves the message's ordering key for the lease's holder.
 pub(super) fn revocation() -> Document {
     doc! { "token": { "$add": ["$token", 1] }, "holds": "$$REMOVE" }
 }
@@ -90,8 +92,9 @@ impl TxOps<'_, '_> {
             let change = doc! { "$currentDate": { "at": true }, "$set": { "by": self.stamp().0 } };
             let update = self.conn.records.update_many(records_filter(group, ids), change);
             let updated = update.hint(BY_ID.hint()).session(&mut *self.session).await;
-            // Only a record that we really updated can serve as the sentinel for detecting an early commit. A record
-            // may be missing if someone deleted it manually.
+            // To find out whether a handler has committed this transaction itself, we later check whether one of the
+            // records that we wrote is visible outside the transaction. We must pick a record that we really updated.
+            // If any is missing (someone may have deleted it manually), we pick none of these.
             if updated.during("update the record of a retry")?.matched_count == ids.len() as u64 {
                 self.track_written(group, ids[0]);
             }
@@ -130,9 +133,10 @@ impl TxOps<'_, '_> {
     async fn lease(&mut self, key: &Key, duration: Duration) -> Result<Option<Acquired>> {
         let group = key.group();
         let id = key.id();
-        // Read the pending row before the record, because they can be on different shards with different snapshots. If
-        // the previous holder has already finished and deleted the row, the second read sees its record. If it finishes
-        // later, our write below conflicts.
+        // The previous lease holder may be committing right now, which deletes the pending row and inserts the record.
+        // The two can be on different shards, whose snapshots start at different times. Reading the record first could
+        // then miss both, and we would lease a finished message. We therefore read the row first. If the row is already
+        // gone, the second read sees the record. If the holder commits later, our write below conflicts.
         let existing = self.read_existing(group, &[id]).await?;
         if !self.records(group, &[id]).await?.is_empty() {
             return Ok(None);
@@ -171,8 +175,9 @@ fn ids_where(leases: &[Lease], stages: &[Option<Stage>], is_selected: impl Fn(St
 
 impl Connection {
     pub(crate) async fn lease(&self, key: &Key, duration: Duration) -> Result<Acquired> {
-        // Even a read-only transaction waits for a majority when it commits, so any record that it saw is durable by
-        // the time we read it again below.
+        // If the transaction finds a record, the message is a duplicate, but only once that record is replicated to a
+        // majority. Committing waits for a majority even if the transaction wrote nothing. After the commit,
+        // `durable_records` below can therefore confirm the record.
         let mut tx = self.begin_internal().await?;
         let result = tx.run_once(self, |ops| Box::pin(ops.lease(key, duration))).await;
         let granted = match result {
@@ -191,11 +196,12 @@ impl Connection {
         }
     }
 
-    /// Commits or rolls back a transaction that granted leases. `granted` pairs each lease with the state to restore if
-    /// the lease has to be undone.
+    /// Commits or rolls back a transaction that granted leases. `granted` pairs each lease with the message's previous
+    /// state.
     ///
-    /// If no majority confirms the commit, the primary still keeps it, but the caller gets an error and never runs the
-    /// messages. We release the leases in that case, so that they do not count as attempts.
+    /// A commit can succeed on the primary, yet fail to reach a majority in time. The caller then gets an error and
+    /// never runs the messages, although they are leased and an attempt has been counted. In that case we undo the
+    /// leases and their attempts.
     pub(super) async fn end_with_leases<T>(
         &self,
         tx: MongoTx,
@@ -205,7 +211,8 @@ impl Connection {
     ) -> Result<T> {
         let result = tx.end(result).await;
         if !granted.is_empty() && matches!(&result, Err(error) if error.kind() == ErrorKind::OutcomeUnknown) {
-            // The undo probably gets no majority either, but the primary keeps it too, so ignore the error.
+            // The commit probably timed out waiting for a majority of replicas, and the undo will probably do so too.
+            // It still takes effect on the primary, so ignore its error.
             let _ = Box::pin(self.transact(|ops| Box::pin(ops.undo_leases(group, granted)))).await;
         }
         result
@@ -235,8 +242,10 @@ impl Connection {
             .await
     }
 
-    /// Deletes leased messages that the caller has finished outside the store. This needs no transaction: no handler
-    /// has the rows locked, and removing a leased message does not change any ordering key's backlog.
+    /// Deletes leased messages that the caller has finished outside the store, as an outbox relay does by publishing.
+    ///
+    /// This needs no transaction. No handler has the rows locked, and deleting a leased message never requires an
+    /// update to the messages that are queued behind it.
     pub(crate) async fn finish(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         // Messages that were dequeued together usually share a token, so grouping by token saves round trips.
         let mut by_token: HashMap<i64, Vec<MessageId>> = HashMap::new();

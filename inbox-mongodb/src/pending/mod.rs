@@ -1,7 +1,8 @@
 //! Stores pending messages: retries, dead letters and leases.
 //!
-//! Changes are read-modify-write transactions. A non-transactional write would block while a handler's open transaction
-//! has settled (deleted) the same row. A transactional write fails immediately with a conflict instead.
+//! We change rows in transactions, even where a single update would do. A handler's transaction deletes its message's
+//! row and stays open while the handler runs. A non-transactional write to that row would block until the handler
+//! finishes, whereas a transactional write fails immediately with a conflict.
 
 mod bring_forward;
 mod enqueue;

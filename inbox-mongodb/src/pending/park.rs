@@ -20,9 +20,11 @@ use crate::transaction::TxOps;
 pub(super) struct ExistingRows {
     pub(super) now: DateTime,
     pub(super) rows: HashMap<MessageId, RowMetadata>,
-    /// The queue position for the next inserted message: the current time in microseconds, or the group's highest
-    /// position plus one if that is greater. The time orders concurrent transactions, and the highest position
-    /// preserves the order if the clock goes backward.
+    /// The sort position for the next inserted message.
+    ///
+    /// This is normally the current time in microseconds, which orders transactions that cannot see each other's
+    /// messages. It is raised to above the group's highest existing position, so that a new message still sorts last if
+    /// the clock has gone backward.
     next_position: i64,
 }
 

@@ -1,18 +1,19 @@
 //! Maintains a FIFO queue of pending messages for each ordering key.
 //!
-//! A queue's *backlog* is its messages that have no lease. Dequeuing finds a queue through its `waiting` messages, and
-//! marks those that are not first in the backlog as `behind`, so that later dequeues do not scan them again. A queue
-//! stays discoverable because of one invariant:
+//! A queue's *backlog* is its messages that have no lease. A dequeue finds a queue by searching for due messages in the
+//! `waiting` state. It changes the ones that are not first in the backlog to the `behind` state, so that later searches
+//! skip them. If all of a backlog were `behind`, no search would find the queue again. Hence this invariant:
 //!
 //! **The first message in a backlog is never `behind`.**
 //!
-//! A new message enters the backlog as `waiting`, or as `behind` if it follows a message of its own batch. Settling
-//! deletes only leased messages, which are not in the backlog. Handler and enqueue transactions therefore never have to
-//! promote a message, and do not conflict with each other.
+//! A new message enters the backlog as `waiting`, or as `behind` if it follows a message of its own batch. A handler's
+//! transaction deletes only leased messages, which are not in the backlog. Neither enqueuing nor processing can break
+//! the invariant, so they need not update other messages, and do not conflict with each other.
 //!
-//! Any transaction that marks a message as `behind`, or removes one from a backlog, also writes the first remaining
-//! message. This prevents write skew: if one transaction relies on a message that another removes, both write that
-//! message, and only one can commit.
+//! Any transaction that marks a message as `behind`, or removes one from a backlog, also writes the backlog's first
+//! remaining message. This prevents write skew. Suppose transaction A marks message 2 as `behind` message 1, while
+//! transaction B removes message 1 and cannot see message 2 yet. Message 2 would end up both first and `behind`. But A
+//! also writes message 1, so A and B conflict and only one commits.
 
 use std::collections::HashSet;
 
@@ -37,8 +38,11 @@ pub(super) struct Front {
     pub(super) rows: Vec<RowMetadata>,
 }
 
-/// Returns the `$set` fields that promote a message to the head of its backlog, from `behind` to `waiting`.
-/// Incrementing `turns` forces a real write even if the state is unchanged, so that concurrent transactions conflict.
+/// Returns the `$set` fields for the message that is now next in its queue. If its state is `behind` (hidden from the
+/// search for due messages), it becomes `waiting`.
+///
+/// `turns` is a counter that only forces a real write when the state stays the same. Without a write, we would not
+/// conflict with a concurrent transaction that removes the message.
 pub(super) fn promotion() -> Document {
     doc! {
         "state": { "$cond": [{ "$eq": ["$state", Stage::Behind] }, Stage::Waiting, "$state"] },
@@ -101,8 +105,10 @@ impl TxOps<'_, '_> {
         Ok(keys.map(|(key, _)| key.clone()).collect())
     }
 
-    /// Promotes the new first message of each backlog that this transaction removed messages from, so that it is not
-    /// left marked as `behind`. `removed` holds the rows as they were before their removal.
+    /// Call this after removing messages from their queues. `removed` holds the rows as they were before the removal.
+    ///
+    /// The message that is now next in such a queue may be in the `behind` state, which dequeues do not search for.
+    /// This changes it to `waiting`.
     pub(super) async fn promote_next(&mut self, group: &ConsumerGroup, removed: &[&RowMetadata]) -> Result<()> {
         let in_backlog = removed.iter().filter(|row| row.state.is_in_backlog());
         let queues: HashSet<&str> = in_backlog.filter_map(|row| row.queue.as_deref()).collect();

@@ -59,8 +59,9 @@ impl CollectionKind {
 
     /// Returns the collection's index definitions, in the format of the `createIndexes` command.
     ///
-    /// In a sharded cluster, `_id` is unique only within each shard. Every collection therefore has another unique
-    /// index there, which makes MongoDB reject any shard key that would break uniqueness across shards.
+    /// In a sharded cluster, `_id` is unique only within each shard, so a bad shard key would allow duplicates. MongoDB
+    /// rejects a shard key under which it cannot enforce a collection's other unique indexes. In a cluster, we
+    /// therefore give every collection such an index.
     pub(crate) fn indexes(self, topology: Topology) -> Vec<Document> {
         let unique = |key: Document| doc! { "name": "unique_key", "key": key, "unique": true };
         match (self, topology) {

@@ -20,9 +20,11 @@ pub fn stored_id(id: MessageId) -> Bson {
 /// Derives a message id from `id` and `owner`, such as a tenant's id. The result starts with the same two bytes as
 /// `owner`.
 ///
-/// Use it to keep a message's record on the same shard as its owner's documents: shard those documents by
-/// [`stored_id(owner)`](stored_id), with zone boundaries that differ only in the first two bytes. Every delivery of a
-/// message must pass the same owner. The result is stable across versions of this crate.
+/// Use it to keep a message's record on the same shard as its owner's documents. Shard those documents by
+/// [`stored_id(owner)`](stored_id), and choose zone boundaries that differ only in the first two bytes. The derived id
+/// then falls into the same zone as `owner`.
+///
+/// Every delivery of a message must pass the same owner. The result is stable across versions of this crate.
 ///
 /// ```
 /// use inbox_core::MessageId;

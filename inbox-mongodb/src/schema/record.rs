@@ -102,7 +102,9 @@ pub(crate) struct StoredRecord {
     pub(crate) by: Option<Stamp>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) fingerprint: Option<Binary>,
-    /// Only ever committed as `true` if a handler committed the transaction itself. See `transaction::markers`.
+    /// Reveals that a handler committed the store's transaction itself, possibly with only part of its work. The store
+    /// sets this flag before it gives the handler the session, and clears it just before its own commit. See
+    /// `transaction::markers`.
     #[serde(default, skip_serializing)]
     pub(crate) unfinished: bool,
 }

@@ -112,15 +112,17 @@ pub(crate) fn stored_error(error: &str) -> String {
     error.to_owned()
 }
 
-/// A complete pending message document. The first message leased from a queue also has a `holds` field, not mapped
-/// here, whose unique index allows only one lease holder per ordering key.
+/// A complete pending message document.
+///
+/// One stored field is not mapped here: `holds`. A dequeue sets it to the queue's name on the first message that it
+/// leases from a queue. The field has a unique index, so only one consumer at a time can lease from that queue.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Row {
     #[serde(rename = "_id")]
     pub(crate) key: StoredKey,
     pub(crate) state: Stage,
-    /// The sort position: the time of parking in microseconds since the Unix epoch, raised if necessary to come after
-    /// every message of the group that the parking transaction could see.
+    /// The sort position. This is the time at which the row was inserted, in microseconds since the Unix epoch. It is
+    /// raised if necessary, so that the row sorts after all of the group's rows that were visible at that time.
     pub(crate) position: i64,
     pub(crate) available_at: Option<DateTime>,
     pub(crate) token: i64,

@@ -1,4 +1,5 @@
-//! Finds candidates for dequeuing: due messages that are not marked as `behind` an earlier message with the same key.
+//! Finds the due messages that a dequeue may be able to lease. Skips rows in the `behind` state, which are known to
+//! wait for an earlier message with the same ordering key.
 
 use futures_util::future::try_join;
 use inbox_core::{ConsumerGroup, Result};

@@ -5,7 +5,8 @@
 //! never commits. Other dequeues get a write conflict on that document, and back off before reading any messages.
 //!
 //! A crashed process leaves its transaction open for a minute. To make the lock expire sooner, time is divided into
-//! *slots* with one lock document each, and the holder inserts the documents for the current and the next slot.
+//! two-second *slots*, each with its own lock document. The holder inserts the documents for the current and the next
+//! slot, and adds more while it runs. If it crashes, the lock is free again once those slots have passed.
 
 use std::future::pending;
 use std::pin::pin;
@@ -25,7 +26,7 @@ use crate::transaction::{Backoff, MongoTx};
 
 const SLOT_MILLIS: i64 = 2_000;
 const SLOT: Duration = Duration::from_millis(SLOT_MILLIS.unsigned_abs());
-/// How long to wait for the lock. Longer than the two slots for which a crashed process can hold it.
+/// How long to wait for the lock. This exceeds the four seconds for which a crashed process can still hold it.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Roughly the duration of a small dequeue.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(40);
@@ -39,7 +40,7 @@ const BACKOFF_LATENCY_FACTOR: u32 = 2;
 pub(super) struct TakeLock<'g> {
     group: &'g ConsumerGroup,
     tx: MongoTx,
-    /// The server's time at the check for due messages, just before we acquired the lock.
+    /// The server's time, read just before we acquired the lock.
     pub(super) server_time: DateTime,
     /// The local time at which `server_time` was read.
     read_at: Instant,
@@ -108,7 +109,8 @@ impl<'g> TakeLock<'g> {
         taken
     }
 
-    /// Extends the lock to cover the time slot that contains `now` and the following slot.
+    /// Extends the lock by inserting one lock document per time slot (a period of `SLOT_MILLIS`). Afterward, we hold
+    /// the slot that contains `now` and the slot after it.
     async fn extend(&mut self, now: DateTime) -> Result<()> {
         let slots = self.next_slot..slot_of(now) + 2;
         if slots.is_empty() {
@@ -126,7 +128,7 @@ impl<'g> TakeLock<'g> {
     }
 
     async fn release(self) {
-        // If the rollback fails, the lock still expires once its time slots have passed.
+        // Ignore a failed rollback: the lock then expires by itself within a few seconds.
         let _ = self.tx.roll_back().await;
     }
 }

@@ -23,18 +23,19 @@ use self::lock::TakeLock;
 use self::plan::{Plan, QueueName};
 use crate::connection::Connection;
 
-/// The maximum number of messages per dequeue, and of new candidates that one round marks as `behind`.
+/// The maximum number of messages per dequeue. It also caps how many more due messages each repeated search reads.
 const MAX_MESSAGES: u32 = 1_000;
-/// How many extra candidates to read, because some usually cannot be leased.
+/// How many more due messages to read than we want to lease, because some of them usually cannot be leased.
 const SPARE_CANDIDATES: u32 = 16;
-/// After this many rounds, stop searching for more ordering keys and lease from those already found.
+/// A dequeue repeats its search for due messages to find more distinct ordering keys. After this many repeats, it
+/// leases from the keys that it has found.
 const ROUNDS_FOR_MORE_QUEUES: u32 = 4;
 /// After this many write conflicts, stop trying to take over expired leases. A slow handler's transaction may have a
 /// whole batch of those rows locked.
 const CONFLICTS_FOR_EXPIRED: u32 = 4;
 const MAX_CONFLICTS: u32 = 32;
-/// A dequeue's search budget is the store's `longest_wait` divided by this. The rest is headroom, because leasing the
-/// messages takes a few times longer than reading them.
+/// A dequeue may search for messages for the store's `longest_wait` timeout divided by this. We leave the rest of the
+/// timeout for leasing the messages, which takes a few times longer than reading them.
 const BUDGET_DIVISOR: u32 = 5;
 
 /// The state of one dequeue, carried from round to round.
@@ -42,11 +43,12 @@ struct Search {
     take: Take,
     /// How many candidates the next round reads.
     window: u32,
-    /// How many candidates in `window` are new, that is, not read by an earlier round.
+    /// How many due messages the next round reads in addition to those that it will see again from earlier rounds.
     step: u32,
     began: Instant,
     budget: Duration,
-    /// Whether we have fallen back to minimal transactions, which lease one message or update one queue per round.
+    /// Whether we have fallen back to the smallest possible transactions, because larger ones failed. Each transaction
+    /// then changes only one ordering key's queue, and leases at most one message.
     is_narrow: bool,
     rounds: u32,
     conflicts: u32,
@@ -82,9 +84,11 @@ impl Search {
         self.conflicts < CONFLICTS_FOR_EXPIRED
     }
 
-    /// Counts a write conflict and excludes all queues of the failed round. The server does not say which message is
-    /// locked, but usually one transaction holds them all. The cause can also be messages that are too large for the
-    /// server's cache, which [`narrow`](Self::narrow) handles.
+    /// Counts a failed transaction, and excludes all the `queues` that it tried to write from the following attempts.
+    ///
+    /// The server does not say which message caused a write conflict. We skip them all, because usually one other
+    /// transaction has locked them all. The transaction may also have been too large for the server's cache.
+    /// [`narrow`](Self::narrow) handles that case by retrying the skipped queues one message at a time.
     fn skip(&mut self, queues: Vec<QueueName>) {
         self.conflicts += 1;
         self.skipped.extend(queues);
@@ -102,8 +106,10 @@ impl Search {
         true
     }
 
-    /// Enlarges the window so that the next round reads past the `unchanged` candidates, which it will see again. The
-    /// number of new candidates grows only if this round stayed within the time budget.
+    /// Raises the number of due messages that the next round reads (`window`), so that it gets further than this round.
+    ///
+    /// - `unchanged` is how many of this round's messages the next query will return again. We add `step` new ones.
+    /// - `took` is the duration of this round. `step` only grows if the round stayed within the time budget.
     fn widen(&mut self, unchanged: u32, took: Duration) {
         self.rounds += 1;
         if took < self.budget {

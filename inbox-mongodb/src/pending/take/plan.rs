@@ -1,4 +1,5 @@
-//! Chooses which messages a dequeue round leases, and which it marks as `behind`.
+//! Chooses which messages a dequeue leases. Also chooses which ones it marks as `behind` (waiting for an earlier
+//! message with the same ordering key), so that later searches for due messages skip them.
 
 use std::collections::{HashMap, HashSet};
 
@@ -10,7 +11,8 @@ use super::candidates::Candidates;
 use crate::schema::row::{RowMetadata, Stage};
 use crate::transaction::TxOps;
 
-/// How many queues a round reads before checking whether it has enough messages. Each further read doubles the total.
+/// How many ordering keys' queues we read before we first check whether we have enough messages. Each further read
+/// doubles the number of queues read so far.
 const INITIAL_QUEUE_BATCH: u32 = 32;
 
 /// Identifies a queue. A message without an ordering key is treated as a single-message queue.
@@ -55,8 +57,11 @@ impl Queue {
         &self.rows[..self.leases]
     }
 
-    /// Returns the running messages that we do not lease, and whose expired leases we must revoke because we take over
-    /// their queue. The write conflicts with any transaction that is still settling those messages.
+    /// Returns the messages whose expired leases we must revoke.
+    ///
+    /// When we lease from a queue, its previous holder must not go on processing other messages of that queue. We
+    /// therefore revoke the lease of each running message that we do not lease ourselves. If the previous holder still
+    /// has a transaction open on such a message, our write conflicts with that transaction.
     pub(super) fn revoked(&self) -> impl Iterator<Item = &RowMetadata> {
         let rest = self.rows[self.leases..].iter();
         rest.filter(|row| self.leases > 0 && row.state == Stage::Running)
@@ -67,7 +72,8 @@ impl Queue {
         self.rows[self.leases..].iter().find(|row| row.state.is_in_backlog())
     }
 
-    /// Returns the candidates that may come after [`next`](Self::next) in the queue, and so may be marked as `behind`.
+    /// Returns the due messages that seem to be queued after [`next`](Self::next), the first message left unleased.
+    /// They cannot run yet, so we may mark them as `behind` to hide them from later searches.
     pub(super) fn marks(&self) -> Vec<MessageId> {
         let Some(next) = self.next() else { return Vec::new() };
         let stays = |row: &&RowMetadata| row.state == Stage::Running || row.sort_key() <= next.sort_key();
@@ -80,7 +86,8 @@ impl Queue {
     }
 
     fn is_busy(&self, search: &Search, now: DateTime) -> bool {
-        // Token 0 means that the message was parked in the running state, so nobody holds a lease on it.
+        // A message that is suspected of crashing its process can be stored as `Running` without ever having been
+        // leased. Its fencing token is then 0. Nobody is processing it, so it does not count as an active lease.
         let is_busy = |row: &RowMetadata| {
             (row.is_held(now) && row.token != 0) || (row.state.has_lease() && !search.takes_expired())
         };
@@ -117,8 +124,8 @@ impl Plan {
             .filter(|queue| queue.can_be_taken(search, now))
             .collect();
         let wanted = take.limit as usize;
-        // One hot ordering key can fill the whole candidate window. To avoid starving other keys, lease nothing in this
-        // round and let the next round scan further.
+        // The search for due messages returns a limited number of rows, and one hot ordering key can fill them all. To
+        // avoid starving the other keys, we then lease nothing yet and repeat the search with a higher limit.
         let scans_further =
             candidates.is_window_full && available.len() < wanted && !fronts.has_enough && search.wants_more_queues();
 
@@ -182,7 +189,8 @@ impl Capacity {
     }
 }
 
-/// The queues that a round may change: first those without an active lease, in candidate order, then the busy ones.
+/// The ordering keys' queues that a dequeue has read and may change. Queues without an active lease come first, in the
+/// order in which the search found them. Queues that another consumer is working on come last.
 struct Fronts {
     queues: Vec<Queue>,
     /// The maximum number of messages to lease per queue.
@@ -191,7 +199,8 @@ struct Fronts {
     has_enough: bool,
 }
 
-/// Reads the first messages of the candidates' queues, in growing batches, until there are enough to lease.
+/// Reads the first few messages of each queue in which the search found a due message. Reads the queues in growing
+/// batches, and stops once there are enough messages to lease.
 async fn read_fronts(
     ops: &mut TxOps<'_, '_>,
     group: &ConsumerGroup,
@@ -202,9 +211,11 @@ async fn read_fronts(
     let queues = read_running(ops, candidates).await?.into_iter();
     let (mut busy, mut queues): (Vec<Queue>, Vec<Queue>) = queues.partition(|queue| queue.is_busy(search, now));
     let keyed = queues.iter().filter_map(|queue| queue.name.queue()).count();
-    // Read twice each queue's even share of the limit, so that we reach the limit even if half the queues are short.
+    // Decide how many messages to read per queue. With a limit of 100 messages and 10 queues, an even share is 10. We
+    // read twice that, so that we reach the limit even if half the queues are nearly empty.
     let share = (2 * search.take.limit).div_ceil(u32::try_from(keyed.max(1)).unwrap_or(u32::MAX));
-    // If the queues are long, the first batch of queues alone should be enough to reach the limit.
+    // With many queues, that share is tiny and we would have to read most of them. Raise it, so that the first
+    // `INITIAL_QUEUE_BATCH` queues can supply all `limit` messages if they are long enough.
     let share = share.max(search.take.limit.div_ceil(INITIAL_QUEUE_BATCH));
     let depth = search.take.per_key.min(search.take.limit).min(share).max(1);
     // Messages without an ordering key are cheap to read, so read them in one batch if there are no others.
@@ -222,8 +233,9 @@ async fn read_fronts(
         has_enough = has_enough_queues(&queues[..done], depth, search, now);
     }
     queues.truncate(done);
-    // We cannot lease from a busy queue. Marking its messages as `behind` only pays off if they may be crowding other
-    // queues out of the candidate window.
+    // A busy queue is one that another consumer is working on, so we cannot lease from it. But its waiting messages may
+    // fill the limited results of the search for due messages, and hide other queues. Only in that case do we keep the
+    // queue, to mark those messages as `behind`, which later searches skip.
     busy.retain(|queue| !has_enough && candidates.is_window_full && queue.candidates.len() > 1);
     read_backlogs(ops, group, &mut busy, 1).await?;
     queues.extend(busy);
@@ -234,9 +246,10 @@ async fn read_fronts(
     })
 }
 
-/// Returns whether to stop reading more queues, each of which costs the server as much as several messages. We stop
-/// once `INITIAL_QUEUE_BATCH` or more available queues together reach the message limit. If the time budget is used up,
-/// one available queue is enough.
+/// Returns whether we can stop reading more queues. Reading a queue costs the server as much as several messages.
+///
+/// We stop once we can lease from at least `INITIAL_QUEUE_BATCH` queues, and their due messages fill the dequeue's
+/// limit. If the dequeue has used up its time budget, a single queue that we can lease from is enough.
 fn has_enough_queues(queues: &[Queue], depth: u32, search: &Search, now: DateTime) -> bool {
     let available: Vec<&Queue> = queues.iter().filter(|queue| queue.can_be_taken(search, now)).collect();
     if search.is_over_budget() {

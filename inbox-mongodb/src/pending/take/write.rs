@@ -57,9 +57,12 @@ fn updates(group: &ConsumerGroup, plan: &Plan, marks: Vec<MessageId>, lease: Dur
     let heads = RowMetadata::ids(queues().filter_map(|queue| queue.leased().first()));
     let followers = RowMetadata::ids(queues().flat_map(|queue| queue.leased().iter().skip(1)));
     let next = RowMetadata::ids(queues().filter_map(Queue::next));
-    // Two dequeues with different snapshots can choose different messages from one queue. Each sets `holds` to the
-    // queue name on its first message, and the unique index on `holds` lets only one of them commit. Because of that
-    // index, the updates that clear the previous holder's `holds` must come first.
+    // Only one consumer at a time may lease from a queue. But two dequeues with different snapshots could choose
+    // different messages of the queue, and their writes would not conflict. Each dequeue therefore writes the queue's
+    // name to the `holds` field of the first message that it leases (`heads`). A unique index on `holds` lets only one
+    // dequeue commit.
+    //
+    // The order matters: `revoked` and `followers` remove the `holds` of an expired lease before `heads` sets ours.
     let changes = [
         (revoked, revocation()),
         (followers, leasing(lease, "$$REMOVE")),
@@ -84,9 +87,11 @@ fn leasing(lease: Duration, holds: &str) -> Document {
     }
 }
 
-/// Returns the candidates to mark as `behind`: waiting messages that are not first in their queue's backlog. Candidates
-/// were read before the transaction and may be stale, so we read them again here. That is cheaper than a conditional
-/// update per queue.
+/// Returns the messages to mark as `behind`, a state that hides them from the search for due messages. These are the
+/// waiting messages that come after the first unleased message of their queue.
+///
+/// The search that found them ran before this transaction and may be stale, so we read them again here. That is cheaper
+/// than a conditional update per queue.
 async fn marks(ops: &mut TxOps<'_, '_>, group: &ConsumerGroup, plan: &Plan) -> Result<Vec<MessageId>> {
     let ids: Vec<MessageId> = plan.queues.iter().flat_map(Queue::marks).collect();
     let rows = ops.rows(group, &ids).await?;
