@@ -114,8 +114,10 @@ fn run(with_store: impl AsyncFnOnce(&Options) -> Result<()>) -> ExitCode {
     }
 }
 
-/// Opens the audit log, if any, and runs `work`. If `work` fails, adds the user's options (such as `--store`) to the
-/// commands that the error message suggests. `file` is the database path if the store is SQLite.
+/// Opens the audit log, if any, and runs `work`. `file` is the database path if the store is SQLite.
+///
+/// An error from `work` may suggest a command, such as `inbox setup`. We append the user's options, such as `--store`,
+/// to that command, so that it can be pasted as is.
 async fn with_change_log(
     options: &Options,
     file: Option<&Path>,
@@ -124,7 +126,7 @@ async fn with_change_log(
     let suggest = Suggester::new(&options.global, file);
     let (actor, default_log) = match options.command {
         Command::Ui(_) => (Actor::WebUi, Some(change_log::STDERR.into())),
-        // Other commands already print their changes, so they write no audit log by default.
+        // Only the web UI writes an audit log by default. The other commands already print what they change.
         _ => (Actor::OsUser, None),
     };
     let log = options.global.log().or(default_log);

@@ -40,8 +40,10 @@ impl<S: Store> Session<S> {
         Ok(())
     }
 
-    /// Returns the consumer groups that the store lists, plus the `--group` group if it has checkpoints or is paused.
-    /// Stores only list groups that have messages, so they would miss a group whose records were all purged.
+    /// Returns the known consumer groups.
+    ///
+    /// The store lists only groups that have messages, so it omits a group whose records were all purged. If `--group`
+    /// names an omitted group, we add that group, provided that it has checkpoints or is paused.
     pub(crate) async fn groups(&self) -> inbox::Result<Vec<ConsumerGroup>> {
         let mut groups = self.inbox.groups().await?;
         if let Some(group) = self.group.as_ref().filter(|group| !groups.contains(group)) {
@@ -72,8 +74,8 @@ impl<S: Store> Session<S> {
             .collect::<inbox::Result<_>>()?)
     }
 
-    /// Resolves an id from the command line to the first of its candidate ids that exists in the store. Falls back to
-    /// the id of the exact text.
+    /// Finds the message that the user meant. The typed text can stand for several ids, for example with or without its
+    /// quotes. Picks the first id that exists in the store, or else keeps the text exactly as typed.
     pub(crate) async fn resolve(&self, typed: &Id) -> Result<Id> {
         let known = match typed.candidates[..] {
             [_] => None,
@@ -82,9 +84,11 @@ impl<S: Store> Session<S> {
         Ok(typed.resolved_to(known))
     }
 
-    /// Resolves an id from the command line to the first of its candidate ids that exists in the store. If none exists,
-    /// searches the pending messages by the producer's original id. This finds a CloudEvent by its `id` attribute
-    /// alone, although its message id is derived from both `source` and `id`.
+    /// Finds the message that the user meant. First tries each id that the typed text can stand for. If the store has
+    /// none of them, searches the pending messages for one whose producer-assigned id equals the text.
+    ///
+    /// The search lets a user find a CloudEvent by its `id` attribute alone. A direct lookup cannot do that, because
+    /// the stored id is a hash of both `source` and `id`.
     pub(crate) async fn resolve_or_search(&self, typed: &Id) -> Result<Id> {
         const MAX_MATCHES: u32 = 10;
         /// Groups with more pending messages than this are not searched. The original id is not indexed, and a
@@ -241,9 +245,14 @@ pub(crate) fn print_json(object: &impl Serialize) -> Result<()> {
     print(line)
 }
 
-/// Returns the id under which this group stores the message: the plain id, or its ordered (sortable) form. A group that
-/// is switching to ordered ids has records under both. We use the ordered form if it has a record, unless the message
-/// is pending under the plain id.
+/// Returns the id under which this group stores the message.
+///
+/// Ids are normally stored as plain hashes, but a group can opt in to ordered (sortable) ids. While it migrates, a
+/// message has records under both forms. We pick the first of:
+///
+/// 1. the plain id, if the message is pending under it,
+/// 2. the ordered id, if it has a record,
+/// 3. the plain id.
 pub(crate) async fn id_in_group<S: Store>(inbox: &Inbox<S>, id: &Id) -> inbox::Result<MessageId> {
     let Some(ordered) = id.ordered() else {
         return Ok(id.id);

@@ -135,8 +135,8 @@ pub(crate) struct Global {
     pub(crate) log: Option<PathBuf>,
 }
 
-// These methods fall back to environment variables. Clap could do that itself, but its error messages would then show
-// `--store` as a required option.
+// Each getter below falls back to an environment variable, such as `INBOX_STORE`. We avoid clap's built-in `env`
+// support, because clap's error messages would then show `--store` as a required option.
 impl Global {
     pub(crate) fn store(&self) -> Result<Option<String>> {
         self.store
@@ -196,7 +196,7 @@ pub(crate) enum Command {
     #[command(after_help = timers::HELP, alias = "schedules")]
     Timers(Timers),
 
-    /// List or end holds, which suspend the messages under a rate limit
+    /// List or end holds (temporary pauses of all messages that share a rate limit)
     #[command(after_help = timers::HOLDS)]
     Holds {
         #[command(subcommand)]
@@ -216,7 +216,7 @@ pub(crate) enum Command {
                       Makes no changes. Exit codes: 4 if there are faults, otherwise 0 (even with warnings).")]
     Check,
 
-    /// Show, release or reset each group's progress through the broker's log
+    /// Show or manage checkpoints, which record how far each group has read the broker's log
     #[command(after_help = CHECKPOINTS)]
     Checkpoints {
         #[command(subcommand)]
@@ -450,7 +450,7 @@ pub(crate) struct Purge {
     #[arg(long)]
     pub(crate) dry_run: bool,
 
-    /// Skip the confirmation that a terminal shows for an age below 7 days
+    /// Do not ask for confirmation. By default, a terminal user is asked if --older-than is below 7 days
     #[arg(long)]
     pub(crate) yes: bool,
 }

@@ -129,7 +129,7 @@ pub(crate) struct Conditions {
     #[arg(long, value_name = "TEXT", value_parser = input::search_text)]
     error: Option<String>,
 
-    /// Only messages in this error group, exactly as `pending list --by-error` prints it
+    /// Only messages whose error matches this pattern. Copy the pattern exactly from `pending list --by-error`
     #[arg(long, value_name = "ERROR")]
     error_group: Option<String>,
 
@@ -238,8 +238,8 @@ pub(crate) struct Choice {
     #[arg(long)]
     pub(crate) dry_run: bool,
 
-    /// Change exactly the messages for which --dry-run or --by-error printed CODE. If they have changed since, do
-    /// nothing
+    /// Change only the messages that you previewed with --dry-run or --by-error. CODE is the checksum that the preview
+    /// printed. If the messages have changed since the preview, do nothing
     #[arg(long, value_name = "CODE")]
     pub(crate) shown: Option<Snapshot>,
 
@@ -257,8 +257,8 @@ pub(crate) struct Retry {
     #[arg(long)]
     pub(crate) no_wait: bool,
 
-    /// Also retry messages whose error warns that effects may have been committed. Use this only after verifying that
-    /// none were
+    /// Also retry messages whose error warns that the failed attempt may have committed its writes. A retry would
+    /// repeat those writes, so first verify that none were committed
     #[arg(long)]
     pub(crate) effects_checked: bool,
 

@@ -58,7 +58,7 @@ pub(crate) enum TimerCommand {
         /// The name of the timer or schedule
         name: String,
     },
-    /// Cancel a timer, or skip a schedule's next run. Removing a schedule requires a deployment
+    /// Cancel a timer, or skip a schedule's next run. To remove a schedule, deploy your application without it
     Cancel {
         /// The name of the timer or schedule
         name: String,
@@ -73,7 +73,7 @@ pub(crate) enum TimerCommand {
 
 #[derive(Subcommand)]
 pub(crate) enum HoldCommand {
-    /// End a hold early, so that its messages resume at the normal rate limit
+    /// End a hold (a temporary pause of all messages that share a rate limit) early. The rate limit still applies
     #[command(after_help = "JSON: group, id, result (ended)")]
     End {
         /// The hold's id, as shown by `inbox holds`

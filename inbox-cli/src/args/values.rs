@@ -10,8 +10,9 @@ use inbox::{MessageId, input};
 /// A message id from the command line, together with the text that the user typed.
 #[derive(Clone)]
 pub(crate) struct Id {
-    /// The id of the exact text, unless [`Session::resolve`](crate::session::Session::resolve) has replaced it with a
-    /// candidate that exists in the store.
+    /// The id to look up in the store. It is initially parsed from `text` exactly as typed.
+    /// [`Session::resolve`](crate::session::Session::resolve) may replace it with another entry of `candidates`, if the
+    /// store has a message with that id.
     #[allow(clippy::struct_field_names, reason = "it has no other name")]
     pub(crate) id: MessageId,
     /// Every id that the text could stand for (for example, with quotes or whitespace removed), in lookup order.
@@ -20,8 +21,10 @@ pub(crate) struct Id {
 }
 
 impl Id {
-    /// Returns the id that this message has in a group that uses ordered (sortable) ids, or `None` if the text does not
-    /// end in a number or ULID to sort by.
+    /// Returns the ordered form of this id, or `None` if the typed text does not end in a number or a ULID.
+    ///
+    /// Ids are normally stored as hashes. A group can opt in to ordered ids, which put the number (17 for `order-17`)
+    /// in front of the hash, so that new records are adjacent in the index.
     pub(crate) fn ordered(&self) -> Option<MessageId> {
         input::ordered_form(&self.text, self.id)
     }

@@ -30,7 +30,8 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&Checkpo
     }
 }
 
-/// The maximum number of finished ranges in a table row. JSON output includes all of them.
+/// The maximum number of ranges of processed log positions, such as `0-41`, to print per checkpoint. JSON output
+/// includes all ranges.
 const MAX_RANGES_SHOWN: usize = 3;
 
 /// Reads the group's checkpoint table. Unlike [`Inbox::checkpoints`], this also provides the store's current time, and
@@ -101,8 +102,9 @@ fn row(group: &ConsumerGroup, checkpoint: &Checkpoint, age: Duration) -> Vec<Str
     ]
 }
 
-/// Returns the first and last unsurveyed position, if any. Messages in that range may have been processed, but the
-/// checkpoint does not list them as finished yet.
+/// Returns the first and last log position that a consumer still has to check against the stored records, if any.
+/// Messages in this "unsurveyed" range may have been processed without the checkpoint knowing, for example before the
+/// checkpoint was created.
 fn unsurveyed(checkpoint: &Checkpoint) -> Option<(u64, u64)> {
     let positions = &checkpoint.unsurveyed.as_ref()?.positions;
     Some((positions.start, positions.end.saturating_sub(1)))

@@ -55,8 +55,10 @@ pub(crate) async fn exec<S: Store>(session: &Session<S>, options: &Exec) -> Resu
     Ok(())
 }
 
-/// Runs the command under a lease, unless it has already succeeded. If another process holds the lease, returns the
-/// maximum time to wait before trying again.
+/// Runs the user's command, unless it has already succeeded. A lease (an expiring lock in the store) keeps other
+/// processes from running the command at the same time.
+///
+/// If another process has the lease, returns the maximum time to wait before trying again.
 async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut Interrupts) -> Result<Option<Duration>> {
     let mut running = None;
     let mut succeeded = false;
@@ -82,7 +84,8 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
         .as_ref()
         .is_err_and(|error| error.downcast_ref::<RunError>().is_some())
     {
-        // Best effort: if the store is unreachable, the failed run's lease row stays until the next run.
+        // The command failed, so remove its lease from the store. Ignore errors: the lease's row then just stays until
+        // the next run.
         let _ = delete_lease(inbox, options.id.id).await;
     }
     match outcome {
@@ -126,11 +129,13 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
     }
 }
 
-/// Deletes the lease row of a failed run. Otherwise the run would show up as a pending message.
+/// Deletes the row that stored the lease of a failed run. If the row stayed, other `inbox` commands would show the run
+/// as a pending message.
 async fn delete_lease<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<()> {
     let (store, key) = (inbox.store(), inbox.key(id));
-    // Deleting the row requires a lease, and the failed run's lease has ended, so acquire a new one. If another process
-    // has started the command in the meantime, we get no lease and leave its row alone.
+    // Only the current lease holder may delete the row (with `settle`). Our lease ended when the command failed, so we
+    // acquire a new one. If another process has started the command in the meantime, we get no lease and leave the row
+    // alone.
     if let Acquired::Leased(lease) = store.acquire(&key, GRACE_PERIOD).await? {
         let mut tx = begin_own(store).await?;
         store.settle(&mut tx, &key, lease.token).await?;
@@ -234,19 +239,19 @@ impl RunningCommand {
     }
 }
 
-/// Replaces this process with the user's command if [`RunningCommand::start`] spawned it. Returns `None` for any other
-/// invocation of `inbox`, and an exit code if the command cannot be executed.
+/// Replaces this process with the user's command, if this process is the child that [`RunningCommand::start`] spawned.
+/// Returns `None` for any other invocation of `inbox`, and an exit code if the command cannot be executed.
 ///
-/// If the parent `inbox` is killed, its lease expires and another process may run the command again. To keep the two
-/// runs from overlapping, on Linux we first ask the kernel to kill this process when its parent exits
-/// (`PR_SET_PDEATHSIG`). Strictly, the signal is sent when the spawning thread exits, which is the parent's main
-/// thread.
+/// If the parent `inbox` is killed, its lease expires, and another process may start the command again while our copy
+/// is still running. To prevent that on Linux, we first ask the kernel to kill this process when its parent exits
+/// (`PR_SET_PDEATHSIG`).
 pub(crate) fn become_command() -> Option<u8> {
     let mut arguments = std::env::args_os().skip(1);
     if arguments.next()? != BECOME_COMMAND_ARG {
         return None;
     }
     let (parent, command): (OsString, OsString) = (arguments.next()?, arguments.next()?);
+    // Strictly, the signal is sent when the thread that spawned us exits. That is the parent's main thread.
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::set_parent_process_death_signal(Some(Signal::KILL)) {
         note(&format!("could not run the command safely: {error}"));

@@ -70,8 +70,10 @@ async fn require_exact_id<S: Store>(session: &Session<S>, typed: &Id) -> Result<
     )))
 }
 
-/// A message that was processed while its group was switching to ordered (sortable) ids has two records, one for each
-/// form of its id. Deletes the second record, or tells the user how to if we cannot.
+/// Deletes the message's second record, if it has one. If we cannot find that record, tells the user what to do.
+///
+/// While a group migrates from hashed ids to ordered (sortable) ids, each message is recorded under both ids. Either
+/// record would make a redelivery count as a duplicate.
 async fn forget_second_record<S: Store>(
     session: &Session<S>,
     inbox: &Inbox<S>,
@@ -103,14 +105,15 @@ fn may_have_second_record(order: IdOrder, id: MessageId) -> bool {
     match order {
         IdOrder::Unordered => false,
         IdOrder::Switching { .. } => true,
-        // Messages numbered below `end` may have a second record. An ordered id may store its number rounded down and a
-        // plain id stores none, so when in doubt, assume that a second record exists.
+        // The migration to ordered ids is over. It wrote two records for each message whose sequence number is in
+        // `first..end`. We cannot always recover that number: a hashed id does not contain it, and an ordered id may
+        // contain it rounded down. When in doubt, assume that a second record exists.
         IdOrder::Ordered { first, end } => first < end && number_of(id).is_none_or(|number| number < end),
     }
 }
 
-/// Returns whether the group uses ordered ids, as recorded by its consumers. Assumes unordered ids if that setting
-/// cannot be read.
+/// Reads whether the group stores messages under hashed ids or ordered (sortable) ids, or is migrating between them.
+/// Consumers save this setting in the store. Returns `Unordered` if it cannot be read.
 async fn id_order<S: Store>(inbox: &Inbox<S>) -> IdOrder {
     let Some(store) = inbox.store().checkpoints() else {
         return IdOrder::Unordered;
@@ -120,8 +123,10 @@ async fn id_order<S: Store>(inbox: &Inbox<S>) -> IdOrder {
     row.map_or(IdOrder::Unordered, |row| row.order)
 }
 
-/// Picks the group in which to forget a message that has no record, but that a checkpoint may still skip. This requires
-/// `--group`, because checkpoints store no message ids and so cannot tell us which group processed the message.
+/// Picks the group in which to forget a message that has no record.
+///
+/// Even after a record is purged, a consumer skips the message if a checkpoint lists its log position as processed.
+/// Checkpoints store no message ids, so we cannot tell which group processed the message. The user must pass `--group`.
 async fn inbox_without_record<S: Store>(session: &Session<S>, id: &Id) -> Result<Inbox<S>> {
     let name = echo(&id.text);
     for inbox in session.inboxes().await? {
@@ -137,13 +142,16 @@ async fn inbox_without_record<S: Store>(session: &Session<S>, id: &Id) -> Result
     Err(Failure::not_found(format!("no group has processed the message {name}")))
 }
 
-/// Returns whether a checkpoint may still skip the forgotten message. That happens if [`Inbox::forget`] lacked the
-/// privilege to mark the message in the checkpoint table, which it logs but does not return as an error.
+/// Returns whether consumers may still skip a message that we have just forgotten.
+///
+/// Consumers skip log positions that a checkpoint lists as processed. To override that, [`Inbox::forget`] adds the
+/// message to a list of forgotten ids. If the database user may not write that list, `forget` only logs a warning, so
+/// we read the list back.
 async fn may_be_skipped<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<bool> {
     match checkpoints::read(inbox).await {
         Ok(table) if table.checkpoints().is_ok_and(|all| all.is_empty()) => Ok(false),
-        // A missing "forgotten" marker is fine if the message has a record again: a consumer removes the marker after
-        // reprocessing the message.
+        // The id should now be in the list of forgotten ids. The exception is a message that has a record again: a
+        // consumer has already reprocessed it, and has removed it from the list.
         Ok(table) => Ok(!table.forgotten().await?.contains(&id) && inbox.find(id).await?.is_none()),
         Err(error) => Ok(error.kind() == ErrorKind::Denied),
     }

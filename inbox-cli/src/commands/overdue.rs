@@ -24,14 +24,15 @@ enum WorkKind {
 }
 
 impl WorkKind {
-    /// Returns when the row became due, or `None` if it is not waiting for a consumer (for example, a rate-limited
-    /// message or a timer that has already fired).
+    /// Returns the time at which a stored message or timer is due. Returns `None` if it cannot be overdue, such as a
+    /// message that waits for a rate limit, or a timer that has already fired.
     fn due_time(self, row: &PendingMessage) -> Option<SystemTime> {
         match self {
             Self::Messages if waits_for_a_limit(&row.error) => None,
             Self::Messages => row.available_at,
             Self::Timers if row.message.origin == FIRED => None,
-            // A timer that is set for a fixed time stores that time in `published_at`.
+            // Timers are stored as pending messages. A timer for a fixed time keeps that time in the `published_at`
+            // field, so use the earlier of the two fields.
             Self::Timers => row.available_at.into_iter().chain(row.message.published_at).min(),
         }
     }
@@ -124,8 +125,10 @@ async fn first_due_before<S: Store>(inbox: &Inbox<S>, kind: WorkKind, cutoff: Sy
     Ok(None)
 }
 
-/// Returns whether the consumer-wide rate limit has been in use since `cutoff`. A consumer enforces that limit by
-/// dequeuing fewer messages, so the delayed messages carry no wait reason and would look overdue.
+/// Returns whether the consumer-wide rate limit has been in use since `cutoff`.
+///
+/// A consumer enforces this limit by dequeuing fewer messages. Nothing marks the messages that it leaves in the store
+/// as rate-limited, so without this check we would report them as overdue.
 async fn is_rate_limited_since<S: Store>(inbox: &Inbox<S>, cutoff: SystemTime) -> Result<bool> {
     let id = LimitRow::id(CONSUMER_SCOPE)?;
     let limit = match GroupState::of(inbox).limit(&id).await {

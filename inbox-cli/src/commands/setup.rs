@@ -24,7 +24,7 @@ pub(crate) async fn setup<S: Store>(session: &Session<S>) -> Result<()> {
     tracing::info!(change = "setup", migrates_from, "an operator sets up the inbox");
     let log = MigrationLog::default();
     let report = |progress: SetupProgress| {
-        // Stay quiet when setting up a new store, whose migration steps have no rows to process.
+        // Setting up a new store also runs the migration steps, but they find no rows. Don't print those empty steps.
         if older.is_some() || progress.done > 0 {
             log.report(progress);
         }
@@ -48,8 +48,8 @@ struct MigrationLog {
 impl MigrationLog {
     const MIN_INTERVAL: Duration = Duration::from_secs(1);
 
-    /// Prints the start of each migration step and its first nonzero count, and after that at most one line per
-    /// `MIN_INTERVAL`.
+    /// Prints a progress line, at most once per `MIN_INTERVAL`. Two kinds of line are never throttled: the first line
+    /// of a migration step, and the step's first line with a nonzero count.
     fn report(&self, progress: SetupProgress) {
         let mut last_line = self.last_line.lock().unwrap_or_else(PoisonError::into_inner);
         let is_throttled = last_line.is_some_and(|(last, at)| {

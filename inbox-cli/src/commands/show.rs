@@ -63,8 +63,9 @@ fn text(found: &[MessageStatus], suggest: &Suggester) -> String {
 }
 
 async fn find<S: Store>(inbox: &Inbox<S>, id: MessageId) -> Result<Option<MessageStatus>> {
-    // Read the record before the pending row. A failed message gets both at once, so in the other order, a failure
-    // between the two reads would leave us with only the record, which means "processed".
+    // The order of these reads matters. A processed message has only a deduplication record. A failed message has a
+    // record and a pending row, which are written together. If we read the pending row first and the message failed
+    // between our reads, we would see only the record, and wrongly report the message as processed.
     let record = inbox.find(id).await?;
     let pending = inbox.find_pending(id).await?;
     let is_queued = |pending: &&PendingMessage| {
@@ -166,8 +167,8 @@ impl MessageStatus {
             let at = self
                 .processed_at()
                 .map(|at| format!(" at {} ({} ago)", time(at), age(at)));
-            // Print the UUID too. If the application derives ids with `IdSource::from_fn`, its logs contain no other
-            // id.
+            // Print the UUID too, so that the user can search the application's logs for it. An application that
+            // computes its own ids (`IdSource::from_fn`) logs only the UUID.
             return format!("{group}: processed{}\n", at.unwrap_or_default())
                 + &field("id", &self.key.id().to_string());
         };
@@ -241,7 +242,8 @@ fn headers(pending: &PendingMessage) -> impl Iterator<Item = (&str, Cow<'_, str>
     headers.map(|(name, value)| (name, String::from_utf8_lossy(value)))
 }
 
-/// Formats the message's metadata and payload. Returns `None` for a leased message, whose content is not stored.
+/// Formats the message's metadata and payload. Returns `None` in the `Leased` state, in which the store has only a lock
+/// on the message, and the content is still at the broker.
 fn message(pending: &PendingMessage) -> Option<String> {
     if pending.state == PendingState::Leased {
         return None;
@@ -287,7 +289,8 @@ fn lines(heading: &str, value: &str) -> String {
     format!("  {heading:10} {value}\n")
 }
 
-/// Returns whether the next attempt is due, or the lease has expired.
+/// Returns whether `available_at` has passed. For a waiting message, this means that the next attempt is due. For a
+/// message that is being processed, it means that the lease has expired.
 fn is_due(pending: &PendingMessage) -> bool {
     pending.available_at.is_none_or(|until| until <= SystemTime::now())
 }

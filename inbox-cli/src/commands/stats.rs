@@ -14,8 +14,8 @@ use crate::text::{age, clean, fit_to_terminal, hide_if_empty, table, time};
 
 struct Group {
     stats: GroupStats,
-    /// When the group was paused. An error here does not fail the command, because the counts are still useful on a
-    /// standby database or for a user who may not read the pause state.
+    /// When the group was paused, or `Ok(None)` if it is not paused. Reading this can fail on a standby database, or
+    /// for lack of a privilege. We keep the error instead of failing the command, because the counts are still useful.
     paused_since: inbox::Result<Option<SystemTime>>,
 }
 

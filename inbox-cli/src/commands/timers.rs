@@ -54,8 +54,8 @@ async fn list<S: Store>(session: &Session<S>, limit: usize) -> Result<()> {
 
 async fn export<S: Store>(session: &Session<S>) -> Result<()> {
     for inbox in session.inboxes().await? {
-        // Timers are stored under the group's name plus a suffix. If that name would be too long, the group cannot have
-        // timers.
+        // A group's timers are stored as pending messages of an internal group, `GROUP/inbox-timers`. If that name
+        // would be too long, the group cannot have timers.
         let Ok(slots) = Slot::group(inbox.group()) else {
             continue;
         };

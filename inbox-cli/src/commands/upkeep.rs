@@ -15,12 +15,15 @@ use crate::progress::Progress;
 use crate::session::{Session, Store, print, print_json};
 use crate::text::{clean, clean_lines, count, duration, in_words, time};
 
-/// A purge with a shorter `--older-than` asks for confirmation. Brokers often retain messages for this long, so a
-/// shorter age may be a mistake, such as `6m` (minutes) for six months.
+/// A purge asks for confirmation if `--older-than` is below this age. Brokers often retain messages for a week, and a
+/// message that is redelivered after its record was purged is processed twice. The prompt also catches typos, such as
+/// `6m` (minutes) for six months.
 const CONFIRM_BELOW_AGE: Duration = Duration::from_hours(7 * 24);
 
-/// A running consumer's checkpoint always moves the purge cutoff back by a few seconds. We don't mention delays below
-/// this threshold, unless `--older-than` is even shorter.
+/// The shortest purge delay that we mention to the user, unless `--older-than` is even shorter.
+///
+/// A purge measures a record's age from the consumer's last checkpoint instead of from now, so it keeps records a
+/// little longer. While a consumer is running, this delay is always a few seconds, which is not worth mentioning.
 const NORMAL_DELAY: Duration = Duration::from_mins(1);
 
 pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
@@ -58,7 +61,7 @@ pub(crate) async fn check<S: Store>(session: &Session<S>) -> Result<()> {
     if session.json {
         return Ok(());
     }
-    // Print notes only on a terminal, because scripts compare the output with `healthy`.
+    // Print the informational notes only on a terminal. Scripts expect the output to be just the word `healthy`.
     if stdout().is_terminal() {
         for note in health.notes() {
             print(format!("note: {}\n", clean(note)))?;

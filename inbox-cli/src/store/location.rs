@@ -77,8 +77,8 @@ impl Location {
 }
 
 fn sqlite_path(rest: &str) -> Result<PathBuf> {
-    // Other tools write `sqlite://PATH?OPTIONS`, but a file name can also contain `?`. Treat the `?` as part of the
-    // name only if that file exists and the shorter path does not.
+    // Other tools write `sqlite://PATH?OPTIONS`, but a file name can also contain `?`. Given `a.db?x`, we open `a.db`,
+    // unless that file is missing and a file named `a.db?x` exists.
     let whole = rest.strip_prefix("//").unwrap_or(rest);
     let (path, options) = match whole.split_once('?') {
         Some((path, options)) if Path::new(path).exists() || !Path::new(whole).exists() => (path, options),

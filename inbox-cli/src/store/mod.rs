@@ -45,8 +45,8 @@ impl DriverTimeouts {
         let timeout = timeout.map(|timeout| timeout.min(MAX_TIMEOUT));
         Self {
             connect: timeout.unwrap_or(Self::DEFAULT),
-            // Exceed `--timeout`, so that `CallTimeout` fires before the driver does. Its error message tells the user
-            // which option to raise.
+            // If the user passed `--timeout`, give the driver a little longer, so that our own timeout (`CallTimeout`)
+            // fires first. Unlike the driver's error, ours tells the user to raise `--timeout`.
             request: timeout.unwrap_or_default() + Self::DEFAULT,
         }
     }
@@ -97,9 +97,10 @@ pub(crate) async fn open_postgres(
     Ok(postgres_table(pool.connect_lazy_with(options), table, has_functions)?)
 }
 
-/// Opens a connection and pings the server, to fail early with a useful error. The pool would only report an acquire
-/// timeout, and connecting is not enough, because a connection pooler may accept connections while the server is
-/// unresponsive.
+/// Opens one connection and pings the server, to fail early with a useful error. Through the pool, a connection failure
+/// would show up only as an acquire timeout.
+///
+/// The ping is needed because a pooler such as PgBouncer may accept connections while the server is unresponsive.
 async fn check_connection<C: Connection>(
     store_name: &str,
     address: &str,
@@ -186,16 +187,17 @@ pub(crate) async fn open_redis(
     prefix: Option<&str>,
     timeouts: DriverTimeouts,
 ) -> Result<Shards> {
-    /// How long Redis keeps the records that the CLI writes, for discarded messages and `inbox exec` runs. We don't
-    /// know the application's retention, so this is generous: a record that expires too early would let a message run
-    /// twice.
+    /// How long Redis keeps the deduplication records that the CLI writes when it discards a message or runs
+    /// `inbox exec`. Once a record expires, its message can run again. We don't know the application's own retention
+    /// period, so we choose a generous one.
     const RETENTION: Duration = Duration::from_hours(365 * 24);
     let address = servers.to_string();
     let mut store = RedisInbox::builder().retention(RETENTION).timeout(timeouts.request);
     if let Some(prefix) = prefix {
         store = store.prefix(prefix);
     }
-    // A plaintext port may never respond to a TLS handshake, so include the TLS hint in timeout errors too.
+    // `remedy` is advice on fixing the TLS settings. We add it to timeout errors too, because a plaintext port may
+    // never respond to a TLS handshake.
     let remedy = tls.remedy();
     // Finding the shards can take several requests, each with its own timeout. Apply an overall deadline only if the
     // user passed `--timeout`.

@@ -11,8 +11,8 @@ use crate::progress::Progress;
 use crate::session::{Session, Store, note, print};
 use crate::text::{clean, count, exact_time};
 
-/// Implements `--dry-run`: prints the messages that `change` would affect, and the `--shown` code that selects exactly
-/// those.
+/// Implements `--dry-run`: prints the messages that `change` would affect, and a checksum of them. The user can then
+/// rerun the command with `--shown CHECKSUM` to change exactly the previewed messages.
 pub(super) async fn dry_run<S: Store>(
     session: &Session<S>,
     choice: &Choice,
@@ -35,8 +35,8 @@ pub(super) async fn dry_run<S: Store>(
         )?;
     }
     if is_text {
-        // Suggest an absolute `--since`, because a relative value such as `2h` would mean a later time when the user
-        // runs the next command.
+        // Tell the user how to repeat this command without `--dry-run`. Suggest an absolute time for `--since`, because
+        // a relative value such as `2h` would by then select a different time range.
         let since = choice.filter.conditions.since.map(exact_time);
         let since = since
             .map(|since| format!("write --since {since} and "))

@@ -93,8 +93,8 @@ async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: Pend
     Ok(chosen)
 }
 
-/// Tells the user how many scheduled messages `retry --waiting` skips. Retrying those would run them before they are
-/// due.
+/// Tells the user how many scheduled messages `retry --waiting` skips. A scheduled message, such as a reminder, has
+/// never failed and is only waiting for its due time. A retry would run it too early.
 async fn mention_scheduled<S: Store>(session: &Session<S>, filter: &PendingFilter) -> Result<()> {
     let (filter, mut scheduled) = (filter.clone().scheduled(true), 0);
     for inbox in session.inboxes().await? {
@@ -109,8 +109,8 @@ async fn mention_scheduled<S: Store>(session: &Session<S>, filter: &PendingFilte
     Ok(())
 }
 
-/// Reports that no message matches. This is an error only if the user gave a condition such as `--error`, which may
-/// contain a typo.
+/// Reports that no message matches. If the user passed a filter such as `--error TEXT`, this is an error, because the
+/// filter may contain a typo. Otherwise there is simply nothing to do, and the command succeeds.
 async fn report_no_match<S: Store>(session: &Session<S>, mut filter: PendingFilter, state: PendingState) -> Result<()> {
     let mut all = PendingFilter::new().state(state);
     all.scheduled = filter.scheduled;

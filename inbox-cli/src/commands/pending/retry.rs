@@ -15,7 +15,8 @@ use crate::interrupts::Interrupts;
 use crate::session::{Session, Store, display_id, note};
 use crate::text::{clean, count};
 
-/// How long to wait for the outcome of a retry. By default, consumers poll for due messages twice a second.
+/// How long to wait for consumers to process the retried messages. This covers several polls: by default, consumers
+/// poll the store twice a second.
 const OUTCOME_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) async fn retry<S: Store>(session: &Session<S>, options: &Retry) -> Result<()> {
@@ -59,8 +60,9 @@ pub(super) async fn repair<S: Store>(session: &Session<S>, options: &Repair) -> 
     if pending.may_have_effects() {
         return Err(Failure::new(code::FAILED, held_back_text(1)));
     }
-    // Validate the new payload against the original one instead of the previous repair, so that a bad repair can always
-    // be reverted.
+    // The new payload must keep the format of the old one: JSON must stay JSON, for example. If the message was
+    // repaired before, compare with the producer's original payload, so that the user can always go back to that
+    // original.
     let payload = input::payload(payload, pending.original_payload().unwrap_or(&pending.message.payload))?;
     let chosen = vec![(inbox.clone(), Selection::from_iter([&pending]))];
     if options.dry_run {
@@ -86,8 +88,8 @@ async fn report_outcome<S: Store>(
     if no_wait {
         return report(session, retried, result);
     }
-    // Install the signal handler before printing anything, so that we catch a Ctrl-C that follows the first line of
-    // output.
+    // Ctrl-C should end the wait below and print the results so far. The user may press it as soon as any output
+    // appears, so install the signal handler before printing.
     let interrupts = Interrupts::new()?;
     if !session.json {
         report(session, retried, result)?;

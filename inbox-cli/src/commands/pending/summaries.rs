@@ -53,8 +53,10 @@ pub(super) async fn by_error<S: Store>(session: &Session<S>, options: &List) -> 
     Ok(())
 }
 
-/// Suggests a command that retries exactly the dead letters in one `--by-error` row. Returns `None` for poison errors,
-/// which a retry cannot fix, for blank errors, and for states other than dead.
+/// Suggests a command that retries exactly the dead letters that `--by-error` has counted under `error`.
+///
+/// Returns `None` if the handler marked the error as permanent ("poison"), because a retry would fail again. Also
+/// returns `None` if the error text is blank, or if the listed messages are not dead letters.
 fn retry_hint(
     suggest: &Suggester,
     group: &ConsumerGroup,

@@ -11,8 +11,10 @@ use crate::session::{Session, Store};
 use crate::shell::flag;
 use crate::text::time;
 
-/// Returns a command line that restores exactly the `discarded` messages. The store does not keep their previous
-/// states, so each restore command passes the state with `--to`.
+/// Returns a command line that restores exactly the `discarded` messages.
+///
+/// The store does not remember whether a discarded message was waiting or dead. We still know, so we build one restore
+/// command per group and state, with `--to waiting` or `--to dead`.
 pub(super) async fn command<S: Store>(session: &Session<S>, discarded: &Chosen<S>) -> Result<Option<String>> {
     let mut commands = Vec::new();
     for (inbox, selection) in discarded {
@@ -21,8 +23,9 @@ pub(super) async fn command<S: Store>(session: &Session<S>, discarded: &Chosen<S
         for (state, part) in [("dead", dead), ("waiting", waiting)] {
             let selector = match part.ids() {
                 ids if ids.is_empty() => None,
-                // A time range would match both the dead and the waiting messages, so list their ids. The list is
-                // short, because states can only be mixed if the user typed the ids.
+                // Both dead and waiting messages were discarded, and selecting by discard time cannot tell them apart.
+                // List the ids instead. The list is short: a filter selects only one state, so the user must have typed
+                // these ids by hand.
                 ids if is_mixed => Some(ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ")),
                 ids => period_options(inbox, ids.into_iter().collect()).await?,
             };
@@ -33,8 +36,11 @@ pub(super) async fn command<S: Store>(session: &Session<S>, discarded: &Chosen<S
     Ok((!commands.is_empty()).then(|| commands.join(" && ")))
 }
 
-/// Returns `--discarded-at` and `--shown` options that select exactly the messages in `ids`. The discard times are read
-/// from the store, because its clock may differ from ours.
+/// Returns command-line options that select exactly the discarded messages in `ids`:
+///
+/// - `--discarded-at`: the time range in which the messages were discarded. We read the times from the store, because
+///   the store's clock may differ from ours.
+/// - `--shown`: a checksum of the messages, which keeps the command from changing any others in that range.
 async fn period_options<S: Store>(inbox: &Inbox<S>, ids: HashSet<MessageId>) -> Result<Option<String>> {
     let mut times: Vec<SystemTime> = Vec::new();
     let mut shown = Snapshot::default();

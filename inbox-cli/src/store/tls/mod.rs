@@ -1,7 +1,12 @@
-//! Translates the TLS parameters of other tools' URLs, which our drivers would silently ignore.
+//! Translates TLS parameters in database URLs that were written for other clients, such as JDBC's `requireSSL=true`.
+//! Our drivers would silently ignore these parameters.
 //!
-//! A translation is never stricter than the tool that documents the parameter, never weakens what the driver would do
-//! anyway, and yields to the driver's own parameters. Whatever is not honored in full gets a warning.
+//! The rules are:
+//!
+//! - We never enforce stricter TLS than the client that defines the parameter does.
+//! - We never weaken what our driver would do without the parameter.
+//! - If the URL also has our driver's own parameter, such as `sslmode`, that parameter wins.
+//! - We warn about every parameter that we do not fully honor.
 
 mod mode;
 mod mysql;
@@ -14,16 +19,18 @@ use self::parameters::Parameter;
 pub(super) use self::postgres::configure_postgres;
 pub(super) use self::redis::translate_redis;
 
-/// What the user needs to know about the TLS settings of a URL.
+/// Warnings about a URL's TLS parameters, and advice to show if the connection fails.
 #[derive(Default)]
 pub(crate) struct TlsReport {
-    /// These name parameters, but never their values, which may be secrets.
+    /// Warnings about parameters that we do not fully honor. They never include values, which may be secrets.
     pub(super) warnings: Vec<String>,
-    /// The certificate and key files that sqlx reads. Its errors do not name them.
+    /// The certificate and key files that sqlx reads. An I/O error from sqlx does not name the file, so we keep this
+    /// list to find out which file is unreadable.
     files: Vec<Parameter>,
-    /// What to do if the handshake fails. `None` if the connection never uses TLS.
+    /// Advice to show the user if the handshake fails. `None` if the connection never uses TLS.
     remedy: Option<&'static str>,
-    /// What to do if sqlx cannot use the client certificate. `None` if the URL has none.
+    /// Advice to show the user if sqlx cannot use the client certificate. `None` if the URL names no client
+    /// certificate.
     certificate_remedy: Option<String>,
 }
 
@@ -32,7 +39,7 @@ impl TlsReport {
         self.remedy
     }
 
-    /// Returns the remedy for an error of sqlx while connecting, if TLS has caused it.
+    /// Returns advice for the user if a connection error from sqlx looks like a TLS problem.
     pub(super) fn remedy_for(&self, error: &sqlx::Error) -> Option<String> {
         match error {
             // The client certificate's key is missing or malformed.
@@ -55,7 +62,8 @@ impl TlsReport {
     }
 }
 
-/// rustls rejects an X.509 v1 client certificate as an "invalid peer certificate", which seems to blame the server.
+/// Returns advice for a client certificate that could not be used. The advice mentions X.509 v3, because rustls reports
+/// a v1 client certificate as an "invalid peer certificate", which sounds like a problem with the server.
 fn client_certificate_remedy(certificate: &Parameter) -> String {
     let file = certificate.file_name();
     format!("check that the client certificate {file} is X.509 v3 and comes with its unencrypted key")

@@ -1,4 +1,4 @@
-//! Levels of protection, and what a URL's parameters ask for.
+//! TLS modes, and the mode that each URL parameter asks for.
 
 use super::parameters::Parameter;
 use crate::text::echo;
@@ -13,12 +13,14 @@ pub(super) enum Mode {
     VerifyFull,
 }
 
-/// The protection that one parameter asks for.
+/// The TLS mode that one URL parameter asks for.
 pub(super) struct Demand {
     parameter: String,
-    /// The mode to enforce. If tools disagree about the parameter, this is their most lenient reading.
+    /// The mode to enforce. Database clients can disagree about a URL parameter: for `ssl=true`, some only encrypt, and
+    /// others also verify the server. We enforce the most lenient interpretation.
     pub(super) mode: Mode,
-    /// The strictest reading. A weaker connection gets a warning.
+    /// The strictest mode that any database client derives from this URL parameter. We warn if the connection's actual
+    /// mode is weaker.
     expected: Mode,
 }
 
@@ -35,9 +37,13 @@ impl Demand {
         Self { expected, ..self }
     }
 
-    /// Other clients trust only the CA in the URL. sqlx ignores that CA unless the mode verifies, and also trusts the
-    /// system's CAs, so only a check of the host name keeps out a stranger's certificate. A user who has chosen sqlx's
-    /// own mode for verifying the CA gets no warning about that.
+    /// Returns the demand for a URL parameter that names a CA file. It enforces nothing, but can cause a warning.
+    ///
+    /// sqlx ignores the CA file unless the TLS mode verifies certificates, so we warn below `VerifyCa`.
+    ///
+    /// `is_translated` means that the mode came from another client's parameter. Other clients trust only the named CA,
+    /// but sqlx also trusts the system's CAs. In `VerifyCa` mode, sqlx would thus accept a public certificate for any
+    /// host. In that case, we warn below `VerifyFull`, which also checks the host name.
     pub(super) fn of_ca_file(parameter: &Parameter, is_translated: bool) -> Self {
         let expected = if is_translated {
             Mode::VerifyFull
@@ -48,7 +54,8 @@ impl Demand {
     }
 }
 
-/// Returns a warning if a connection in the mode `actual` may be weaker than a parameter asks for.
+/// Returns a warning if a URL parameter asks for stricter TLS than the connection's `actual` mode. `our_spelling` is
+/// the URL syntax that the warning recommends instead.
 pub(super) fn shortfall(demands: &[Demand], actual: Mode, our_spelling: &str) -> Option<String> {
     let unmet = demands.iter().find(|demand| demand.expected > actual)?;
     let gap = match actual {

@@ -13,8 +13,11 @@ const REMEDY: &str = "check that the server offers TLS with a certificate for th
                       `ssl-ca=FILE` and a client certificate with `ssl-cert=FILE&ssl-key=FILE`, or choose a weaker \
                       `ssl-mode`";
 
-/// Completes `options`, which sqlx has read from the URL with this query. `scheme` is the URL's original scheme, such
-/// as `mysql+pymysql`.
+/// Applies the TLS parameters that sqlx does not understand to `options`.
+///
+/// - `options`: what sqlx has parsed from the URL.
+/// - `query`: the URL's query string.
+/// - `scheme`: the URL's original scheme, such as `mysql+pymysql`.
 pub(crate) fn configure_mysql(
     mut options: MySqlConnectOptions,
     query: &str,
@@ -50,10 +53,12 @@ pub(crate) fn configure_mysql(
     let files = if is_off { own_files } else { own_files.or(files) };
     if !is_off {
         demands.extend(files.ca.iter().map(|ca| Demand::of_ca_file(ca, mode.is_some())));
-        // For Prisma, `sslcert` is the CA and turns TLS on. A client certificate would come with a key.
+        // A client certificate would come with a key. A certificate without a key may be from a Prisma URL, in which
+        // `sslcert` names the CA file and turns TLS on. Warn as we would for a CA file.
         let lone_certificate = files.certificate.iter().filter(|_| files.key.is_none());
         demands.extend(lone_certificate.map(|file| Demand::of_ca_file(file, false)));
-        // Some drivers require TLS if they have a client certificate, and others only prefer it.
+        // Given a client certificate, some drivers require TLS, while others still fall back to plaintext. We allow the
+        // fallback, but warn about it.
         let expect_tls = |file| Demand::new(file, Mode::Prefer).expecting(Mode::Require);
         demands.extend(files.certificate.iter().map(expect_tls));
     }
@@ -86,7 +91,8 @@ impl Files {
     }
 
     fn take_translated(parameters: &mut Parameters) -> Self {
-        // MariaDB Connector/J also accepts a resource of the application, or the certificate itself.
+        // Accept only file paths. MariaDB's JDBC driver also allows a Java classpath resource or inline PEM text here,
+        // which we do not translate.
         let is_path = |value: &str| !value.starts_with("classpath:") && !value.contains("-----BEGIN");
         let mut take = |name| {
             let (file, ()) = parameters.take(name, |value| is_path(value).then_some(()))?;
@@ -94,7 +100,7 @@ impl Files {
         };
         let ca = take("ssl_ca").or_else(|| take("serverSslCert"));
         let certificate = take("ssl_cert");
-        // The Python drivers look for the key in the certificate's file by default.
+        // Without `ssl_key`, read the private key from the certificate file, as the Python drivers do.
         let key = certificate
             .as_ref()
             .map(|file| take("ssl_key").unwrap_or_else(|| file.clone()));
@@ -132,7 +138,8 @@ impl Files {
     }
 }
 
-/// `sslMode` of both JDBC drivers, and `ssl_mode` of mysqlclient.
+/// Translates the URL parameter that sets the TLS mode: `sslMode` in the MySQL and MariaDB JDBC drivers, or `ssl_mode`
+/// in Python's mysqlclient.
 fn take_mode(parameters: &mut Parameters) -> Option<Demand> {
     let (parameter, mode) = parameters.take("sslMode", |value| match &*fold(value) {
         "disabled" | "disable" | "false" | "0" => Some(Mode::Off),
@@ -145,7 +152,7 @@ fn take_mode(parameters: &mut Parameters) -> Option<Demand> {
     Some(Demand::new(&parameter, mode))
 }
 
-/// The flags that preceded `sslMode` in MySQL Connector/J.
+/// Translates the boolean URL parameters that MySQL's JDBC driver used before it had `sslMode`.
 fn take_jdbc_flags(parameters: &mut Parameters, scheme: &str) -> Option<Demand> {
     let flags = ["useSSL", "requireSSL", "verifyServerCertificate"];
     match flags.map(|name| parameters.take_flag(name)) {
@@ -161,7 +168,8 @@ fn take_jdbc_flags(parameters: &mut Parameters, scheme: &str) -> Option<Demand> 
     }
 }
 
-/// The flags of the Python drivers, and what their file parameters imply.
+/// Translates the URL parameters of Python's MySQL drivers into a TLS mode. The mode depends on flags such as
+/// `ssl_verify_cert`, and also on whether the URL names a CA file or a client certificate.
 fn take_python_flags(parameters: &mut Parameters, files: &Files, has_own_ca: bool, scheme: &str) -> Option<Demand> {
     let flags = ["ssl_disabled", "ssl_verify_cert", "ssl_verify_identity"];
     let [disabled, verifies, identity] = flags.map(|name| parameters.take_flag(name));
@@ -172,7 +180,7 @@ fn take_python_flags(parameters: &mut Parameters, files: &Files, has_own_ca: boo
         _ => flag(value),
     });
     let is_pymysql = scheme.ends_with("+pymysql");
-    // `serverSslCert` does not turn TLS on.
+    // The CA file may also come from JDBC's `serverSslCert`. Ignore that one here, because it does not turn TLS on.
     let ca = files.ca.as_ref().filter(|ca| fold(&ca.name) == "sslca");
     // PyMySQL ignores the value of `ssl_check_hostname` unless it has a CA.
     let honors_hostname = !is_pymysql || has_own_ca || files.ca.is_some();
@@ -184,7 +192,8 @@ fn take_python_flags(parameters: &mut Parameters, files: &Files, has_own_ca: boo
         // Connector/Python verifies only if a flag says so.
         _ if scheme.ends_with("+mysqlconnector") => return None,
         (_, Some((_, false)), _, Some(ca)) => Demand::new(ca, Mode::Require),
-        // With PyMySQL, SQLAlchemy checks the host name by default. The C client library checks only the CA.
+        // The URL names a CA file. SQLAlchemy with PyMySQL then also checks the host name by default. Drivers built on
+        // MySQL's C library (the next arm) check only the CA.
         (_, _, None, Some(ca)) if is_pymysql => Demand::new(ca, Mode::VerifyFull),
         (.., Some(ca)) => Demand::new(ca, Mode::VerifyCa),
         // PyMySQL requires TLS as soon as it gets any TLS option, even `ssl_check_hostname=false`.
@@ -209,7 +218,7 @@ fn take_prisma(parameters: &mut Parameters) -> Option<Demand> {
     Some(Demand::new(&parameter, mode))
 }
 
-/// `ssl` of the Node.js drivers, which is a JSON object or a flag.
+/// Translates the `ssl` URL parameter of the Node.js drivers into a TLS mode. The value is a boolean or a JSON object.
 fn take_node(parameters: &mut Parameters) -> Option<Demand> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -233,7 +242,8 @@ fn take_node(parameters: &mut Parameters) -> Option<Demand> {
         (Some(false), _) => Demand::new(&parameter, Mode::Require),
         (_, Some(true)) => Demand::new(&parameter, Mode::VerifyFull),
         (_, Some(false)) => Demand::new(&parameter, Mode::VerifyCa),
-        // mysql2 checks the host name only with `verifyIdentity`, but other Node.js drivers always do.
+        // `verifyIdentity` is not set. The mysql2 driver then skips the host name check, but other Node.js drivers do
+        // not. We skip the check too, and warn about it.
         (_, None) => Demand::new(&parameter, Mode::VerifyCa).expecting(Mode::VerifyFull),
     })
 }

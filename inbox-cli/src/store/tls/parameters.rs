@@ -11,7 +11,8 @@ pub(super) struct Parameter {
 }
 
 impl Parameter {
-    /// Names the file in an error. PEM text in place of a path may contain a private key, so it is never quoted.
+    /// Returns the file name to show in an error message. If the user passed PEM text instead of a path, names only the
+    /// parameter, because the text may contain a private key.
     pub(super) fn file_name(&self) -> String {
         if self.value.contains("-----BEGIN") {
             format!("in `{}` (give a path, not PEM text)", echo(&self.name))
@@ -22,7 +23,7 @@ impl Parameter {
 }
 
 pub(super) struct Parameters {
-    /// The TLS parameters that nobody has taken yet.
+    /// The URL's TLS parameters that have not been handled yet. Each one that is left at the end causes a warning.
     remaining: Vec<Parameter>,
     partly_ignored: Vec<Parameter>,
 }
@@ -38,15 +39,18 @@ impl Parameters {
         }
     }
 
-    /// Takes the parameter that the driver itself reads under exactly these names. Like sqlx, returns the last one.
+    /// Removes and returns a URL parameter that our driver already understands, so that we don't warn about it. `names`
+    /// lists its exact spellings. If the parameter is repeated, the last value wins, as in sqlx.
     pub(super) fn take_own(&mut self, names: &[&str]) -> Option<Parameter> {
         self.remaining
             .extract_if(.., |other| names.contains(&&*other.name))
             .last()
     }
 
-    /// Takes another tool's parameter, and returns it with the result of `parse` for its value. The name may differ in
-    /// case, `-` and `_`. A value that `parse` does not understand stays, and gets a warning.
+    /// Removes a URL parameter that is meant for another database client, and returns it with its parsed value. The
+    /// name is matched ignoring case, `-` and `_`.
+    ///
+    /// If `parse` returns `None`, the parameter is not removed, and later causes an "ignored" warning.
     pub(super) fn take<T>(&mut self, name: &str, parse: impl Fn(&str) -> Option<T>) -> Option<(Parameter, T)> {
         let has_name = |other: &Parameter| fold(&other.name) == fold(name);
         let value = self.remaining.iter().rfind(|other| has_name(other))?.value.clone();
@@ -61,12 +65,13 @@ impl Parameters {
         self.take(name, flag)
     }
 
-    /// Causes a warning for a parameter that was taken, but whose value has options that are not honored.
+    /// Queues a warning that we honor only part of this URL parameter, such as a JSON value with unsupported keys.
     pub(super) fn note_partly_ignored(&mut self, parameter: &Parameter) {
         self.partly_ignored.push(parameter.clone());
     }
 
-    /// Returns a warning for each remaining parameter.
+    /// Returns a warning for each URL parameter that we ignored or only partly honored. `our_spelling` is the URL
+    /// syntax that the warnings recommend instead.
     pub(super) fn into_warnings(self, our_spelling: &str) -> impl Iterator<Item = String> {
         let ignored = self.remaining.into_iter().map(|parameter| (parameter, "ignored"));
         let partly = self

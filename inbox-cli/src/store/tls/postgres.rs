@@ -12,7 +12,8 @@ const REMEDY: &str = "check that the server offers TLS with a certificate for th
                       `sslrootcert=FILE` and a client certificate with `sslcert=FILE&sslkey=FILE`, or choose a weaker \
                       `sslmode`";
 
-/// Completes `options`, which sqlx has read from the environment and from the URL with this query.
+/// Applies the TLS parameters that sqlx does not understand to `options`. sqlx has already filled `options` from the
+/// URL and the environment. `query` is the URL's query string.
 pub(crate) fn configure_postgres(
     mut options: PgConnectOptions,
     query: &str,
@@ -24,7 +25,7 @@ pub(crate) fn configure_postgres(
     let certificate = parameters.take_own(&["sslcert", "ssl-cert"]);
     let key = parameters.take_own(&["sslkey", "ssl-key"]);
 
-    // The other tools do not use TLS on a Unix socket, and the server refuses it there.
+    // Ignore the `ssl` parameter on a Unix socket, as other PostgreSQL clients do. The server rejects TLS there.
     let is_socket = options.get_socket().is_some() || options.get_host().starts_with('/');
     let demand = take_ssl(&mut parameters, is_jdbc).filter(|_| !is_socket);
     let mut actual = from_driver(options.get_ssl_mode());
@@ -54,7 +55,8 @@ pub(crate) fn configure_postgres(
 
 fn take_ssl(parameters: &mut Parameters, is_jdbc: bool) -> Option<Demand> {
     let (ssl, mode) = parameters.take("ssl", |value| match &*fold(value) {
-        // asyncpg has the modes of libpq, and node-postgres adds `no-verify`. For `allow`, sqlx never uses TLS.
+        // asyncpg accepts libpq's `sslmode` values in `ssl`, and node-postgres adds `no-verify`. We treat `allow` as
+        // off, because sqlx never uses TLS in that mode.
         "disable" | "allow" => Some(Mode::Off),
         "prefer" => Some(Mode::Prefer),
         "require" | "noverify" => Some(Mode::Require),
@@ -70,7 +72,8 @@ fn take_ssl(parameters: &mut Parameters, is_jdbc: bool) -> Option<Demand> {
             return Some(Demand::new(&ssl, Mode::Require));
         }
     }
-    // node-postgres verifies the server for `ssl=true`, but libpq reads the same URL as `sslmode=require`.
+    // Clients disagree about `ssl=true`: node-postgres verifies the server, but libpq only encrypts. We only require
+    // encryption, and warn if the server is not verified.
     if !is_jdbc && ssl.value == "true" {
         return Some(Demand::new(&ssl, Mode::Require).expecting(Mode::VerifyFull));
     }
@@ -104,7 +107,8 @@ mod tests {
     #[test]
     fn parameters_set_the_mode_or_cause_a_warning() {
         use Mode::{Off, Prefer, Require, VerifyCa, VerifyFull};
-        // The second column is the mode that sqlx has found in the URL or in PGSSLMODE.
+        // `before` is the mode that sqlx itself parsed from the URL or `PGSSLMODE`. `after` is the expected mode once
+        // we have translated the other parameters.
         for (url, before, after, warns_about) in [
             ("?application_name=a", Prefer, Prefer, None),
             ("?ssl=false", Prefer, Prefer, None),

@@ -3,7 +3,7 @@
 use super::TlsReport;
 use super::parameters::{Parameters, flag, fold};
 
-/// The store reads these itself.
+/// The URL parameters for certificate and key files. The Redis store understands these without translation.
 const FILES: [&str; 3] = ["ssl_ca_certs", "ssl_certfile", "ssl_keyfile"];
 
 const OUR_SPELLING: &str = "`rediss://`, which always verifies the server, with `ssl_ca_certs=FILE` for a private CA";
@@ -11,7 +11,7 @@ const OUR_SPELLING: &str = "`rediss://`, which always verifies the server, with 
 const REMEDY: &str = "check that this port offers TLS with a certificate for this host name; name a private CA with \
                       `ssl_ca_certs=FILE` and a client certificate with `ssl_certfile=FILE&ssl_keyfile=FILE`";
 
-/// Returns the URL `SCHEME:REST` as the store expects it.
+/// Rewrites the URL `SCHEME:REST` for the Redis store. For example, `ssl=true` changes the scheme to `rediss`.
 pub(crate) fn translate_redis(scheme: &str, rest: &str) -> (String, TlsReport) {
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
     let mut parameters = Parameters::new(query.split('#').next().unwrap_or_default());
@@ -27,7 +27,8 @@ pub(crate) fn translate_redis(scheme: &str, rest: &str) -> (String, TlsReport) {
     let url = if uses_tls && !has_tls_scheme {
         format!("{protocol}s{topology}:{rest}")
     } else if !uses_tls && flags.contains(&Some(false)) {
-        // The store rejects certificates without TLS, but this URL has turned TLS off on purpose.
+        // The URL turns TLS off explicitly, so remove its certificate parameters. The Redis store would reject a
+        // plaintext URL that has them.
         let is_file = |pair: &&str| FILES.contains(&pair.split('=').next().unwrap_or_default());
         let others: Vec<&str> = query.split('&').filter(|pair| !is_file(pair)).collect();
         format!("{scheme}:{address}?{}", others.join("&"))
@@ -35,7 +36,8 @@ pub(crate) fn translate_redis(scheme: &str, rest: &str) -> (String, TlsReport) {
         format!("{scheme}:{rest}")
     };
     if uses_tls {
-        // The store always does what these ask for.
+        // With TLS, the Redis store always verifies the certificate and the host name. Don't warn about parameters that
+        // ask for exactly that.
         let is_required = |value: &str| matches!(&*fold(value), "required" | "certrequired");
         parameters.take("ssl_cert_reqs", |value| is_required(value).then_some(()));
         parameters.take("ssl_check_hostname", |value| flag(value).filter(|is_on| *is_on));
