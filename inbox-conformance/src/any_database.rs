@@ -12,7 +12,7 @@ use inbox_key_value::{Clock, Entry, KeyValue, Scan, TransactionLimit, Write};
 
 pub(crate) type AnyTx = Box<dyn Any + Send>;
 
-/// Fault injection state and call counters, shared by all connections that a fixture opens.
+/// Fault injection state and call counters, shared by all connections to one test database.
 #[derive(Default)]
 pub(crate) struct Controls {
     pub(crate) clock_ahead: Duration,

@@ -3,7 +3,8 @@
 use crate::Law;
 use crate::context::Context;
 
-/// Returns the fixture's reason for skipping `law` or any law that it builds on, or `None` if `law` should run.
+/// Returns why the conformance test `law` is skipped, or `None` if it should run. A test is skipped if the store's
+/// author has opted out of it (with `Fixture::cannot`), or out of a test that it depends on.
 pub(crate) fn skip_reason(law: Law, cx: &Context) -> Option<String> {
     let mut bases = builds_on(law).iter();
     cx.fixture()
@@ -15,11 +16,11 @@ pub(crate) fn can_test(law: Law, cx: &Context) -> bool {
     skip_reason(law, cx).is_none()
 }
 
-/// Returns whether the fixture promises the capability that `law` tests, so that lacking it is a failure instead of a
-/// skip.
+/// Returns whether the store's author has declared (with `Fixture::promises`) that the store has the optional feature
+/// that `law` tests. If so, a missing feature fails the test instead of skipping it.
 ///
-/// The laws listed here never count as promised. A fixture that promises "all laws except these" cannot have meant laws
-/// that were added after it was written, or laws that need an optional fixture method.
+/// We ignore the declaration for the tests listed here. An author may have written `promises` as "all tests except X".
+/// That cannot have meant tests that we added later, or tests that need an optional `Fixture` method.
 pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
     !matches!(
         law,
@@ -36,7 +37,7 @@ pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
     ) && cx.fixture().promises(law)
 }
 
-/// The laws that test the required methods of `Pending`.
+/// The conformance tests of the required methods of `Pending`.
 const PENDING: &[Law] = &[
     Law::Park,
     Law::Take,
@@ -50,8 +51,9 @@ pub(crate) fn needs_pending(law: Law) -> bool {
     PENDING.contains(&law) || law == Law::Retention || builds_on(law).iter().copied().any(needs_pending)
 }
 
-/// Returns the laws that `law` depends on. A fixture cannot opt out of laws that were added after it was written, so a
-/// law is also skipped when the fixture opts out of one of these.
+/// Returns the conformance tests that `law` depends on. If a store opts out of any of them, `law` is skipped too.
+/// Otherwise, each test that we add would fail for existing stores that have already opted out of the underlying
+/// feature.
 const fn builds_on(law: Law) -> &'static [Law] {
     match law {
         Law::TakeBatch

@@ -7,7 +7,7 @@ use crate::Law;
 /// Generates [`Capability`] from `Variant "name" [laws] "what users lose without it";`.
 macro_rules! capabilities {
     ($($(#[$doc:meta])* $capability:ident $name:literal [$($law:ident),*] $loss:literal;)*) => {
-        /// An optional store feature. A store without it still keeps the inbox's guarantee.
+        /// An optional store feature. A store without it still applies each message's effect exactly once.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
         pub enum Capability {
@@ -25,8 +25,8 @@ macro_rules! capabilities {
                 }
             }
 
-            /// Returns the laws that test this capability. A store has the capability if the first law in the list
-            /// applies to it.
+            /// Returns the conformance tests for this capability. The first test decides whether a store has the
+            /// capability: if that test is skipped as not applicable, the capability counts as absent.
             pub const fn laws(self) -> &'static [Law] {
                 match self {
                     $(Self::$capability => &[$(Law::$law),*],)*
@@ -45,7 +45,7 @@ macro_rules! capabilities {
 }
 
 capabilities! {
-    /// A record can store the handler's result (a stored answer), which is returned for duplicates.
+    /// The store can save a handler's result with the message's record, and return that result for duplicates.
     Answers "answers" [Answers]
         "`process_with_answer` and the HTTP layer do not work";
     /// The store implements [`Pending`](inbox_core::Pending).
@@ -55,7 +55,8 @@ capabilities! {
         Durations, Sizes, Backlogs
     ]
         "failed messages return to the broker forever, and there are no dead letters, leases, ordering keys or outbox";
-    /// A commit after a failed enqueue never stores the record without its message.
+    /// An enqueue writes both a deduplication record and the message. If the enqueue fails and the caller commits
+    /// anyway, the record is never stored without the message.
     WholeEnqueues "whole enqueues" [EnqueueFailed]
         "a caller that ignores a failed enqueue and commits can lose that message";
     /// A dead letter can block later messages that have the same ordering key.
@@ -85,7 +86,8 @@ capabilities! {
     /// A dequeue (`take`) stops once the payloads reach the requested byte limit.
     SmallTakes "small takes" [TakeBytes]
         "a take of large messages needs much memory";
-    /// Messages whose last run was interrupted can be dequeued in one batch, if the caller does not need them isolated.
+    /// After a crash, the interrupted messages can be dequeued in one batch if the caller allows it. Without this
+    /// capability, they are always dequeued one at a time, in case one of them caused the crash.
     JointTakes "joint takes" [TakeTogether]
         "after a crash, a relay takes its messages one by one";
     /// Enqueuing the id of a running message does not wait for that message's handler.
@@ -108,12 +110,12 @@ impl fmt::Display for Capability {
 /// The suite's verdict on a [`Capability`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Support {
-    /// The store has the capability and passes all of its applicable laws.
+    /// The store has the capability, and passes all of the capability's tests that apply.
     Passed,
-    /// The store fails one of the capability's laws, or lacks a capability that the fixture
-    /// [promises](crate::Fixture::promises).
+    /// The store fails one of the capability's tests, or lacks the capability even though
+    /// [`Fixture::promises`](crate::Fixture::promises) declares it.
     Failed,
-    /// The store lacks the capability, or the fixture [cannot](crate::Fixture::cannot) test it.
+    /// The store lacks the capability, or [`Fixture::cannot`](crate::Fixture::cannot) opts out of testing it.
     Absent,
 }
 

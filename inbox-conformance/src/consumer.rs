@@ -34,7 +34,8 @@ impl Context {
     }
 }
 
-/// Methods without a doc comment log a test step and then call the store method of the same name.
+/// Wrappers around the store's methods. Many of them also log what they do (`cx.step`), so that a failure report can
+/// list the steps that led to the failure.
 impl Consumer {
     pub(crate) const fn new(cx: Context, store: Store, group: ConsumerGroup) -> Self {
         Self {
@@ -121,13 +122,14 @@ impl Consumer {
         Ok(self.try_claim_batch(tx, ids).await?)
     }
 
-    /// Claims a batch without logging a test step, and returns the store's error unconverted.
+    /// Claims a batch without adding a step to the failure report. Returns the store's error as is, instead of turning
+    /// it into a test failure, so that the test can inspect it.
     pub(crate) async fn try_claim_batch(&self, tx: &mut Tx, ids: &[MessageId]) -> Result<Vec<Claim>> {
         let deliveries: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
         self.store.try_claim_batch(tx, &self.group, &deliveries).await
     }
 
-    /// Writes the effect of a message.
+    /// Makes the database write that stands in for a handler's work (the message's "effect"), such as inserting a row.
     pub(crate) async fn write_effect(&self, tx: &mut Tx, id: MessageId) -> Check {
         self.cx.step(format!("wrote the effect of message {id}"));
         Ok(self.store.fixture.write_effect(tx, &effect_of(id)).await?)
@@ -174,7 +176,7 @@ impl Consumer {
         expect(found == count, expected, found)
     }
 
-    /// Runs one step of a purge and advances `purge.cursor` for the next step.
+    /// Purges one batch of old records, and advances `purge.cursor` so that the next call continues from there.
     pub(crate) async fn purge_step(&self, purge: &mut Purge) -> Check<Purged> {
         purge.follows_cursors = true;
         let step = self.cx.retry(|| self.store.purge(purge)).await?;
@@ -182,7 +184,7 @@ impl Consumer {
         Ok(step)
     }
 
-    /// Advances the database's clock. Returns `false` if the fixture cannot do that.
+    /// Advances the database's clock. Returns `false` if the test setup for this store cannot do that.
     pub(crate) async fn try_advance_clock(&self, by: Duration) -> Check<bool> {
         if self.cx.fixture().cannot(Law::Clock).is_some() {
             return Ok(false);
@@ -238,7 +240,8 @@ impl Consumer {
         self.finish(tx, delivery, claim).await
     }
 
-    /// Writes the effect of a message if it is new, and ends the transaction.
+    /// Ends the transaction. If the message is new, makes the simulated handler's write and commits. Otherwise rolls
+    /// back.
     async fn finish(&self, mut tx: Tx, delivery: Delivery, claim: Result<Claim>) -> Result<Claim> {
         let claimed = match claim {
             Ok(Claim::New) => {

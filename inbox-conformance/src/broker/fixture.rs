@@ -34,12 +34,13 @@ pub trait Fixture: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Returns a publisher that sends to the subscription. The default is `None`, which skips the publisher laws.
+    /// Returns a publisher that sends to the subscription. The default is `None`, which skips the publisher tests.
     async fn publisher(&self) -> Result<Option<Publishing>> {
         Ok(None)
     }
 
-    /// Returns the reason why the broker does not support `law`. By default, all laws apply.
+    /// Returns the reason why the conformance test `law` does not apply to this broker, or `None` to run the test. By
+    /// default, all tests run.
     fn cannot(&self, law: Law) -> Option<String> {
         let _ = law;
         None

@@ -2,7 +2,8 @@
 
 use std::fmt;
 
-/// Passes the list of all broker laws to another macro, as `$then! { $given.. Variant name "promise"; .. }`.
+/// Invokes the macro `$then` with the list of all broker conformance tests. `$then` receives the `$given` tokens,
+/// followed by one `EnumVariant function_name "description";` entry per test.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __each_broker_law {

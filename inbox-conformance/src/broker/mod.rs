@@ -50,10 +50,11 @@ pub use run::run_law;
 #[doc(hidden)]
 pub use run::test_law;
 
-/// Generates one `#[test]` per [broker law](crate::broker::Law). See [`broker`](crate::broker) for an example.
+/// Generates one `#[test]` per [broker law](crate::broker::Law) (a rule that brokers must obey). See
+/// [`broker`](crate::broker) for an example.
 ///
-/// The argument is an expression that returns a [fixture](crate::broker::Fixture). It runs once per test, and may
-/// contain `.await`. Each test has its own tokio runtime with two threads.
+/// The argument is an expression that returns your [`Fixture`](crate::broker::Fixture) implementation. The expression
+/// is evaluated once per test, and may contain `.await`. Each test has its own tokio runtime with two threads.
 #[macro_export]
 macro_rules! broker_laws {
     ($fixture:expr $(,)?) => {

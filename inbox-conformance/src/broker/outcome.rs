@@ -4,24 +4,24 @@ use std::fmt;
 
 use super::law::Law;
 
-/// The outcome of a law.
+/// The outcome of one conformance test ([`Law`]).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 #[must_use]
 pub enum Outcome {
-    /// The broker obeys the law.
+    /// The broker passed the test.
     Passed,
-    /// The broker breaks the law.
+    /// The broker failed the test.
     Failed(Failure),
-    /// The law does not apply to this broker, for this reason.
+    /// The test does not apply to this broker. Contains the reason.
     DoesNotApply(String),
 }
 
-/// How a broker broke a law.
+/// The details of a failed conformance test.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Failure {
-    /// The law.
+    /// The test that failed.
     pub law: Law,
     /// What the suite did. The last step is the one that failed.
     pub steps: Vec<String>,

@@ -11,7 +11,8 @@ use super::outcome::{Failure, Outcome};
 
 const LAW_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Runs one law on a new fixture. The law fails if the broker panics or the run takes more than five minutes.
+/// Runs one conformance test against the broker that `fixture` connects to. Pass a new fixture for each test. The test
+/// fails if the broker panics or the run takes more than five minutes.
 ///
 /// # Panics
 ///
@@ -45,11 +46,11 @@ pub async fn run_law(law: Law, fixture: impl Fixture) -> Outcome {
     })
 }
 
-/// Runs one law as a test, on its own runtime.
+/// Runs one conformance test on its own runtime, as the body of a `#[test]` function.
 ///
 /// # Panics
 ///
-/// Panics if the law fails.
+/// Panics if the test fails.
 #[doc(hidden)]
 pub fn test_law<F: Fixture>(law: Law, fixture: impl AsyncFn() -> F) {
     match crate::run::block_on(async { run_law(law, fixture().await).await }) {

@@ -34,8 +34,8 @@ pub(super) async fn acknowledged<F: Fixture>(cx: &Context<F>) -> Checked {
     client.ack(&deliveries[2]).await?;
     client.ack_batch(&[&deliveries[1], &deliveries[0]]).await?;
     client = client.restart().await?;
-    // Wait for the unacknowledged message to be redelivered. If the acks were lost, the other messages would be
-    // redelivered by now too.
+    // We acked "a", "b" and "c", but not "d". Wait for "d" to be redelivered. If the acks were lost, the other three
+    // messages would come back at about the same time.
     client.receive("d").await?;
     client.fetch_for(DELAY / 4).await?;
     for id in &ids[..3] {
@@ -100,7 +100,8 @@ pub(super) async fn extend<F: Fixture>(cx: &Context<F>) -> Checked {
     let Some(deadline) = client.broker.ack_deadline() else {
         return Err(Stop::DoesNotApply("the broker has no ack deadline".into()));
     };
-    // Try several messages, because a slow machine can miss an ack deadline even though `extend` works.
+    // The test passes as soon as `extend` keeps one message from being redelivered. Try up to five messages, because a
+    // slow machine can miss an ack deadline even though `extend` works.
     for id in ["a", "b", "c", "d", "e"] {
         cx.publish(&[id]).await?;
         let delivery = client.receive(id).await?;

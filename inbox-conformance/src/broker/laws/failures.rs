@@ -10,8 +10,8 @@ use crate::broker::fixture::Fixture;
 
 const MAX_CRASHES: u32 = 4;
 
-/// Returns whether the consumer would suspect this delivery of crashing a process, and so count its attempts in the
-/// store.
+/// Returns whether a consumer would assume that this message may have crashed an earlier process. The consumer moves
+/// such a message to the database, where it can count the attempts across crashes.
 pub(super) const fn is_suspect<R>(delivery: &Fetched<R>) -> bool {
     delivery.is_suspect || delivery.deliveries > 2
 }
@@ -32,8 +32,9 @@ pub(super) async fn reconnect<F: Fixture>(cx: &Context<F>) -> Checked {
 pub(super) async fn stale_receipts<F: Fixture>(cx: &Context<F>) -> Checked {
     cx.likely_cause("a receipt is only a number, which the next connection uses again; add the connection to it");
     let mut client = Client::connect(cx).await?;
-    // Ack one message first. A broker that numbers deliveries per connection will then reuse the stale receipt's number
-    // for a different message after the reconnect.
+    // Some brokers number deliveries per connection. Ack "a" first, so that "b" is delivery 2. After the reconnect, "b"
+    // comes back as delivery 1, and a different message is delivery 2. An ack with the old receipt of "b" could then
+    // hit that other message.
     cx.publish(&["a"]).await?;
     let first = client.receive("a").await?;
     client.ack(&first).await?;
@@ -43,7 +44,8 @@ pub(super) async fn stale_receipts<F: Fixture>(cx: &Context<F>) -> Checked {
     let later = ["c", "d"];
     cx.publish(&later).await?;
     client.receive_all(&later).await?;
-    // The broker may reject the stale receipt. It just must not ack another message with it.
+    // Ack with the receipt from the lost connection. The ack may fail, but it must not apply to another message: "c"
+    // and "d" must still be redelivered.
     let _ = client.ack(&stale).await;
     client.restart().await?.receive_all(&later).await.map(drop)
 }

@@ -16,10 +16,10 @@ use crate::broker::fixture::Fixture;
 
 const ALL: FetchLimit = FetchLimit::new(100, 1 << 20);
 
-/// A span of log positions wider than the messages of any test occupy.
+/// A number of log positions (offsets) that is large enough to cover all messages that a test publishes.
 const LARGE_SPAN: u64 = 1_000;
 
-/// A client of a broker that has a log, along with the partition that its deliveries come from.
+/// A test client for a broker with a replayable log, such as Kafka. Remembers the partition of its last delivery.
 struct Reader<'c, F: Fixture> {
     cx: &'c Context<F>,
     client: Client<'c, F>,
@@ -68,8 +68,9 @@ impl<'c, F: Fixture> Reader<'c, F> {
             .ok_or_else(|| Stop::Broken(format!("no progress of {}, but {all:?}", self.partition)))
     }
 
-    /// Waits until the broker's ack floor has moved past `position`. Keeps fetching meanwhile, because some clients
-    /// only send their acks during a fetch.
+    /// Waits until the broker has confirmed the acks of all messages up to and including `position`. The `floor` is
+    /// like Kafka's committed offset. Keeps fetching meanwhile, because some clients only send their acks during a
+    /// fetch.
     async fn until_floor_passes(&mut self, position: u64) -> Checked<LogProgress> {
         self.cx.step(format!("wait until the floor passes {position}"));
         let start = Instant::now();
@@ -83,7 +84,8 @@ impl<'c, F: Fixture> Reader<'c, F> {
         }
     }
 
-    /// Reads one excerpt of the log, and checks that it stays within `positions` and the message limit.
+    /// Reads one batch of messages from the log, and checks that the batch stays within `positions` and the message
+    /// limit.
     async fn read(&self, positions: Range<u64>, limit: FetchLimit) -> Checked<Excerpt> {
         self.cx.step(format!("read {positions:?} with {limit:?}"));
         let excerpt = with_retries(|| self.log.read(&self.partition, positions.clone(), limit)).await?;
@@ -343,7 +345,8 @@ pub(super) async fn databases<F: Fixture>(cx: &Context<F>) -> Checked {
             "the acks from {first_own:?} on count as foreign in {progress:?}"
         );
         if progress.own_since.is_none() && acked.len() == 1 {
-            // This broker does not record which database an ack belongs to, so there is nothing more to test.
+            // A broker may store the name of the consumer's database with each ack, and report it through `own_since`.
+            // This broker did not do so for the first ack, so there is nothing more to test.
             break;
         }
     }
