@@ -8,7 +8,7 @@ use rdkafka::error::{KafkaError, RDKafkaErrorCode as Code};
 pub(crate) enum Failure {
     /// A specific error that tells the operator what to fix.
     Cause(Error),
-    /// A generic error, such as a timeout. Reporting it must not hide an earlier `Cause`.
+    /// A generic error, such as a timeout. If a more specific error came before it, we keep reporting that one too.
     Symptom(Error),
 }
 
@@ -20,8 +20,8 @@ pub(crate) struct ClientError {
 }
 
 impl ClientError {
-    /// Returns `None` for `AllBrokersDown`, which only summarizes the more specific errors already reported for each
-    /// node.
+    /// Keeps the error's code and description. Returns `None` for `AllBrokersDown`, because librdkafka has already
+    /// reported a more specific error for each Kafka node.
     pub(crate) fn new(error: &KafkaError, reason: &str) -> Option<Self> {
         let code = code_of(error);
         let reason = reason.into();
@@ -83,8 +83,10 @@ pub(crate) fn from_settings(error: KafkaError) -> Error {
     )
 }
 
-/// Classifies an error from the consuming client. Only errors of kind [`ErrorKind::Broker`] stop the broker; all others
-/// are reported as an outage.
+/// Converts an error from the consuming client, and adds advice for the operator.
+///
+/// If the result has the kind [`ErrorKind::Broker`], the caller stops consuming for good. For any other kind, the
+/// caller reports an outage and keeps trying.
 pub(crate) fn from_consumer(error: &KafkaError, reason: &str) -> Failure {
     let describe = |kind, remedy| {
         Error::new(kind, format!("cannot consume from Kafka: {reason}; {remedy}")).with_source(error.clone())
@@ -142,10 +144,11 @@ pub(crate) fn from_commit(error: KafkaError) -> Error {
     .with_source(error)
 }
 
-/// Converts an error from reading the log for checkpoints.
+/// Converts an error from rereading old messages, which the consumer does to verify its checkpoints (the offsets that
+/// it saved in the database).
 ///
-/// The result is never [`ErrorKind::Denied`], because that would disable checkpoints permanently. Reading the log needs
-/// the same permissions as consuming, so both resume once the permission is granted.
+/// Even a missing permission is reported as a temporary outage. [`ErrorKind::Denied`] would make the consumer turn
+/// checkpoints off for good. Normal consumption needs the same permission, so an operator has to grant it anyway.
 pub(crate) fn from_reader(error: KafkaError, partition: &str, reason: Option<String>) -> Error {
     let remedy = match code_of(&error) {
         _ if is_permission_denied(&error) => "give the user the permission `Read` on the topics and the group",

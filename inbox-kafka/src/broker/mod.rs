@@ -29,8 +29,8 @@ use crate::settings::subscription::Subscription;
 /// How long a fetch waits for the first message.
 const FETCH_WAIT: Duration = Duration::from_millis(250);
 
-/// How long a fetch waits at startup for Kafka to accept or reject the consumer. The fetch must not return an empty
-/// batch before then, because callers take that as proof that Kafka is reachable.
+/// How long a fetch waits at startup for Kafka to accept or reject the consumer. If Kafka has done neither by then, the
+/// fetch fails. Returning an empty batch instead would make callers believe that Kafka is reachable.
 const FIRST_FETCH_WAIT: Duration = Duration::from_secs(10);
 
 /// Upper bound on a nack delay. Adding `Duration::MAX` to an `Instant` would overflow.
@@ -43,13 +43,15 @@ const YEAR: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 /// slow handlers and store outages do not cost the consumer its group membership. Partitions are served round-robin, so
 /// a lagging partition does not delay the others.
 ///
-/// After an error, fetches that have no messages to return keep failing until Kafka accepts a commit again and all
-/// topics and partitions are reachable. The underlying client is recreated if it hits a fatal error or stops reading a
-/// partition. The broker itself stops only if another process takes over its `group.instance.id`, or if continuing
-/// would skip messages.
+/// After a Kafka error, a fetch still returns any messages that are available. If there are none, the fetch returns the
+/// error. This lasts until Kafka accepts a commit again and all topics and partitions are reachable.
 ///
-/// This broker provides a [log](Broker::log), so the consumer keeps
-/// [checkpoints](inbox_consumer::Consumer::checkpoints). They need no extra Kafka permissions.
+/// The librdkafka client is recreated if it hits a fatal error or stops reading a partition. Consumption stops for good
+/// only if another process takes over the `group.instance.id`, or if continuing would skip messages.
+///
+/// Kafka can [reread old messages](Broker::log), so the consumer keeps
+/// [checkpoints](inbox_consumer::Consumer::checkpoints), which let it reprocess messages after a database restore.
+/// Checkpoints need no extra Kafka permissions.
 ///
 /// Fetching is cancel safe, and dropping the broker does not block.
 pub struct Kafka {
@@ -127,13 +129,13 @@ impl Kafka {
             reader: Arc::new(clients.reader()),
             outcome,
         };
-        // Give the polling thread only a weak reference to the fault monitor. Otherwise the polling thread might be the
-        // one to drop the monitor's client, and `close` would have to wait for that.
+        // `close` waits for the polling thread to exit. If that thread held the last reference to the monitor, `close`
+        // would also wait for the monitor's Kafka client to shut down. A weak reference avoids that.
         let weak_monitor = Arc::downgrade(&monitor);
         spawn("inbox-kafka", move || {
             ended.send_replace(Some(clients.run(member, &weak_monitor)));
         })?;
-        // The fault monitor runs under the thread name "inbox-inspector", which operators already know.
+        // The thread name differs from the type's name (`FaultMonitor`). Keep it, because operators already know it.
         spawn("inbox-inspector", move || monitor.run())?;
         Ok(broker)
     }

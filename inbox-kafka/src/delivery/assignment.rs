@@ -63,7 +63,8 @@ impl PartitionName {
     }
 }
 
-/// The last known progress of a revoked partition, kept so that we can still report it for checkpoints.
+/// A partition that we no longer own. We keep its last committed offset, because the consumer still needs to save that
+/// offset in the database as a checkpoint.
 #[derive(Debug)]
 struct RevokedPartition {
     progress: Progress,
@@ -78,7 +79,8 @@ pub(crate) struct Assignment {
     revoked: BTreeMap<Arc<str>, RevokedPartition>,
     /// The partition that the next fetch starts with. Rotating it keeps a busy partition from starving the others.
     round_robin_start: Tenure,
-    /// The application database that this member's acks belong to, if known. Set by `Log::work_for`.
+    /// The name of the database in which this consumer processes messages, if known. Offset commits include the name in
+    /// their metadata. Set by `Log::work_for`.
     pub(crate) database: Option<DatabaseName>,
 }
 
@@ -90,8 +92,10 @@ impl Assignment {
         self.partitions.entry(tenure).or_insert(new);
     }
 
-    /// Removes a partition and drops its buffered messages. Returns the final offset commit to send, if any. The caller
-    /// must then call [`finish_revocation`](Self::finish_revocation).
+    /// Removes a partition and drops its buffered messages. Returns the partition's last offset commit, if any.
+    ///
+    /// The caller must send that commit to Kafka, then pass the outcome to
+    /// [`finish_revocation`](Self::finish_revocation).
     pub(crate) fn revoke(&mut self, topic: &str, number: i32) -> Option<(PartitionName, Commit)> {
         let tenure = self.tenures.get_mut(topic)?.remove(&number)?;
         let (name, partition) = self.partitions.remove(&tenure)?;
@@ -100,7 +104,9 @@ impl Assignment {
         Some((name, commit?))
     }
 
-    /// Removes all partitions and drops their buffered messages. The caller must then call
+    /// Removes all partitions and drops their buffered messages.
+    ///
+    /// The caller must send any last offset commits to Kafka, then pass the outcome to
     /// [`finish_revocation`](Self::finish_revocation).
     pub(crate) fn revoke_all(&mut self) {
         self.tenures.clear();
@@ -117,7 +123,8 @@ impl Assignment {
         self.revoked.insert(Arc::clone(&name.text), revoked);
     }
 
-    /// Applies the final commits that Kafka `confirmed`, then marks the progress of every revoked partition as final.
+    /// Records that we have stopped committing offsets for all revoked partitions. `confirmed` lists their last
+    /// commits, if Kafka accepted them.
     pub(crate) fn finish_revocation(&mut self, confirmed: &[(PartitionName, Commit)]) {
         for (name, commit) in confirmed {
             if let Some(revoked) = self.revoked.get_mut(&name.text) {
@@ -182,8 +189,10 @@ impl Assignment {
         BUFFER_BYTES / self.partitions.len().max(1)
     }
 
-    /// Returns whether the buffer should be refilled: it is less than half full, or has free space and no new messages
-    /// left.
+    /// Returns whether to read more messages into the buffer. That is the case if either:
+    ///
+    /// - the buffer is less than half full, or
+    /// - the buffer has free space, and no message in it is waiting for its first delivery.
     pub(crate) fn is_running_low(&self) -> bool {
         self.free_bytes() > BUFFER_BYTES / 2 || self.is_exhausted()
     }
@@ -201,8 +210,9 @@ impl Assignment {
         mut limit: FetchLimit,
     ) -> Vec<(Tenure, Option<LogPosition>, Delivery)> {
         let mut deliveries = Vec::with_capacity(limit.messages.min(self.partitions().map(Partition::buffered).sum()));
-        // The first partition whose next message exceeded the byte limit. The next fetch must start with this
-        // partition, because only a fetch's first message may exceed the limit. Otherwise a large message could starve.
+        // A message that exceeds the byte limit can only be returned as the first message of a fetch. Remember the
+        // first partition that we skip because of the limit, and start the next fetch there. Otherwise its large
+        // message might never be delivered.
         let mut first_skipped = None;
         while deliveries.len() < limit.messages {
             let before = deliveries.len();

@@ -10,20 +10,24 @@ const SINCE_PREFIX: &str = "inbox-since:";
 pub(crate) struct Commit {
     /// The offset at which the next owner resumes reading.
     pub(crate) offset: i64,
-    /// Start of the fully acknowledged range: from `since` to `offset`, the committed offset advanced only through
-    /// acks, not through an offset reset or deleted messages.
+    /// Every message in `since..offset` was acked. Messages below `since` may have been skipped instead, because an
+    /// operator reset the offset or because Kafka deleted them before we read them.
     pub(crate) since: i64,
     pub(crate) tag: Option<DatabaseTag>,
     pub(crate) marker: Option<CrashMarker>,
 }
 
 impl Commit {
-    /// Parses a committed offset's metadata. An offset without a valid `inbox-since` range was committed by an external
-    /// tool or an older version of this library, so we assume nothing about earlier messages.
+    /// Parses the metadata string that Kafka stores with the committed `offset`.
+    ///
+    /// We write the range of acked offsets there, such as `inbox-since:0..296`. External tools and older versions of
+    /// this library do not. Without a valid range, we cannot tell whether earlier messages were acked or skipped, so
+    /// the result has an empty range.
     pub(crate) fn parse(offset: i64, metadata: &str) -> Self {
         let since = |word: &str| {
             let (since, end) = word.strip_prefix(SINCE_PREFIX)?.split_once("..")?;
-            // Some tools change the offset but keep the old metadata, so the range must end at the current offset.
+            // Some tools move the offset but keep the old metadata. If `since..end` does not end at the committed
+            // offset, the metadata is stale, so ignore it.
             (since.parse().ok()).filter(|since| end.parse() == Ok(offset) && (0..=offset).contains(since))
         };
         let since = metadata.split(' ').find_map(since);
@@ -36,8 +40,10 @@ impl Commit {
         }
     }
 
-    /// Formats the metadata as space-separated fields. Older versions of this library can still read the commit: they
-    /// either treat the string as another application's metadata, or skip the fields that they do not know.
+    /// Formats the string that Kafka stores with the committed offset, as space-separated fields.
+    ///
+    /// The format is safe for older versions of this library, which ignore the whole string or the fields that they do
+    /// not know.
     pub(crate) fn metadata(&self) -> String {
         let marker = self.marker.map(|marker| format!(" {marker}")).unwrap_or_default();
         let tag = self.tag.map(|word| format!(" {word}")).unwrap_or_default();

@@ -1,29 +1,36 @@
-//! Detects messages that crash the process. Kafka has no delivery count, so we cannot use that.
+//! Detects messages that crash the process. Kafka does not count deliveries, so such a message would otherwise be
+//! redelivered forever.
 //!
-//! Instead, successive owners of a partition pass along a [`CrashMarker`] in the committed offset's metadata:
+//! Each owner of a partition leaves a note for the next owner, the [`CrashMarker`], in the committed offset's metadata:
 //!
-//! 1. An owner commits a marker before its first delivery, and removes it on a clean stop.
-//! 2. An owner that finds a marker knows that its predecessor crashed. For a while it delivers in small windows, and
-//!    commits the end of each window in the marker *before* delivering any of its messages.
-//! 3. If that owner crashes too, the next one flags the unfinished messages below the window's end as suspects. The
-//!    consumer moves suspects into the store, which counts their attempts.
+//! 1. An owner commits a marker before its first delivery, and removes the marker on a clean stop.
+//! 2. If a new owner finds a marker, the previous owner crashed. For a while, the new owner delivers messages in small
+//!    groups, called windows. *Before* each window, it commits a marker with the window's end offset, called the
+//!    horizon.
+//! 3. If the new owner crashes too, the cause is probably an unacked message below the horizon. The third owner flags
+//!    those messages as suspects.
+//! 4. The consumer moves suspects into the database, where it can count their attempts.
 //!
 //! A wrong or lost marker can slow processing down, but never loses a message.
 
 use std::fmt;
 
-/// Number of messages that each marker commit releases for delivery after a crash. If the process crashes again, the
-/// whole window becomes suspect and runs one message at a time, so the window is small.
+/// After a crash, we deliver messages in groups (windows) of this size, and record each window's end in Kafka first. A
+/// second crash can then be blamed on that window. Its messages are rerun one at a time to find the culprit, so the
+/// window is small.
 pub(crate) const WINDOW_SIZE: usize = 100;
 
-/// Number of windows that an owner delivers after a crash before it returns to full speed. If the message that causes
-/// the crash lies further ahead, the next owner resumes the search.
+/// After a crash, we search for the message that caused it by delivering only [`WINDOW_SIZE`] messages per offset
+/// commit. After this many such commits, we return to full speed. If the message lies further ahead, it crashes the
+/// process again, and the partition's next owner continues the search.
 const MAX_WINDOWS: u32 = 200;
 
 const PREFIX: &str = "inbox-running:";
 
-/// Stays in the commit metadata while a partition's owner is running. If the next owner finds the marker, the previous
-/// owner either did not stop cleanly, or stopped before finishing the suspects of an earlier crash.
+/// A flag in the committed offset's metadata that tells a partition's next owner about a crash.
+///
+/// An owner sets the marker before its first delivery, and removes it on a clean stop. As an exception, a clean stop
+/// keeps the marker while messages that may have caused an earlier crash are still unacked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct CrashMarker {
     /// The next owner treats unfinished messages below this offset as possible causes of the crash.
@@ -44,23 +51,26 @@ impl fmt::Display for CrashMarker {
     }
 }
 
-/// Tracks a partition's crash marker to decide which messages may be delivered, and which are suspected of having
-/// crashed the previous owner.
+/// Finds the messages in a partition that may have crashed its previous owner. After a crash, the detector also limits
+/// how far ahead we deliver, so that a second crash can be blamed on a few messages.
 #[derive(Debug)]
 pub(crate) struct CrashDetector {
     stage: Stage,
-    /// The horizon in the previous owner's marker. Messages below this offset are crash suspects.
+    /// Messages below this offset may have crashed a previous owner of the partition. Zero if there are no such
+    /// messages.
     inherited: i64,
-    /// The horizon in the latest marker that Kafka has confirmed. While recovering from a crash, we deliver only
-    /// messages below this offset.
+    /// The offset in our latest [`CrashMarker`] that Kafka has stored. While recovering from a crash, we deliver only
+    /// messages below this offset. If we crash too, the next owner then knows which messages to suspect.
     horizon: i64,
 }
 
 #[derive(Debug, Clone, Copy)]
 enum Stage {
-    /// No crash marker is committed yet. Nothing may be delivered, because a crash would go unnoticed.
+    /// We have not yet committed the [`CrashMarker`], which would tell the partition's next owner if we crashed.
+    /// Nothing may be delivered until the marker is committed.
     Unmarked,
-    /// The previous owner crashed, so we deliver only messages below the committed marker's horizon.
+    /// The previous owner crashed. We deliver messages in small groups (windows), and record each window's end in Kafka
+    /// first. If we crash too, the next owner knows which messages to suspect.
     Recovering {
         windows_left: u32,
     },
@@ -91,8 +101,10 @@ impl CrashDetector {
         offset < self.inherited
     }
 
-    /// Returns the crash marker to commit while running. During crash recovery, the marker extends the delivery window
-    /// to include the offset `wanted`.
+    /// Returns the marker to include in an offset commit while we still own the partition.
+    ///
+    /// `wanted` is the highest offset that the caller wants to deliver next. After a crash, a message may be delivered
+    /// only once a committed marker covers its offset. The returned marker then covers `wanted`.
     pub(crate) fn marker(&self, wanted: Option<i64>) -> CrashMarker {
         match (self.stage, wanted) {
             (Stage::Recovering { .. }, Some(offset)) => CrashMarker { horizon: offset + 1 },
@@ -100,8 +112,10 @@ impl CrashDetector {
         }
     }
 
-    /// Returns the crash marker to commit on a clean stop at `offset`. There is none unless crash suspects are still
-    /// unfinished, in which case the next owner must keep suspecting them.
+    /// Returns the marker to include in our last commit, when we stop cleanly at `offset`.
+    ///
+    /// This is normally `None`, which tells the next owner that we did not crash. But if messages that may have caused
+    /// an earlier crash are still unacked, we keep the marker so that the next owner suspects them too.
     pub(crate) fn final_marker(&self, offset: i64) -> Option<CrashMarker> {
         let horizon = self.inherited;
         self.is_suspect(offset).then_some(CrashMarker { horizon })
@@ -116,8 +130,9 @@ impl CrashDetector {
             } => Stage::Recovering { windows_left: left - 1 },
             _ => Stage::Normal,
         };
-        // Clear any horizon that the committed offset has reached. A recreated topic reuses offsets, so a stale horizon
-        // would apply to unrelated messages.
+        // `horizon` and `inherited` each mark the messages below them as possible causes of a crash. Reset each one to
+        // zero once the committed offset reaches it. A recreated topic starts at offset zero again, so an old value
+        // would cast suspicion on unrelated messages.
         let if_ahead = |horizon| if horizon > offset { horizon } else { 0 };
         self.horizon = if_ahead(marker.horizon);
         self.inherited = if_ahead(self.inherited);

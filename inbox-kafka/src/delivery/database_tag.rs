@@ -1,6 +1,8 @@
-//! [`DatabaseTag`] records in the commit metadata which application database a partition's acks belong to.
+//! [`DatabaseTag`] records, in an offset commit's metadata, which application database processed the messages.
 //!
-//! Checkpoints use the tag to tell messages that another database processed from messages that their own database lost.
+//! Suppose that a message was acked, but our database has no record of it. Either our database lost the record, for
+//! example in a restore, or a consumer with a different database processed the message. The tag lets the consumer tell
+//! the two cases apart.
 
 use std::fmt::{self, Write};
 
@@ -27,13 +29,15 @@ impl fmt::Display for DatabaseName {
     }
 }
 
-/// Identifies the application database that a partition's most recent acks belong to.
+/// Names the application database in which a partition's most recently acked messages were processed. Stored in the
+/// offset commit's metadata.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct DatabaseTag {
     pub(crate) database: DatabaseName,
-    /// All acks at or above this offset belong to `database`.
+    /// Every acked message at or above this offset was processed in `database`.
     pub(crate) own_since: i64,
-    /// The offset at which acks belonging to a different database end, or zero if we know of none.
+    /// If the partition was previously consumed into a different database, the offset at which that ended. Zero if we
+    /// know of no other database.
     pub(crate) foreign_until: i64,
 }
 
@@ -48,8 +52,8 @@ impl DatabaseTag {
         })
     }
 
-    /// Returns the tag to use when `database` starts acking at `offset`. The `earlier` tag stays unchanged if it
-    /// already names that database.
+    /// Returns a tag which says that messages from `offset` onward are processed in `database`. If the partition's
+    /// `earlier` tag already names `database`, returns that tag unchanged.
     pub(crate) fn after(earlier: Option<Self>, offset: i64, database: DatabaseName) -> Self {
         match earlier {
             Some(same) if same.database == database => same,
@@ -61,8 +65,11 @@ impl DatabaseTag {
         }
     }
 
-    /// Clamps the tag to a commit whose fully acknowledged range is `since..offset`. `own_since` ends up in
-    /// `since..=offset`, and `foreign_until` in `0..=own_since`.
+    /// Limits the tag's offsets to what a commit can vouch for. `since..offset` is the range in which the commit says
+    /// that every message was acked.
+    ///
+    /// - `own_since` is clamped to `since..=offset`.
+    /// - `foreign_until` is clamped to `0..=own_since`.
     pub(crate) fn clamped(self, since: i64, offset: i64) -> Self {
         let own_since = self.own_since.max(since).min(offset);
         Self {

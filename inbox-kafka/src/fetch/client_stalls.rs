@@ -23,8 +23,10 @@ pub(crate) struct ClientStallDetector {
     checked_at: Option<Instant>,
     /// For each lagging partition, the next offset to read and the number of consecutive checks that found it there.
     lagging: BTreeMap<PartitionName, (i64, u32)>,
-    /// For each partition, the offset and check count at its last stall. A slow network or a compacted log tail can
-    /// cause false positives, so each further stall at the same offset needs twice as many checks.
+    /// For each partition, the offset at which it last stalled, and how many checks it took to declare that stall.
+    ///
+    /// A stall can be a false alarm: the network may be slow, or compaction may have removed the partition's last
+    /// messages. Each further stall at the same offset therefore takes twice as many checks.
     last_stalls: BTreeMap<PartitionName, (i64, u32)>,
 }
 

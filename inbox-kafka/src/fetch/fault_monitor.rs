@@ -44,7 +44,8 @@ pub(crate) struct FaultMonitor {
     pub(crate) max_poll_interval: Duration,
 }
 
-/// This member's partitions, each with its pending offset [`Gap`] as of just before we query Kafka.
+/// This member's partitions. Each comes with the range of offsets that the client skipped there, if we have yet to
+/// check whether Kafka deleted those messages. The ranges are a snapshot from just before we ask Kafka.
 pub(crate) type OwnedPartitions = Vec<(PartitionName, Option<Gap>)>;
 
 impl FaultMonitor {
@@ -88,8 +89,8 @@ impl FaultMonitor {
         let failure = |what: &str, error: KafkaError| error::from_consumer(&error, &format!("{what}: {error}"));
         let owned_topics: BTreeSet<&String> = owned.iter().map(|(name, _)| &name.topic).collect();
         let named_topics: BTreeSet<&String> = self.topics.iter().collect();
-        // While healthy, skip topics with assigned partitions, which must exist. After a failure, look those up too, to
-        // refresh the client's cached partition leaders.
+        // Choose the topics to look up. A topic in which we own a partition must exist, so we normally skip it. After a
+        // failure we look it up anyway, because the lookup refreshes the client's cache of partition leaders.
         let unknown = if is_healthy {
             &named_topics - &owned_topics
         } else {
@@ -145,8 +146,10 @@ impl FaultMonitor {
         Ok(())
     }
 
-    /// Fetches each partition's log start offset and skips past deleted messages, with a warning if any were never
-    /// read. Skips nothing with `auto.offset.reset=error`.
+    /// Asks Kafka for each partition's oldest remaining offset, and moves our position up to that offset. Logs a
+    /// warning if Kafka deleted messages before we read them.
+    ///
+    /// With `auto.offset.reset=error`, the position is left unchanged.
     pub(crate) fn skip_deleted_messages(&self, owned: &OwnedPartitions, timeout: Duration) -> KafkaResult<()> {
         let starts = self.list_offsets(owned, Offset::Beginning, timeout)?;
         for ((PartitionName { topic, number, .. }, gap), element) in owned.iter().zip(starts.elements()) {

@@ -20,8 +20,9 @@ use crate::delivery::assignment::PartitionName;
 /// How many times we poll the committed offsets within one `stall_timeout`.
 const CHECKS_PER_TIMEOUT: u32 = 10;
 
-/// Stall detection is suspended once the consumer has not fetched for this long. The whole group is then probably
-/// paused or waiting for the database, so offsets are not expected to advance.
+/// We stop looking for stalled partitions if our own application has not asked for messages for this long. The
+/// application is probably paused or waiting for the database. The other group members then probably are too, so their
+/// offsets are not expected to advance.
 const IDLE_AFTER: Duration = Duration::from_secs(10);
 
 pub(crate) struct GroupStallDetector {
@@ -43,10 +44,11 @@ impl GroupStallDetector {
         }
     }
 
-    /// Checks for stalled partitions that we do not own, and logs a warning if there are any.
+    /// Looks for partitions that we do not own, and whose committed offset has stopped advancing despite lag.
     ///
-    /// Returns an outage error instead only if this member has no partitions and every lagging partition is stalled.
-    /// With a looser rule, one stuck member would make all the others report an outage.
+    /// Normally this only logs a warning, so that one stuck member does not make all the others report an outage. It
+    /// returns an error only if the whole group is stuck: we own no partitions, and every lagging partition has
+    /// stopped.
     pub(crate) fn check(
         &mut self,
         client: &BaseConsumer<MemberContext>,
@@ -123,8 +125,8 @@ fn lagging_unowned_partitions(
     let lagging = committed.elements().into_iter().filter_map(|element| {
         let end = ends.find_partition(element.topic(), element.partition())?.offset();
         let next = element.offset().to_raw()?.max(0);
-        // A lag of one does not count, because other clients leave their offset just before a trailing transaction
-        // marker.
+        // Ignore a lag of one. Kafka ends each transaction with a control record, which takes up an offset but is never
+        // delivered. Other clients do not commit past that record, so they stay one behind even when caught up.
         let has_messages = element.error().is_ok() && end.to_raw()? > next + 1;
         has_messages.then(|| {
             (

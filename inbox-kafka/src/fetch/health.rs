@@ -1,8 +1,11 @@
 //! [`Health`] tracks whether the consumer is working and, if not, which error to report.
 //!
-//! librdkafka reports many errors only once, and never signals recovery. We therefore treat every error as the start of
-//! an outage that lasts until three conditions hold: the [fault monitor](crate::fetch::fault_monitor) has found no
-//! problem, Kafka has accepted a commit, and a quiet period has passed without errors.
+//! librdkafka reports many errors only once, and never signals recovery. An error therefore starts an outage, unless it
+//! is routine, such as a rebalance. The outage lasts until three conditions hold:
+//!
+//! - The [fault monitor](crate::fetch::fault_monitor) has checked the cluster and found no problem.
+//! - Kafka has accepted a commit.
+//! - A quiet period has passed without errors.
 
 use std::time::{Duration, Instant};
 
@@ -10,16 +13,19 @@ use inbox_core::{Error, ErrorKind};
 
 use crate::error::Failure;
 
-/// How long no error must occur before an outage can end. librdkafka retries rejected requests more often than this, so
-/// a persistent error recurs in time.
+/// An outage can end only after this much time without errors. librdkafka retries rejected requests at shorter
+/// intervals, so a problem that persists causes another error before the time is up.
 const ERROR_FREE_TIME: Duration = Duration::from_secs(3);
 
-/// Replaces [`ERROR_FREE_TIME`] for a member without partitions. That member has no commit to prove its health with,
-/// and may still be waiting for the response to its join request.
+/// How long a member without partitions must go without errors before an outage can end.
+///
+/// This is longer than [`ERROR_FREE_TIME`], because the member cannot confirm its recovery by committing an offset. Its
+/// request to join the group may also still be in flight, and fail later.
 const ERROR_FREE_TIME_WITHOUT_PARTITIONS: Duration = Duration::from_secs(30);
 
-/// How long a non-retryable error, such as an authentication failure, must persist before it can stop a starting
-/// consumer. librdkafka also reports a connection dropped during the handshake as an authentication failure.
+/// At startup, a non-retryable error such as an authentication failure stops the consumer only if it lasts this long.
+/// The error may be temporary: librdkafka reports an authentication failure even if the connection merely dropped
+/// during the handshake.
 const REJECTION_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Minimum interval between log warnings during one outage.
@@ -65,8 +71,9 @@ impl Health {
         let State::Failing { error, began_at, .. } = &self.state else {
             return None;
         };
-        // A non-retryable error can stop the consumer, so we pass it on only at startup, after the grace period. If the
-        // consumer has worked before, its settings are correct and the rejecting node may just be restarting.
+        // Returning a non-retryable error, such as a rejected login, can stop the consumer. We want that only if the
+        // settings are wrong, meaning that Kafka has never accepted this consumer and the error has outlasted the grace
+        // period. Otherwise a Kafka node may just be restarting, so report the error as temporary.
         if error.is_retryable() || (!self.has_worked && now >= *began_at + REJECTION_GRACE_PERIOD) {
             return Some(error.clone());
         }
@@ -114,7 +121,8 @@ impl Health {
         self.quiet_since = Some(now);
     }
 
-    /// Returns whether a successful probe commit is the only condition still missing to mark the consumer healthy.
+    /// Returns whether it is time to test the connection with an offset commit (a probe). That commit is the last step
+    /// before we consider the consumer healthy, at startup or after an outage.
     pub(crate) fn needs_probe(&self, now: Instant, has_partitions: bool) -> bool {
         let quiet = if has_partitions || self.is_starting() {
             ERROR_FREE_TIME
@@ -126,8 +134,8 @@ impl Health {
         has_joined_at_once || self.quiet_since.is_some_and(is_quiet)
     }
 
-    /// Records that Kafka accepted a commit for all partitions. Marks the consumer healthy if the other conditions
-    /// still hold.
+    /// Records that Kafka accepted a test commit for all our partitions. Marks the consumer healthy, provided that
+    /// [`needs_probe`](Self::needs_probe) is still true. An error during the commit may have changed that.
     pub(crate) fn record_successful_probe(&mut self, now: Instant, has_partitions: bool) {
         if self.needs_probe(now, has_partitions) {
             self.state = State::Working;
@@ -136,8 +144,10 @@ impl Health {
         }
     }
 
-    /// Returns the outage's error if a warning is due. We log it ourselves, because fetches do not return the error as
-    /// long as unaffected partitions have messages.
+    /// Returns the current outage's error if it is time to log another warning about it.
+    ///
+    /// The application may never see this error otherwise, because fetches succeed as long as any healthy partition has
+    /// messages.
     pub(crate) fn due_warning(&mut self, now: Instant) -> Option<Error> {
         let State::Failing { error, warned_at, .. } = &mut self.state else {
             return None;

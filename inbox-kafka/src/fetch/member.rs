@@ -20,8 +20,11 @@ use crate::connection::oauth::TokenProvider;
 pub(crate) struct MemberContext {
     pub(crate) state: Arc<ConsumerState>,
     tokens: TokenProvider,
-    /// Topics whose partitions we keep paused and leave out of our `Assignment`. We cannot exclude them in the
-    /// subscription's regex, because the server evaluates the regex under the new group protocol.
+    /// Kafka's internal topics, such as `__consumer_offsets`, which a regex subscription can match by accident. If we
+    /// are assigned their partitions, we pause and ignore them.
+    ///
+    /// We cannot exclude them in the subscription, because with `group.protocol=consumer` the server evaluates the
+    /// regex.
     excluded_topics: Vec<&'static str>,
     /// Description of the error that the current poll returns. The error itself carries only a code, and librdkafka
     /// passes the description to the error callback.
@@ -71,8 +74,10 @@ impl MemberContext {
         }
     }
 
-    /// Drops the revoked partitions and commits their final offsets. We need not wait for running handlers: their
-    /// claims in the database keep the next owner from repeating or overtaking those messages.
+    /// Drops the revoked partitions and commits their final offsets.
+    ///
+    /// We need not wait for running handlers, because their messages are already claimed (locked) in the database. The
+    /// claims keep the partition's next owner from repeating or overtaking those messages.
     fn revoke(&self, client: &BaseConsumer<Self>, partitions: &TopicPartitionList) {
         tracing::info!(partitions = partitions.count(), "Kafka has revoked partitions");
         let mut commits: Vec<_> = partitions
@@ -85,8 +90,10 @@ impl MemberContext {
                     .revoke(element.topic(), element.partition())
             })
             .collect();
-        // Skip the commit if the assignment was lost, because another member may already own the partitions. Also skip
-        // it if the broker was dropped without `close`, because the commit would remove the crash marker.
+        // Skip the final commit in two cases:
+        // - We were evicted from the group, so another member may already own the partitions.
+        // - The broker was dropped without `close`, for example in a panic. The next owner should treat that as a
+        //   crash, but a final commit would tell it that we stopped cleanly.
         if client.assignment_lost() || self.state.phase() == Phase::Abandoned {
             commits.clear();
         }

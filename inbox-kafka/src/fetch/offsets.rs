@@ -50,10 +50,13 @@ pub(crate) fn find_coordinator(client: &BaseConsumer<impl ConsumerContext>, time
     client.committed_offsets(TopicPartitionList::new(), timeout).map(drop)
 }
 
-/// Advances each partition to the client's position, past transaction markers and aborted messages that would otherwise
-/// show up as lag forever.
+/// Moves our read position in each partition up to librdkafka's.
 ///
-/// Every message polled so far must already be in `assignment` or acked, or the next commit would skip it.
+/// librdkafka skips transaction control records and aborted messages without returning them. If we did not skip those
+/// offsets too, they would show up as lag forever.
+///
+/// Call this only when every polled message is in `assignment` or acked. Otherwise the next commit would skip a
+/// message.
 pub(crate) fn skip_markers(client: &BaseConsumer<impl ConsumerContext>, assignment: &Mutex<Assignment>) {
     for element in client.position().unwrap_or_default().elements() {
         let mut assignment = assignment.lock();

@@ -22,10 +22,12 @@ use crate::error::{self, Failure};
 /// Delay before retrying a failed offset commit.
 const COMMIT_BACKOFF: Duration = Duration::from_millis(250);
 
-/// Timeout for the polling thread's short queries: the coordinator lookup in a health probe, and log start offsets.
+/// Timeout for the polling thread's quick queries to Kafka: finding the group coordinator, and finding a partition's
+/// oldest offset.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// After an unreadable message, how long we let the consumer finish the earlier messages before stopping.
+/// We must stop consuming at a message that librdkafka cannot decode. Before stopping, we wait up to this long for the
+/// application to finish the messages that precede it.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Poller {
@@ -35,7 +37,8 @@ pub(crate) struct Poller {
     next_commit: NextCommit,
     prefetcher: Prefetcher,
     monitor: Weak<FaultMonitor>,
-    /// The offset gaps that were pending at the previous commit, so that we query Kafka only once per gap.
+    /// The ranges of skipped offsets that we have already asked Kafka about, to learn whether their messages were
+    /// deleted. We remember them so that we do not ask again before every commit.
     known_gaps: OwnedPartitions,
 }
 
@@ -49,7 +52,8 @@ pub(crate) enum ClientExit {
 
 #[derive(Clone, Copy)]
 enum NextCommit {
-    /// Commit at this time, or sooner if a delivery or a health probe is waiting for the commit.
+    /// Commit at this time, or sooner if something needs a commit. For example, a new partition normally delivers no
+    /// messages before its first commit, and an outage ends only after a successful commit.
     By(Instant),
     NotBefore(Instant),
 }
@@ -79,8 +83,8 @@ impl Poller {
             Phase::Abandoned => Partition::running_commit,
             _ => Partition::final_commit,
         };
-        // Revoke everything now, so that this is the last commit. librdkafka discards messages while leaving the group,
-        // and a later commit could skip them.
+        // Forget all partitions now, so that nothing can be committed after this commit. While leaving the group,
+        // librdkafka discards messages that we have not seen. A later commit could move past them and lose them.
         let mut assignment = self.state.assignment.lock();
         let commits = assignment.select(last_commit);
         assignment.revoke_all();
@@ -178,8 +182,9 @@ impl Poller {
         offsets::find_coordinator(&self.client, PROBE_TIMEOUT)?;
         (self.state.assignment.lock().partitions_mut()).for_each(Partition::force_next_commit);
         self.commit()?;
-        // A newly assigned partition has nothing to commit until its log start offset is known. The probe proves
-        // nothing about that partition yet.
+        // The commit may have left out a new partition. If the group has no offset for it and we have read nothing, we
+        // do not know yet which offset to commit. We have then not proven access to that partition, so the probe does
+        // not count.
         if self.any_partition(|partition| !partition.is_committed()) {
             return Ok(());
         }
@@ -208,8 +213,10 @@ impl Poller {
         results.into_iter().collect()
     }
 
-    /// Asks Kafka whether new offset gaps are deleted messages, which the next commit must not record as acknowledged.
-    /// We ask only once per gap, so that a leaderless partition does not delay every commit.
+    /// If the client has skipped offsets, asks Kafka whether it deleted the messages there. We need to know before
+    /// committing, because the commit's metadata must not claim that deleted messages were acked.
+    ///
+    /// We ask only once per gap. Otherwise a partition without a leader would delay every commit.
     fn check_new_gaps(&mut self) {
         let gaps = self
             .state
@@ -223,7 +230,7 @@ impl Poller {
             .collect();
         self.known_gaps = gaps;
         if let Some(monitor) = self.monitor.upgrade() {
-            // Ignore a failure. The fault monitor's thread repeats this query and reports the error.
+            // Ignore a failure. The monitor's own thread makes the same call periodically, and reports any error.
             monitor.skip_deleted_messages(&new, PROBE_TIMEOUT).ok();
         }
     }
@@ -243,8 +250,8 @@ impl Poller {
     fn handle_error(&mut self, error: &KafkaError) -> Result<(), ClientExit> {
         let reason = self.client.context().reason.lock().take();
         let fatal = self.client.client().fatal_error();
-        // librdkafka never starts fetching a partition after it was denied access to the committed offset, so the
-        // client must be recreated in that case too.
+        // The client must be recreated after a fatal error. The same goes if it was denied access to a partition's
+        // committed offset, because librdkafka then never starts fetching that partition.
         let is_dead = fatal.is_some() || (error::is_permission_denied(error) && self.cannot_read_offsets());
         let (error, reason) = match fatal {
             Some((code, reason)) => (KafkaError::MessageConsumptionFatal(code), reason),
@@ -270,9 +277,11 @@ impl Poller {
         offsets::load_committed_offsets(&self.client, &self.state.assignment).is_err()
     }
 
-    /// Before stopping at an unreadable message, waits for the consumer to finish the messages already received, so
-    /// that the committed offset points at the unreadable one. Otherwise an operator who skips it would also skip good
-    /// messages.
+    /// Waits for the application to finish the messages that we have already received. Called before we stop at a
+    /// message that librdkafka cannot decode.
+    ///
+    /// The committed offset then points exactly at the bad message. If it pointed earlier, an operator who moves the
+    /// offset past the bad message would also skip good ones.
     fn drain_received(&mut self, cause: &Error) {
         let waiting = Error::new(ErrorKind::Unavailable, cause.to_string());
         self.state.fail(Failure::Cause(waiting));

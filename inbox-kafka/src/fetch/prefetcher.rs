@@ -26,16 +26,23 @@ use crate::message::received::{BlockAllocator, Received};
 /// Poll timeout while no new messages are buffered.
 const IDLE_WAIT: Duration = Duration::from_millis(50);
 
-/// Poll timeout while new messages are buffered. It is shorter than [`IDLE_WAIT`], because a fetch can free buffer
-/// space or require a commit at any moment.
+/// Poll timeout while the buffer holds undelivered messages.
+///
+/// The application may take those messages at any moment. This thread must then refill the buffer or commit promptly,
+/// so the timeout is shorter than [`IDLE_WAIT`].
 pub(crate) const BUSY_WAIT: Duration = Duration::from_millis(10);
 
-/// A consumer counts as slow if it takes longer than this to drain half of the buffer. At that rate, the remaining half
-/// lasts until a resumed partition starts returning messages again.
+/// The application counts as slow if it takes longer than this to drain half of a full buffer. We pause partitions only
+/// for a slow application.
+///
+/// A paused partition needs some time to return messages after we resume it. A slow application does not run out of
+/// messages meanwhile, because the other half of the buffer lasts long enough.
 const SLOW_AFTER: Duration = Duration::from_secs(1);
 
-/// Delay between resuming one paused partition and the next. A resumed partition may fetch far more than fits in the
-/// buffer, and the excess is discarded when it is paused again.
+/// Delay between resuming one paused partition and the next.
+///
+/// When we resume a partition, librdkafka may download far more than fits in our buffer. We then pause the partition
+/// again, which discards the excess. The delay limits this wasted traffic.
 const RESUME_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Maximum number of messages to read from librdkafka before waking a waiting fetch.
@@ -59,7 +66,8 @@ struct PartitionBatch {
     number: i32,
     /// `None` if the partition is not assigned.
     tenure: Option<Tenure>,
-    /// How many more bytes the partition may buffer, even if the buffer is full.
+    /// The unused part of this partition's equal share of the buffer, in bytes. The partition may use its share even if
+    /// other partitions have filled the buffer.
     remaining_share: usize,
     messages: Vec<(i64, Received)>,
 }
@@ -102,8 +110,8 @@ impl Prefetcher {
         }
     }
 
-    /// Polls the client, which also runs its callbacks, and buffers the messages. When this returns, even with an
-    /// error, every polled message has been handed to the assignment.
+    /// Polls the client, which also runs its callbacks, and adds the messages to their partitions' buffers. Messages
+    /// that were polled before an error are buffered too.
     pub(crate) fn read(&mut self, client: &BaseConsumer<MemberContext>) -> KafkaResult<()> {
         let state = &client.context().state;
         self.has_drained = false;
@@ -168,8 +176,9 @@ impl Prefetcher {
                 self.filled_at = Some(Instant::now());
                 break;
             }
-            // Pause the partition once both the buffer and its fair share are full. This also happens when the
-            // application stops fetching altogether, because we must keep polling to stay in the group.
+            // The buffer is full and this partition has used up its share, so pause the partition. We cannot simply
+            // stop polling, even if the application takes no messages at all, because we would be evicted from the
+            // group.
             if free_bytes == 0 && batch.remaining_share == 0 {
                 let name = (batch.topic.clone(), batch.number);
                 client.pause(&list([&name]))?;
@@ -179,8 +188,8 @@ impl Prefetcher {
         Ok(())
     }
 
-    /// Resumes the longest-paused partition that has buffer space again, or all paused partitions if the buffer has run
-    /// out of new messages.
+    /// Resumes the longest-paused partition that has buffer space again. If the buffer has space and no message in it
+    /// is waiting for its first delivery, resumes all paused partitions.
     fn resume(&mut self, client: &BaseConsumer<MemberContext>) -> KafkaResult<()> {
         if self.paused.is_empty() {
             return Ok(());

@@ -31,13 +31,13 @@ pub(crate) struct ConsumerState {
 /// The broker's lifecycle phase, which tells the background threads when to start and stop.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Phase {
-    /// No fetch has been made, so we have not joined the group. This keeps an instance that cannot reach its store from
-    /// taking partitions away from healthy instances.
+    /// The application has not fetched yet, so we have not joined the group. An instance that cannot reach its database
+    /// never starts fetching, and so takes no partitions away from healthy instances.
     #[default]
     Unused,
     Running,
-    /// The broker was dropped without `close`, for example during a panic. The next owner of its partitions sees a
-    /// crash.
+    /// The broker was dropped without `close`, for example during a panic. We do not record a clean stop in Kafka, so
+    /// the next owner of our partitions assumes that we crashed.
     Abandoned,
     Closed,
 }

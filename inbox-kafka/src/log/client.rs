@@ -23,7 +23,8 @@ pub(crate) struct Query {
     pub(crate) limit: FetchLimit,
 }
 
-/// The result of a [`Query`]: an [`Excerpt`](inbox_consumer::broker::Excerpt) before message ids have been extracted.
+/// The messages that a [`Query`] read. Once their ids are extracted, the caller returns them as an
+/// [`Excerpt`](inbox_consumer::broker::Excerpt).
 pub(crate) struct RawExcerpt {
     pub(crate) messages: Vec<(u64, Received)>,
     pub(crate) end: u64,
@@ -35,8 +36,9 @@ pub(crate) struct RawExcerpt {
 /// discards prefetched messages, so a read never sees stale data from a log that has since changed.
 pub(super) struct ReadClient {
     client: BaseConsumer<MemberContext>,
-    /// Set after a failed read, so that the client gets recreated. Some failures are permanent: for example, after a
-    /// topic is recreated, librdkafka ignores a leader whose epoch is lower than the deleted topic's.
+    /// Set after a failed read, so that the client gets recreated. A client does not recover from every failure. For
+    /// example, a recreated topic's leader epoch starts at zero again, so librdkafka considers the new leader outdated
+    /// and ignores it.
     pub(super) may_be_stuck: bool,
 }
 
@@ -67,9 +69,11 @@ struct PendingQuery<'f> {
 }
 
 impl PendingQuery<'_> {
-    /// Adds the partition's next message if it is within the query's limits, and returns whether the query is complete.
-    /// `bytes` is the total read from all partitions in the batch, so a batch needs little more memory than a single
-    /// query.
+    /// Adds a message to the query's result, unless it exceeds the query's limits. Returns whether the query is
+    /// complete.
+    ///
+    /// `bytes` is the total size read so far, including for other queries that run at the same time. Applying the byte
+    /// limit to that total keeps many concurrent queries from using much more memory than one.
     fn push(&mut self, offset: u64, received: Received, bytes: usize) -> bool {
         let RawExcerpt { messages, end, .. } = self.found;
         if offset >= self.until || (bytes > self.limit.bytes && !messages.is_empty()) {

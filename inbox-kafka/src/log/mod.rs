@@ -1,4 +1,5 @@
-//! [`KafkaLog`] gives the consumer's checkpoints access to committed offsets and stored messages.
+//! [`KafkaLog`] lets the consumer see its committed offsets and reread old messages. The consumer needs both to find
+//! and reprocess messages that the database lost, for example in a restore.
 
 mod client;
 pub(crate) mod reader;

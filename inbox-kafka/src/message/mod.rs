@@ -25,7 +25,8 @@ pub(crate) fn outgoing(message: &Message) -> Result<FutureRecord<'_, [u8], [u8]>
         .fold(OwnedHeaders::new(), OwnedHeaders::insert);
     let mut record = FutureRecord::to(&message.subject).headers(headers);
     record.key = message.key();
-    // Ignore the tombstone header if there is a payload. The header may have been copied from an incoming message.
+    // A message is sent with a null value (a Kafka tombstone) if it has our tombstone header. Ignore that header if
+    // there is a payload, because the application may have copied the headers from an incoming tombstone.
     let is_tombstone = message.is_tombstone() && message.payload.is_empty();
     record.payload = (!is_tombstone).then_some(message.payload.as_slice());
     Ok(record)

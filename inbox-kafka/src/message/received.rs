@@ -164,8 +164,8 @@ fn unpack(mut fields: &[u8]) -> impl Iterator<Item = &[u8]> {
 }
 
 fn published_at(original: &BorrowedMessage<'_>) -> Option<SystemTime> {
-    // Producers set the timestamp, and some send nanoseconds instead of milliseconds. Drop such far-future values, or
-    // the store could not persist the message for a retry.
+    // Producers set the timestamp, and some send nanoseconds instead of milliseconds. Drop such far-future values. A
+    // message that fails is saved in the database for a retry, and the database could not store that date.
     const YEAR_9999: u64 = 253_370_764_800_000;
     let millis = u64::try_from(original.timestamp().to_millis()?).ok()?;
     (millis < YEAR_9999).then(|| SystemTime::UNIX_EPOCH + Duration::from_millis(millis))

@@ -40,15 +40,16 @@ pub struct KafkaPublisher {
     config: ClientConfig,
     context: PublisherContext,
     producer: Mutex<Producer>,
-    /// The most recent [`UnbatchedProducer`], which lives only while a `publish` call is using it, and the topics that
-    /// it has been used for.
+    /// The latest producer for resending rejected messages, and the topics that it has been used for. The reference is
+    /// weak, so the producer closes once no `publish` call is using it.
     unbatched: Mutex<(Weak<UnbatchedProducer>, HashSet<String>)>,
 }
 
-/// A temporary producer that resends rejected messages individually, to find out which ones are really invalid.
+/// A temporary producer that resends rejected messages one by one, to find out which ones are really invalid. This is
+/// needed because Kafka rejects a whole batch if one message is invalid.
 ///
-/// Kafka rejects a whole batch if one message is invalid, so this producer does not batch. librdkafka also caches the
-/// fact that a topic is missing, so this producer is never reused for a topic that it has already seen.
+/// The producer is never used twice for the same topic. librdkafka remembers that a topic was missing, and could reject
+/// a message even though the topic has since been created.
 struct UnbatchedProducer(Option<Producer>);
 
 impl UnbatchedProducer {
@@ -116,8 +117,10 @@ impl KafkaPublisher {
         Ok(producer.clone())
     }
 
-    /// Returns an unbatched producer that has not been used for these messages' topics. Concurrent calls for different
-    /// topics share a producer, because every producer costs threads and connections.
+    /// Returns a producer for resending rejected `messages` one by one.
+    ///
+    /// Every producer costs threads and connections, so concurrent calls share one. But if the shared producer has been
+    /// used for one of these topics, it may have cached that the topic is missing, so we create a new one.
     fn unbatched(&self, messages: &[&Message]) -> Result<Arc<UnbatchedProducer>> {
         let (latest, seen) = &mut *self.unbatched.lock();
         let topics = messages.iter().map(|message| &message.subject);
@@ -125,8 +128,8 @@ impl KafkaPublisher {
             Some(unbatched) if !topics.clone().any(|topic| seen.contains(topic)) => unbatched,
             _ => {
                 let mut config = self.config.clone();
-                // Disable idempotence too, because an idempotent producer would start over after every rejected
-                // message.
+                // Send one message per batch. Also disable idempotence, because an idempotent producer has to reset its
+                // sequence numbers after every rejected message.
                 config.set("batch.num.messages", "1").set("enable.idempotence", "false");
                 config.remove("enable.gapless.guarantee");
                 let unbatched = Arc::new(UnbatchedProducer(Some(self.create_producer(&config)?)));
@@ -169,8 +172,10 @@ impl KafkaPublisher {
         error::from_producer(error, topic, self.context.last_error.lock().clone())
     }
 
-    /// Creates an additional producer. The settings already produced a working one, so a failure is reported as an
-    /// outage and does not dead-letter any messages.
+    /// Creates another producer after startup.
+    ///
+    /// The settings worked at startup, so we report a failure as temporary (`Unavailable`). If we reported invalid
+    /// input, the outbox would dead-letter the messages that it is publishing.
     fn create_producer(&self, config: &ClientConfig) -> Result<Producer> {
         config.create_with_context(self.context.clone()).map_err(|error| {
             Error::new(ErrorKind::Unavailable, "cannot create a Kafka producer")

@@ -14,7 +14,7 @@ const MESSAGE_TIMEOUT_MS: u32 = 10_000;
 pub(crate) struct ConsumerSettings {
     pub(crate) config: ClientConfig,
     pub(crate) commit_interval: Duration,
-    /// The `max.poll.interval.ms` setting: how long a member may hold partitions without making progress on them.
+    /// The `max.poll.interval.ms` setting. We also use it to decide when another member's partition counts as stalled.
     pub(crate) max_poll_interval: Duration,
     pub(crate) protocol: GroupProtocol,
     pub(crate) offset_reset: OffsetReset,
@@ -73,11 +73,11 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
         tracing::warn!("the Kafka setting `check.crcs=false` lets damaged messages reach the handler; remove it");
     }
     // By default, librdkafka prefetches 100,000 messages, then stops fetching for a second even if its queue runs
-    // empty.
+    // empty. Prefetch less, and resume sooner.
     settings.set_default("queued.min.messages", "10000");
     settings.set_default("fetch.queue.backoff.ms", "10");
-    // A Kafka node serves one fetch request at a time. With the default, a long poll on idle partitions would delay the
-    // busy ones by 500 ms.
+    // A Kafka node serves a client's fetch requests one at a time. By default, a request for idle partitions waits 500
+    // ms for new messages, and the request for busy partitions is stuck behind it. Shorten that wait.
     settings.set_default("fetch.wait.max.ms", "100");
 
     let interval = config.get("auto.commit.interval.ms").unwrap_or("500").parse();
@@ -123,8 +123,8 @@ pub(crate) fn for_reader(consumer: &ClientConfig) -> ClientConfig {
         ("enable.partition.eof", "true"),
         ("fetch.wait.max.ms", "0"),
         ("fetch.error.backoff.ms", "50"),
-        // Prefetch as little as possible, because most reads are for a single message. Kafka still returns a record
-        // batch that exceeds this size limit.
+        // Prefetch as little as possible, because most reads are for a single message. Larger messages remain readable,
+        // because Kafka returns at least one record batch even if it exceeds the size limit.
         ("max.partition.fetch.bytes", "65536"),
         ("queued.min.messages", "1"),
         ("fetch.queue.backoff.ms", "1"),
@@ -154,8 +154,9 @@ pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
     settings.set_default("allow.auto.create.topics", "false");
     // Map each key to the same partition as the Java producer does.
     settings.set_default("partitioner", "murmur2_random");
-    // Report a missing topic well before the message times out. Otherwise we would see only the timeout, and mistake
-    // the missing topic for an outage.
+    // librdkafka waits `topic.metadata.propagation.max.ms` for an unknown topic to appear before it reports the topic
+    // as missing. Keep that wait well below the message timeout. Otherwise the message would time out first, and we
+    // would mistake the missing topic for an outage.
     let timeout = settings
         .entries("message.timeout.ms")
         .find_map(|(_, value)| value.parse().ok());
@@ -248,8 +249,9 @@ fn canonical(name: &str) -> &str {
         "fetch.message.max.bytes" => "max.partition.fetch.bytes",
         "request.required.acks" => "acks",
         "delivery.timeout.ms" => "message.timeout.ms",
-        // `topic.enable.auto.commit` is a separate setting, not an alias. It must not keep us from applying our default
-        // for `enable.auto.commit`.
+        // The `topic.` prefix is normally just an alias, but `topic.enable.auto.commit` is a separate setting. Keep its
+        // prefix. Otherwise a user who sets it would seem to have set `enable.auto.commit`, and we would not apply our
+        // default for that.
         "enable.auto.commit" => name,
         other => other,
     }

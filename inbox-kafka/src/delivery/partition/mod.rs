@@ -63,10 +63,10 @@ pub(crate) struct Partition {
     log_start: Option<i64>,
     /// The log end offset, as of the fault monitor's last inspection.
     pub(crate) log_end: Option<i64>,
-    /// The widest offset gap that we have not yet compared with the log start offset to see whether retention caused
-    /// it.
+    /// A range of offsets that the client skipped. We have yet to check whether retention deleted messages there before
+    /// we read them. If there are several unchecked ranges, we keep only the widest.
     gap: Option<Gap>,
-    /// `None` until we have loaded the committed offset, which carries the previous owner's crash marker.
+    /// `None` until we have loaded the committed offset, whose metadata says whether the previous owner crashed.
     crash_detector: Option<CrashDetector>,
     confirmed: Option<Commit>,
     pub(crate) progress: Progress,
@@ -105,8 +105,9 @@ impl Partition {
     }
 
     pub(crate) fn receive(&mut self, offset: i64, received: Received) {
-        // The committed offset can be ahead of the client's position when we committed the log start offset. A message
-        // below the committed offset therefore also counts as a rewind.
+        // Check whether the client has moved backward. `skip_to` does so by comparing `offset` with our read position,
+        // but the committed offset (`floor`) can be ahead of that position: when Kafka deletes unread messages, we
+        // commit the offset after them. So compare with the committed offset too.
         if self.progress.floor() > Some(offset) {
             self.rewind(offset);
         }
@@ -159,9 +160,11 @@ impl Partition {
 
     /// Skips the offsets below `log_start`, which Kafka has deleted, and returns how many of them we never read.
     ///
-    /// `earlier` is the value of [`gap`](Self::gap) from before `log_start` was requested. A gap that appeared since
-    /// then stays pending if `log_start` does not explain it, because a more recent deletion might.
+    /// `earlier` is the result of [`gap`](Self::gap) from just before the caller asked Kafka for `log_start`.
     pub(crate) fn skip_deleted(&mut self, log_start: i64, earlier: Option<Gap>) -> i64 {
+        // `self.gap` is a range of offsets that the client skipped. If it starts below `log_start`, Kafka deleted
+        // messages there. Otherwise the gap is harmless, unless it appeared after the caller asked for `log_start`. In
+        // that case `log_start` may be out of date, so keep the gap for the next check.
         let gap = self.gap.take_if(|gap| gap.from < log_start || Some(*gap) == earlier);
         let behind = gap.map(|gap| gap.from..gap.to.min(log_start));
         let ahead = self.first_unread().map(|unread| unread..log_start);
@@ -174,7 +177,7 @@ impl Partition {
         lost
     }
 
-    /// Returns the offset that the client should read next, or `None` unless the log is known to extend past it.
+    /// Returns the next offset to read, if we know that the partition has unread messages.
     pub(crate) fn lagging_offset(&self) -> Option<i64> {
         self.first_unread().filter(|next| Some(*next) < self.log_end)
     }
@@ -264,7 +267,10 @@ impl Partition {
         !self.undelivered.is_empty()
     }
 
-    /// Returns whether the next new message is blocked until a crash marker that covers it is committed.
+    /// Returns whether the next undelivered message must wait for an offset commit.
+    ///
+    /// The commit's metadata tells the next owner what happened if we crash. If the previous owner stopped cleanly,
+    /// only our first delivery waits. If it crashed, each new group of messages waits.
     pub(crate) fn awaits_commit(&self) -> bool {
         self.undelivered.front().is_some_and(|next| !self.may_deliver(next))
     }
@@ -275,8 +281,8 @@ impl Partition {
             .is_some_and(|crash_detector| crash_detector.may_deliver(position.offset))
     }
 
-    /// Returns the offset and crash marker to commit while this owner is running, or `None` if there is nothing new to
-    /// commit.
+    /// Returns the offset commit to send while we own the partition, or `None` if there is nothing new to commit. The
+    /// commit's metadata says that we are still running, so that the partition's next owner can detect a crash.
     pub(crate) fn running_commit(&self) -> Option<Commit> {
         let window = if self.awaits_commit() { WINDOW_SIZE } else { 0 };
         let wanted = self
@@ -329,8 +335,9 @@ impl Partition {
         }
     }
 
-    /// Returns the offset that is safe to commit: the lowest one that is unacked or not yet read. Counting acks would
-    /// not work, because offsets are not contiguous.
+    /// Returns the offset that is safe to commit: the lowest one that is unacked or not yet read.
+    ///
+    /// Offsets can have gaps, so we cannot simply advance the committed offset by one for each ack.
     fn safe_offset(&self) -> Option<i64> {
         let unfinished = self.unfinished.iter().map(|(_, message)| message.position.offset);
         Some(unfinished.fold(self.first_unread()?, i64::min))

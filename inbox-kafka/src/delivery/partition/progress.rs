@@ -1,5 +1,7 @@
-//! [`Progress`] tracks a partition's confirmed commits, and reports them to the consumer's checkpoints as
-//! [`LogProgress`].
+//! [`Progress`] tracks how far a partition's offset has been committed, and reports that as [`LogProgress`].
+//!
+//! The consumer saves this progress in the database as a checkpoint, so that it can notice when the database loses
+//! commits.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,21 +15,26 @@ use crate::delivery::database_tag::{DatabaseName, DatabaseTag};
 
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    /// `None` until the group has a committed offset for the partition. No message is delivered before then.
+    /// `None` until the group has a committed offset for the partition. If it has none, we commit one before delivering
+    /// any message.
     epoch: Option<Epoch>,
     delivered_until: i64,
-    /// The end offset of each range that Kafka deleted before we read it. Those messages were never acked, so a commit
-    /// that moves past such a range starts a new [`Epoch`].
+    /// The end offset of each range of messages that Kafka deleted before we read them. A commit's metadata names a
+    /// range of offsets that were all acked. Deleted messages were never acked, so that range must restart after them.
     deletion_ends: BTreeSet<i64>,
-    /// Identifies the database that the latest acks belong to. Only an ack replaces the tag, so an owner that acks
-    /// nothing commits the tag it inherited, even if it does not know its own database's name yet.
+    /// Names the database in which the most recently acked messages were processed.
+    ///
+    /// We load the tag from the previous owner's commit, and update it only when we ack a message. Until then, our
+    /// commits repeat the previous owner's tag, even if we do not know our own database's name yet.
     tag: Option<DatabaseTag>,
     /// One past the highest offset acked by this or a previous owner, whether or not it has been committed yet.
     acked_until: i64,
 }
 
-/// A period during which the committed offset advances only through this owner's acks. A rewind, or a skip over deleted
-/// messages, starts a new epoch.
+/// A period during which we own the partition, and its committed offset moves only because we ack messages.
+///
+/// A new epoch starts when the offset jumps for another reason: the client moves backward, or we skip messages that
+/// Kafka deleted. The new id tells the consumer that its earlier observations of the partition no longer hold.
 #[derive(Debug, Clone, Copy)]
 struct Epoch {
     /// Unique across processes. Reported as [`LogProgress::tenure`].
@@ -66,7 +73,8 @@ impl Progress {
         self.acked_until = self.acked_until.max(offset + 1);
     }
 
-    /// Returns the database tag that the partition would have after an ack on behalf of `database`.
+    /// Returns what `self.tag` would become if we now acked a message that was processed in `database`. Returns `None`
+    /// if the database is unknown.
     fn tag_for(&self, database: Option<DatabaseName>) -> Option<DatabaseTag> {
         Some(DatabaseTag::after(self.tag, self.acked_until, database?))
     }
@@ -75,8 +83,8 @@ impl Progress {
         self.deletion_ends.insert(end);
     }
 
-    /// Handles the client moving back to `offset`. Anything recorded at or above that offset may describe messages that
-    /// are no longer in the log, so we discard it.
+    /// Forgets what we recorded about `offset` and later offsets. Called when the client moves back to `offset`, for
+    /// example after Kafka truncated the log. Those offsets may now hold different messages.
     pub(super) fn rewind(&mut self, offset: i64) {
         self.delivered_until = self.delivered_until.min(offset);
         self.deletion_ends.retain(|end| *end <= offset);

@@ -191,7 +191,8 @@ impl World {
         );
     }
 
-    /// Reads the whole log and returns the next delivery. Commits first only if the delivery is waiting for a commit.
+    /// Reads the whole log and returns the next delivery. If crash detection holds that delivery back until the next
+    /// offset commit, commits first.
     fn next(&mut self) -> Option<Delivery> {
         while self.cursor < self.end {
             self.read();
@@ -202,8 +203,10 @@ impl World {
         self.deliver()
     }
 
-    /// Processes the whole log. The message at offset `killer` crashes the owner unless it is flagged as a suspect.
-    /// Returns the number of crashes and the number of suspect deliveries.
+    /// Processes the whole log, in which the message at offset `killer` crashes the consumer. The crashes stop once
+    /// that message is delivered with `is_suspect` set.
+    ///
+    /// Returns the number of crashes, and the number of deliveries with `is_suspect` set.
     fn survive(&mut self, killer: i64) -> (usize, usize) {
         let (mut crashes, mut suspects) = (0, 0);
         while let Some(delivery) = self.next() {
