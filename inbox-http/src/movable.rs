@@ -14,8 +14,10 @@ use inbox_core::{
     Pending, PendingMessage, Result, Transactions,
 };
 
-/// A store wrapper whose transaction is an `Option`, so that it can be moved out and put back. [`Inbox::process`]
-/// passes only a `&mut` reference to its handler, but the `Tx` extractor must own the transaction.
+/// Wraps a store so that its transaction type is an `Option`.
+///
+/// [`Inbox::process`] only lends us the transaction as a `&mut`, but the `Tx` extractor must own it. With an `Option`,
+/// we can take the transaction out for the HTTP handler, and put it back afterward.
 pub(crate) struct MovableStore<S>(pub(crate) Inbox<S>);
 
 /// Returns the error for a handler that still holds the transaction after responding.
@@ -75,9 +77,9 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         claim: Option<(&ConsumerGroup, Delivery)>,
     ) -> Result<(Self::Tx, bool)> {
         let mut begin = self.0.store().begin_limited(idle_limit, claim);
-        // The SQLite store yields to the runtime before each transaction, so that a busy loop cannot starve other
-        // tasks. An HTTP server already yields between requests, and the extra yield would start a timer and wake a
-        // second thread. Poll the future once up front to get past that yield without suspending.
+        // With SQLite, `begin` first yields to the runtime, so that a loop of transactions cannot starve other tasks.
+        // An HTTP server does not need that, because it already yields between requests. Yielding also costs a timer
+        // and a thread wakeup. To skip the yield, poll the future once here and then await it right away.
         let (tx, is_new) = match (&mut begin).now_or_never() {
             Some(result) => result?,
             None => begin.await?,
@@ -176,8 +178,11 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().max_transactions()
     }
 
-    /// Returns `None`, because these transactions never need the pending queue: HTTP requests are not queued for retry,
-    /// leases bypass this wrapper, and `enqueue` delegates directly to the inner store.
+    /// Returns `None`, because nothing accesses the store's table of pending messages through this wrapper:
+    ///
+    /// - Failed HTTP requests are not queued for a retry.
+    /// - Requests that run under a lease use the inner store.
+    /// - `enqueue` calls the inner store directly.
     fn pending(&self) -> Option<&dyn Pending<Tx = Self::Tx>> {
         None
     }

@@ -1,7 +1,8 @@
-//! Detects whether the handler of a `PUT` or `DELETE` request needs a transaction.
+//! Detects whether the handler of a `PUT` or `DELETE` request uses the `Tx` extractor, and so needs a transaction from
+//! the layer.
 //!
-//! The layer cannot open a transaction for every such request: a handler that opens its own would block on the lock or
-//! connection that the layer holds.
+//! The layer cannot simply open a transaction for every such request. A handler without `Tx` may open its own
+//! transaction, and would then wait for a lock or connection that the layer is holding.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -22,8 +23,8 @@ use crate::shared::TakeCell;
 pub(crate) struct TxSignal(Arc<Notify>);
 
 impl TxSignal {
-    /// Notifies the layer and then never completes, so the handler body does not start. The layer drops this future and
-    /// sends the request again with a transaction.
+    /// Tells the layer that the handler needs a transaction, and then waits forever so that the handler does not start.
+    /// The layer cancels this call, opens a transaction, and sends the request to the handler again.
     pub(crate) async fn request_tx<T>(&self) -> T {
         self.0.notify_one();
         std::future::pending().await

@@ -108,7 +108,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
         *tx = slot.take();
         match reply {
             Ok(reply) if !reply.is_error() => {
-                // `tx` is `None` if the handler still holds the transaction. The commit then fails.
+                // `tx` is `None` if the handler did not give the transaction back, for example because it moved `Tx`
+                // into a task. We need no error here, because committing a `None` transaction fails.
                 if let (Some(tx), Some(answer)) = (tx, &reply.answer) {
                     self.inbox.write_answer(tx, request.identity.id(), answer).await?;
                 }
@@ -118,7 +119,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
         }
     }
 
-    /// Runs the handler under a lease, then stores the response in a transaction.
+    /// Runs the handler outside a transaction, then stores the response. While the handler runs, a lease (an expiring
+    /// lock in the database) keeps out other requests with the same key.
     async fn under_lease<H: Handler>(
         &self,
         request: &BufferedRequest<H>,
@@ -167,8 +169,10 @@ impl<S: Transactions> IdempotencyLayer<S> {
         }
     }
 
-    /// Turns the error from a rolled-back attempt into a response. If the handler returned an error response that
-    /// should be replayed to retries, stores it in a new transaction.
+    /// Builds the response after the handler's transaction was rolled back or its lease was released.
+    ///
+    /// Some error responses, such as a 404, must be replayed to retries. The rollback left no record of the request, so
+    /// we store such a response in a new transaction.
     async fn after_rollback<E: Send + 'static>(
         &self,
         error: Error,
@@ -196,7 +200,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let outcome = self.inbox.process_uncounted(identity.delivery, store).await;
         match self.resolve_outcome(outcome, identity).await? {
             Outcome::Processed(()) => Ok(response),
-            // Another request with this key committed after our rollback, so its response wins.
+            // Between our rollback and this transaction, another request with the same key committed. Return that
+            // request's response instead of ours.
             Outcome::Duplicate(_) => self.stored_response(identity).await,
             Outcome::InFlight(in_flight) => Err(EarlyExit::InFlight(in_flight)),
         }

@@ -32,8 +32,8 @@ pub(crate) struct Options {
     pub(crate) max_request_body: usize,
     pub(crate) passes_large_bodies: bool,
     pub(crate) running: Arc<RunningRequests>,
-    /// Ensures that the warning about a missing `caller` is logged once. Behind an `Arc` because axum clones the layer
-    /// for each route.
+    /// Ensures that we warn only once that the application has not configured `caller`, the function that identifies
+    /// the user. Behind an `Arc` because axum clones the layer for each route.
     pub(crate) missing_caller_warning: Arc<Once>,
 }
 

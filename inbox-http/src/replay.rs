@@ -10,8 +10,11 @@ use crate::layer::IdempotencyLayer;
 use crate::{problem, response};
 
 impl<S: Transactions> IdempotencyLayer<S> {
-    /// Determines a request's final outcome and records it in the metrics. A fingerprint mismatch becomes a duplicate
-    /// if the raw bytes differ from the original request's but the canonical content matches.
+    /// Determines a request's final outcome and records it in the metrics.
+    ///
+    /// The inbox compares a retry with the original request byte for byte, and returns `PayloadMismatch` if they
+    /// differ. If only the formatting differs, such as the order of JSON fields, we treat the retry as an ordinary
+    /// duplicate.
     pub(crate) async fn resolve_outcome<T>(
         &self,
         outcome: Result<Outcome<T>>,

@@ -36,8 +36,10 @@ impl Reply {
 }
 
 impl<S: Transactions> IdempotencyLayer<S> {
-    /// Returns the deadline for buffering a streaming response, which may never end. There is no deadline if the body's
-    /// size is known or `pass_large_bodies` is off.
+    /// Returns when to stop buffering a streaming response, which may never end. After the deadline, we send the
+    /// response without storing it.
+    ///
+    /// Returns `None` if the body's size is known, or if the `pass_large_bodies` option is off.
     fn deadline(&self, response: &Response) -> Option<Instant> {
         if !self.options.passes_large_bodies || response.body().size_hint().exact().is_some() {
             return None;
@@ -50,8 +52,10 @@ impl<S: Transactions> IdempotencyLayer<S> {
         Some(Instant::now() + timeout)
     }
 
-    /// Buffers and serializes the handler's response if it should be stored. `content` is the fingerprint of the
-    /// request's canonical query and body, which is stored with the response.
+    /// Buffers and serializes the handler's response if it should be stored.
+    ///
+    /// `content` is a hash of the request's normalized query and body. It is stored with the response, so that we can
+    /// check whether a retry has the same content.
     pub(crate) async fn read_reply<E>(&self, response: Result<Response, E>, content: Fingerprint) -> Result<Reply, E> {
         let response = response?;
         if !self.options.should_store(&response) {
@@ -61,8 +65,9 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let (parts, body) = response.into_parts();
         let mut answer = response::encode_head(&parts, content);
         let limit = Inbox::<S>::MAX_ANSWER_BYTES.saturating_sub(answer.len());
-        // Under a lease, the handler's effects cannot be rolled back, so the request must count as processed even if
-        // its response cannot be stored.
+        // Decide whether to send a response that we cannot store, instead of replacing it with a 500. With a lease, the
+        // handler runs outside a transaction, so its effects cannot be rolled back. The request must then count as
+        // processed, and we always send the response.
         let must_pass = self.options.passes_large_bodies || self.options.lease.is_some();
         let problem = match body::read(body, limit, deadline).await {
             ReadOutcome::Complete(body) => {
@@ -91,8 +96,10 @@ impl<S: Transactions> IdempotencyLayer<S> {
     }
 }
 
-/// Wraps the inner service's error or error response in an error type, so that the inbox rolls back the transaction or
-/// releases the lease. The layer unwraps it again afterward.
+/// Carries a failed request's error or error response out through the inbox.
+///
+/// The inbox rolls back the transaction (or releases the lease) only if our callback returns `Err`. We therefore wrap
+/// the failure in this error type, and unwrap it after the rollback.
 pub(crate) struct Undone<E> {
     pub(crate) reply: TakeCell<Result<Reply, E>>,
     /// The underlying error, if the handler returned a [`Failure`](crate::Failure).

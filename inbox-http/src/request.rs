@@ -12,7 +12,8 @@ use crate::options::Options;
 use crate::problem;
 use crate::shared::TakeCell;
 
-/// A request with a buffered body, so that the layer can send it to the handler again after a conflict.
+/// A request with a buffered body, so that the layer can run the handler again, for example after a transaction
+/// conflict.
 pub(crate) struct BufferedRequest<H> {
     handler: H,
     pub(crate) identity: Identity,
@@ -45,7 +46,8 @@ impl<H: Handler> BufferedRequest<H> {
         })
     }
 
-    /// Sends a clone of the request to the handler, adding `extension` (the transaction slot or the lease).
+    /// Sends a clone of the request to the handler. `extension` is added to the request's extensions, which is how the
+    /// handler gets its transaction or lease.
     pub(crate) async fn send<T>(&self, extension: T) -> Result<Response, H::Failure>
     where
         T: Clone + Send + Sync + 'static,

@@ -1,8 +1,10 @@
 //! Serializes responses as HTTP/1.1 text, so that people can read them in the database.
 //!
-//! The status line ends with the fingerprint of the request's canonical content:
-//! `HTTP/1.1 201 Created; request=0f3a..`. We put it there because older versions of the layer ignore the rest of that
-//! line, but would replay an extra header to the client.
+//! The status line ends with a fingerprint (a hash) of the request's normalized query and body:
+//! `HTTP/1.1 201 Created; request=0f3a..`. The fingerprint lets us check that a retry has the same content.
+//!
+//! We do not store the fingerprint as a header, because older versions of the layer would replay that header to the
+//! client. They ignore the end of the status line.
 
 use std::io::Write as _;
 
@@ -48,12 +50,13 @@ pub(crate) fn encode_head(parts: &Parts, content: Fingerprint) -> Vec<u8> {
     head
 }
 
-/// Returns the placeholder that is stored when the response itself cannot be, for example because it is too large.
+/// Returns the text to store in place of a response that we cannot store, for example because it is too large.
 pub(crate) fn encode_placeholder(content: Fingerprint) -> Vec<u8> {
     format!("not stored{FINGERPRINT_PREFIX}{content}").into_bytes()
 }
 
-/// Extracts the original request's content fingerprint from the first line of a stored response, if present.
+/// Returns the hash of the original request's query and body, which we keep at the end of a stored response's first
+/// line. Returns `None` if the line has no hash.
 pub(crate) fn content_fingerprint(answer: &[u8]) -> Option<Fingerprint> {
     let line = answer.split(|&byte| byte == b'\r').next()?;
     let (_, digits) = std::str::from_utf8(line).ok()?.split_once(FINGERPRINT_PREFIX)?;

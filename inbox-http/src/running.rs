@@ -19,7 +19,7 @@ pub(crate) struct RunningRequests(Mutex<HashMap<MessageId, watch::Receiver<Stage
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
-    /// The request is claiming its id in the store, which reveals whether it was already processed.
+    /// The request is trying to record its id in the database, which reveals whether it was already processed.
     Claiming,
     /// The handler is running.
     Handling,
@@ -28,10 +28,11 @@ pub(crate) enum Stage {
 }
 
 impl RunningRequests {
-    /// Registers a request as running. If a request with this id is already running, waits until its response is
-    /// stored, allowing at most `max_wait` for its handler.
+    /// Registers a request as running.
     ///
-    /// Returns `None` if the other request is still running after that, or ended without a stored response.
+    /// If another request with this id is already running, waits for that request to store its response instead. Once
+    /// that request's handler has started, the wait is limited to `max_wait`. Returns `None` if the wait times out, or
+    /// if the other request ends without storing a response.
     pub(crate) async fn begin(self: &Arc<Self>, id: MessageId, max_wait: Duration) -> Option<RunGuard> {
         let (stage, first) = watch::channel(Stage::Claiming);
         let mut first = match self.lock().entry(id) {
@@ -42,8 +43,9 @@ impl RunningRequests {
                 return Some(RunGuard { running, stage });
             }
         };
-        // Wait out the other request's claim regardless of `max_wait`: that request may itself be a duplicate whose
-        // response is already stored. A claim is usually fast, and is bounded by the layer's timeout.
+        // The other request first checks the database to see whether the id was already processed. Wait for that check
+        // even if `max_wait` is zero: it may find a stored response, which we can then return instead of a 409. The
+        // check is usually fast, and the layer's timeout bounds it.
         let _ = first.wait_for(|stage| *stage >= Stage::Handling).await;
         let stored = first.wait_for(|stage| *stage == Stage::Stored);
         let is_stored = matches!(tokio::time::timeout(max_wait, stored).await, Ok(Ok(_)));
@@ -57,8 +59,8 @@ impl RunningRequests {
 
 /// Tracks a running request, and removes it from [`RunningRequests`] when dropped.
 pub(crate) struct RunGuard {
-    /// The entry to remove on drop. `None` if the response is already stored, in which case this request was never
-    /// registered because duplicates need not wait for it.
+    /// The map and key to remove on drop. `None` if this request is a duplicate that only replays a stored response.
+    /// Nobody needs to wait for such a request, so it is not in the map.
     running: Option<(Arc<RunningRequests>, MessageId)>,
     stage: watch::Sender<Stage>,
 }

@@ -23,8 +23,10 @@ pub(crate) fn warn_once(headers: &HeaderMap, options: &Options, group: &Consumer
     }
 }
 
-/// Returns whether the request looks like a webhook. Webhooks need no warning: their credentials identify the provider,
-/// so there are no separate users to isolate.
+/// Returns whether the request looks like a webhook.
+///
+/// We normally warn if a request has credentials but idempotency keys are not scoped per user. A webhook needs no
+/// warning, because its credentials identify the provider and there are no separate users.
 fn is_webhook(headers: &HeaderMap, options: &Options) -> bool {
     match &options.key {
         KeySource::Header(name) => WEBHOOK_WORDS.iter().any(|word| name.as_str().contains(word)),
