@@ -1,5 +1,8 @@
-//! Variants of the processing methods that do not record the outcome metric. `inbox-http` records outcomes itself,
-//! because it can treat a request with a different fingerprint as a duplicate.
+//! Variants of the processing methods that do not record the outcome metric, for `inbox-http`.
+//!
+//! `inbox-http` can change an outcome afterward, so it records the metric itself. For example, a repeated request fails
+//! with a payload mismatch if its bytes differ from the original's. If only the formatting differs, `inbox-http` turns
+//! that error into a duplicate.
 
 use std::time::Duration;
 

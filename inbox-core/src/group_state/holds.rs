@@ -1,4 +1,4 @@
-//! Operator methods that list and end rate limit holds.
+//! Operator methods that list and end holds. A hold is a temporary stop of all messages that share a rate limit.
 
 use std::time::SystemTime;
 
@@ -10,21 +10,25 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
 use crate::store::InboxStore;
 
-/// The maximum number of compare-and-swap attempts when consumers keep updating the rate limit's row.
+/// How many times `end_hold` tries its compare-and-swap before it fails. Consumers write the same row, so a swap can
+/// lose.
 const ATTEMPTS: usize = 10;
 
-/// A temporary suspension of all messages under a rate limit, which a handler requested by returning
-/// [`Error::hold_back`].
+/// A temporary stop of all messages that share a rate limit.
+///
+/// A handler starts a hold by returning [`Error::hold_back`], typically after an HTTP 429 from a downstream service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Hold {
-    /// The id of the rate limit, to pass to [`Inbox::end_hold`]. Successive holds on a limit have the same id.
+    /// The id of the rate limit whose messages are stopped. Pass it to [`Inbox::end_hold`] to resume them early. A
+    /// later hold on that limit has the same id.
     pub id: String,
     /// What the rate limit applies to, such as `the route "labels.print"`.
     pub scope: String,
     /// When the hold expires, by the store's clock.
     pub until: SystemTime,
-    /// The reason that the handler gave. Empty if the hold was stored by version 0.1.4.
+    /// The reason that the handler passed to [`Error::hold_back`]. Empty if the hold comes from version 0.1.4 of this
+    /// library, which stored no reason.
     pub reason: String,
 }
 
@@ -50,10 +54,11 @@ impl Hold {
 
 /// # For operators: holds of rate limits
 impl<S: InboxStore> Inbox<S> {
-    /// Returns the group's active holds: the rate limits that handlers have temporarily suspended.
+    /// Returns the group's active holds. A hold temporarily stops all messages that share a rate limit, and starts when
+    /// a handler returns [`Error::hold_back`].
     ///
-    /// The list is empty if the store does not support checkpoints or the database has no checkpoint table, which is
-    /// where holds are stored. Cancel safe.
+    /// Holds are stored in the [checkpoint table](Checkpoints). The list is empty if that table is missing or the store
+    /// does not support it. Cancel safe.
     ///
     /// # Errors
     ///
@@ -71,10 +76,11 @@ impl<S: InboxStore> Inbox<S> {
         Ok(holds)
     }
 
-    /// Ends a [hold](Self::holds) early and deletes its reason. Returns `false` if there is no active hold with this
-    /// id. Cancel safe.
+    /// Ends a [hold](Self::holds), a temporary stop that a handler put on all messages that share a rate limit. Returns
+    /// `false` if there is no active hold with this id. Cancel safe.
     ///
-    /// Within a few seconds, the held messages resume at the configured rate, and a handler can request a new hold.
+    /// The reason that the handler gave is deleted. Within a few seconds, the messages resume at the configured rate,
+    /// and a handler can request a new hold.
     ///
     /// # Errors
     ///

@@ -1,5 +1,9 @@
-//! State that all processes of a group share, apart from checkpoints: pauses, rate limits, the ordered id setting, and
-//! which shard stores schedules and rate limits.
+//! Settings and state that all processes of a consumer group share through the database:
+//!
+//! - whether an operator has paused the group,
+//! - the state of its rate limits,
+//! - the format of its message ids (plain hashes, or ids that sort by a number),
+//! - which database shard stores its schedules and rate limits.
 //!
 //! [`rows`] reads and writes this state. The other modules contain the operator methods that change it.
 

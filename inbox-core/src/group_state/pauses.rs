@@ -39,8 +39,8 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Checkpoints::read_checkpoints`]. A missing checkpoint table is not an error: the group
-    /// then counts as not paused.
+    /// Returns the errors of [`Checkpoints::read_checkpoints`]. Pauses are stored in the checkpoint table. If that
+    /// table is missing, the group counts as not paused, and no error is returned.
     pub async fn paused_since(&self) -> Result<Option<SystemTime>> {
         self.find_pause(Pause::OfGroup).await
     }
@@ -48,9 +48,11 @@ impl<S: InboxStore> Inbox<S> {
     /// Pauses only the group's timers and schedules, in all processes. Returns `false` if they were already paused.
     /// Cancel safe.
     ///
-    /// Consumers finish firing any timers in progress, and process all other messages as usual, including the messages
-    /// of timers that have already fired. Timers can still be set and cancelled. After you resume, each schedule's
-    /// policy for missed runs applies.
+    /// Consumers finish firing any timers in progress. They process all other messages as usual, including the messages
+    /// of timers that have already fired. Timers can still be set and cancelled.
+    ///
+    /// A schedule may miss runs during the pause. After you resume, the schedule's own policy decides whether to make
+    /// up for them.
     ///
     /// # Errors
     ///
@@ -85,8 +87,8 @@ impl<S: InboxStore> Inbox<S> {
         }
     }
 
-    /// Sets or clears the pause in every shard, because each shard's consumer reads only its own shard's pause row. The
-    /// group counts as paused if any shard is paused.
+    /// Sets or clears the pause in every database shard, because a consumer checks only the shard that it is working
+    /// on. The group counts as paused if any shard is paused.
     async fn set_paused(&self, pause: Pause, is_paused: bool) -> Result<bool> {
         // Read every shard first, so that an unavailable shard fails the call before we have changed the others.
         let was_paused = self.read_pause(pause).await?.is_some();

@@ -27,10 +27,11 @@ impl Deadline {
         }
     }
 
-    /// Awaits a single store call, bounded by both the per-call timeout and the overall deadline.
+    /// Awaits one request to the store, under two time limits:
     ///
-    /// If the per-call timeout expires, the connection is probably dead. We then return an error of kind
-    /// `timeout_kind`, and the next attempt uses another connection.
+    /// - The overall deadline. If it passes, we return [`ErrorKind::TimedOut`].
+    /// - The timeout for a single request. If it expires, we return an error of kind `timeout_kind`. The connection is
+    ///   then probably dead, and the next attempt uses another connection.
     pub(crate) async fn await_store<T>(
         self,
         call: impl Future<Output = Result<T>>,

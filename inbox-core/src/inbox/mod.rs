@@ -50,7 +50,8 @@ pub struct Inbox<S> {
     pub(crate) counters: Arc<Counters>,
     /// Tells the consumers in this process about enqueued messages.
     pub(crate) wakeups: Arc<Wakeups>,
-    /// Tracks the consumers and gauge tasks that run on this inbox, its clones, and inboxes created with `for_group`.
+    /// Tracks the running consumers and the background tasks that update metrics. Shared with this inbox's clones and
+    /// with inboxes created by `for_group`.
     pub(crate) registry: Arc<Registry>,
 }
 

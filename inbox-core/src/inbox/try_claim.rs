@@ -1,6 +1,7 @@
 //! [`Inbox::try_claim`]: claims a message in a transaction that the application begins and commits itself.
 //!
-//! The store decides whether the message is new. The inbox only compares payload fingerprints and counts the results.
+//! The store decides whether the message is new. The inbox only validates duplicates, for example by comparing payload
+//! hashes, and counts the results.
 
 use super::Inbox;
 use crate::claim::{Claim, Processed};
@@ -8,9 +9,9 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::Delivery;
 use crate::store::{ClaimIn, InboxStore};
 
-// When a caller passes an unsupported transaction type, the compiler often omits the diagnostic notes on `ClaimIn`, but
-// it does quote the source line with the method's name. The trailing comments on those lines below are hints that show
-// up in the compiler's error.
+// The trailing comments on the `pub async fn` lines below are hints for users who pass an unsupported transaction type.
+// The compiler quotes that source line in its error, comment included. The `ClaimIn` trait has proper diagnostic notes
+// too, but the compiler often omits them.
 
 /// # Claims in your own transaction
 impl<S: InboxStore> Inbox<S> {
@@ -165,7 +166,8 @@ impl<S: InboxStore> Inbox<S> {
         }
     }
 
-    /// Checks a duplicate's record against the delivery (see [`Claim::verified`]), then counts and logs the result.
+    /// Validates a claim with [`Claim::verified`], then counts and logs the result. For example, a duplicate becomes an
+    /// error if its payload differs from the payload that was first processed.
     pub(crate) fn verify(&self, claim: Result<Claim>, delivery: &Delivery) -> Result<Claim> {
         let claim = claim.and_then(|claim| claim.verified(delivery));
         self.counters.count(&claim);

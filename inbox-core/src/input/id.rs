@@ -11,14 +11,17 @@ use crate::message::ordered::{number_in, with_number};
 /// instead.
 pub const MAX_ID: usize = 128 * 1024;
 
-/// A hint to show when an id is not found. Explains how to write an HTTP request's idempotency key for [`ids`].
+/// A hint for an operator whose id lookup found nothing. Explains how to enter an HTTP request's idempotency key so
+/// that [`ids`] recognizes it.
 pub const HTTP_KEY_HINT: &str =
     "for an HTTP request, write its method, path and key, and its caller if it has one, as in 'POST /webhooks event-1'";
 
-/// A hint to show when an id is not found. Explains how to write a CloudEvent's id for [`ids`].
+/// A hint for an operator whose id lookup found nothing. Explains how to enter a CloudEvent's id so that [`ids`]
+/// recognizes it.
 pub const CLOUD_EVENT_HINT: &str = "for a CloudEvent, write its source and its id, as in '/shop pay-17'";
 
-/// A hint to show when an id is not found. Explains how to write an [ordered](MessageId::ordered) id for [`ids`].
+/// A hint for an operator whose id lookup found nothing. The application may have built the id from both a number and a
+/// text, with [`MessageId::ordered`]. The hint explains how to enter both so that [`ids`] recognizes them.
 #[doc(hidden)]
 pub const ORDERED_ID_HINT: &str =
     "if the program orders its ids by a number of its own, write that first, as in '1042 pay-a7'";
@@ -56,11 +59,11 @@ pub fn ids(text: &str) -> Result<Vec<MessageId>> {
     Ok(ids)
 }
 
-/// Returns the [ordered](MessageId::ordered) form of `candidate`, an id parsed from `text`, or `None` if `text` does
-/// not end in a number or a ULID.
+/// Returns the [ordered](MessageId::ordered) form of `candidate`: the id that sorts by the number at the end of `text`,
+/// such as the 17 in `order-17`. Returns `None` if `text` does not end in a number or a ULID.
 ///
-/// While a group migrates to ordered ids, a message has records under both its plain and its ordered id, and can be
-/// pending under either.
+/// `candidate` is the plain id that was parsed from `text`. A lookup may need both ids. While a group migrates from
+/// plain to ordered ids, a message is recorded under both, and can be pending under either.
 #[doc(hidden)]
 pub fn ordered_form(text: &str, candidate: MessageId) -> Option<MessageId> {
     number_in(unquoted(trim(text))).map(|number| with_number(candidate, number))
@@ -99,7 +102,8 @@ fn parse_uuid(text: &str) -> Option<MessageId> {
 }
 
 fn multi_part_ids(text: &str) -> Option<Vec<MessageId>> {
-    // A part can itself contain spaces, so also try splitting only at the first space and only at the last.
+    // The words of `text` are the parts of an id, but a part can itself contain spaces. For `a b c`, we therefore try
+    // `["a", "b c"]`, `["a b", "c"]` and `["a", "b", "c"]`.
     let pairs = [text.split_once(' ')?, text.rsplit_once(' ')?].map(|(first, last)| vec![first.trim(), last.trim()]);
     let candidates = pairs.into_iter().chain([text.split_whitespace().collect()]);
     Some(candidates.flat_map(MessageId::from_parts).collect())
@@ -114,8 +118,8 @@ fn http_request_ids(text: &str) -> Option<Vec<MessageId>> {
     let method = method.to_ascii_uppercase();
     let rest = rest.trim_start();
     let path = path.split('?').next()?;
-    // The key and the caller can contain spaces. Try the whole rest as the key, then split it at the first space and at
-    // the last.
+    // `rest` is `KEY` or `KEY CALLER`, and both can contain spaces, so we cannot tell where the key ends. Try three
+    // readings: all of `rest` is the key, the key ends at the first space, or it ends at the last space.
     let splits = [rest.split_once(' '), rest.rsplit_once(' ')].into_iter().flatten();
     let candidates = [(rest, None)]
         .into_iter()

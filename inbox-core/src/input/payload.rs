@@ -45,13 +45,14 @@ pub fn check_payload(new: &[u8], previous: &[u8]) -> Result<()> {
     if new.is_empty() {
         return Err(invalid("the payload is empty; give the whole corrected payload"));
     }
-    // If the producer sends a UTF-8 byte order mark, the consumer can handle payloads with or without it, so ignore the
-    // mark in both payloads.
+    // If the original payload starts with a UTF-8 byte order mark, the consumer can handle such marks, so the corrected
+    // payload may have one too. Strip the mark from both payloads before checking them.
     let (new, previous) = match previous.strip_prefix(UTF_8_MARK) {
         Some(previous) => (new.strip_prefix(UTF_8_MARK).unwrap_or(new), previous),
         None => (new, previous),
     };
-    // Parsing into `IgnoredAny` does not validate UTF-8 inside strings, so we check the encoding separately.
+    // `check_json` checks only the JSON syntax, and accepts invalid UTF-8 inside strings. `require_utf_8` below checks
+    // the encoding.
     let check_json = |bytes| serde_json::from_slice::<IgnoredAny>(bytes).map(drop);
     let was_json = matches!(previous.trim_ascii_start(), [b'{' | b'[', ..]) && check_json(previous).is_ok();
     let was_utf_8 = is_narrow_text(previous) && std::str::from_utf8(previous).is_ok();

@@ -17,7 +17,8 @@ pub fn duration(text: &str) -> Result<Duration> {
     humantime::parse_duration(text).or_else(|error| {
         let lowered =
             humantime::parse_duration(&text.to_ascii_lowercase()).map_err(|_| invalid(short(&error.to_string())))?;
-        // The input only parsed after lowercasing, so an `M`, as in `1H 30M`, could mean minutes or months.
+        // The text parsed only after we lowercased it, so its case is unreliable. In `1H 30M`, for example, the `M`
+        // normally means months, but the operator may have meant minutes. Reject it rather than guess.
         reject_ambiguous_m(text)?;
         Ok(lowered)
     })

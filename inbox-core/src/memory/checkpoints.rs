@@ -9,7 +9,8 @@ use crate::error::Result;
 use crate::message::{ConsumerGroup, Key};
 use crate::store::{CheckpointRows, CheckpointSwap, Checkpoints};
 
-/// The timeline changes when a database may have lost commits. The in-memory store never does, so it is constant.
+/// A store reports a *timeline* string, which changes whenever the database may have lost commits, as in a failover.
+/// The in-memory store has no failovers, so its timeline is constant.
 const TIMELINE: &str = "memory";
 
 #[async_trait]

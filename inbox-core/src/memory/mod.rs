@@ -62,17 +62,19 @@ struct State {
     answers: HashMap<Key, Vec<u8>>,
     pending: BTreeMap<Key, Row>,
     checkpoints: HashMap<ConsumerGroup, BTreeMap<String, String>>,
-    /// The last fencing token issued, and the last queue position assigned to a pending message.
+    /// The last fencing token issued for a lease.
     last_token: i64,
+    /// The last queue position assigned to a pending message.
     last_position: u64,
     in_flight: HashMap<Key, TxNumber>,
-    /// For each key, the open transaction that is replacing its pending message. This lock is separate from
-    /// `Row::locked_by` because the row may not exist yet.
+    /// The locks that `Pending::replace` takes: for each message, the open transaction that is replacing it. We cannot
+    /// use the row's own lock, `Row::locked_by`, because `replace` can also create a row that does not exist yet.
     replacing: HashMap<Key, TxNumber>,
     /// Maps each waiting transaction to the one that it waits for. A cycle is a deadlock.
     waiting: HashMap<TxNumber, TxNumber>,
     last_tx: TxNumber,
-    /// The time at which the store was created. Later times follow tokio's clock, which tests can pause.
+    /// The origin of the store's clock, from when the store was created or `set_clock` was last called. The clock
+    /// advances from there with tokio's clock, which tests can pause.
     created: (SystemTime, Instant),
     clock_ahead: Duration,
 }
@@ -238,7 +240,8 @@ impl<W: Send + 'static> MemoryInbox<W> {
 
 impl<W> Shared<W> {
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Only a closure from a test can panic while the lock is held, and then the test fails anyway.
+        // Ignore lock poisoning. Only a test's own closure can panic while the lock is held, and that test fails
+        // anyway.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -319,7 +322,8 @@ pub struct MemoryTx<W = ()> {
 }
 
 impl<W> MemoryTx<W> {
-    /// Queues a change to the store's value. `effect` runs when the transaction commits, and must not panic.
+    /// Queues a change to the application state that the store holds. `effect` runs when the transaction commits, and
+    /// must not panic.
     pub fn apply(&mut self, effect: impl FnOnce(&mut W) + Send + 'static) {
         self.effects.push(Box::new(effect));
     }

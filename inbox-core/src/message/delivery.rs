@@ -7,10 +7,11 @@ use sha2::{Digest, Sha256};
 use super::MessageId;
 use crate::error::{Error, Result};
 
-/// The prefix that distinguishes an enqueued message's fingerprint from a plain payload fingerprint.
+/// The first bytes of the fingerprint (content hash) of a message from `Inbox::enqueue`. That hash also covers the
+/// subject and headers, so we must be able to tell it from a hash of only the payload.
 const CONTENT_MARK: &[u8] = b"enq1";
 
-/// One delivery of a message: its id and an optional fingerprint of its payload.
+/// One delivery of a message: its id and, optionally, a hash of its payload (a [`Fingerprint`]).
 ///
 /// Methods that claim a message take `impl Into<Delivery>`. If you pass a [`MessageId`], payloads are not compared:
 ///
@@ -27,7 +28,7 @@ const CONTENT_MARK: &[u8] = b"enq1";
 pub struct Delivery {
     id: MessageId,
     fingerprint: Option<Fingerprint>,
-    /// Whether the claim fails if an existing record has a different fingerprint.
+    /// Whether a duplicate is an error if its payload hash, `fingerprint`, differs from the hash stored for this id.
     is_verified: bool,
     token: Option<i64>,
 }
@@ -51,8 +52,8 @@ impl Delivery {
         self
     }
 
-    /// Adds a fingerprint that is stored in a new record, but that does not fail the claim if an existing record has a
-    /// different fingerprint.
+    /// Adds a payload hash that is stored if the message is new, but is not checked if the message is a duplicate. For
+    /// callers that only want to warn about a different payload, instead of failing.
     #[doc(hidden)]
     #[must_use]
     pub const fn with_unverified_fingerprint(mut self, fingerprint: Fingerprint) -> Self {
@@ -61,7 +62,8 @@ impl Delivery {
         self
     }
 
-    /// Adds the fencing token of a lease that [`Pending`](crate::Pending) returned.
+    /// Marks this as the delivery of a message that you have leased through [`Pending`](crate::Pending). `token` is the
+    /// lease's fencing token.
     ///
     /// [`Inbox::process`](crate::Inbox::process) then processes the message only if the lease is still valid, and ends
     /// the lease.
@@ -81,7 +83,8 @@ impl Delivery {
         self.fingerprint
     }
 
-    /// Returns the fingerprint to compare with an existing record, or `None` if this delivery skips the comparison.
+    /// Returns the payload hash to compare with the hash stored for this id, or `None` if this delivery skips the
+    /// comparison.
     pub(crate) fn fingerprint_to_verify(&self) -> Option<Fingerprint> {
         self.fingerprint.filter(|_| self.is_verified)
     }
@@ -138,8 +141,10 @@ impl Fingerprint {
         Self(bytes)
     }
 
-    /// Computes an enqueued message's fingerprint, which covers its subject, headers and other fields as well as the
-    /// payload. The [`CONTENT_MARK`] prefix and the order of `parts` are part of the stored format.
+    /// Hashes a message that the application enqueues. `parts` are its subject, headers, payload and other fields.
+    ///
+    /// The hash starts with [`CONTENT_MARK`], to tell it from a hash of only the payload. These hashes are stored, so
+    /// neither that prefix nor the order of `parts` may change.
     pub(crate) fn of_content<'p>(parts: impl IntoIterator<Item = &'p [u8]>) -> Self {
         let mut digest = Sha256::new();
         for part in parts {
@@ -155,8 +160,9 @@ impl Fingerprint {
 
     /// Returns whether two fingerprints prove that their messages differ.
     ///
-    /// A payload fingerprint and an enqueued message's fingerprint hash different inputs, so they never contradict each
-    /// other.
+    /// There are two kinds of fingerprint. One hashes only the payload. The other, for enqueued messages, also hashes
+    /// the subject and headers, and starts with `CONTENT_MARK`. The two kinds differ even for the same message, so a
+    /// mixed pair proves nothing.
     #[doc(hidden)]
     pub fn contradicts(self, other: Self) -> bool {
         self != other && self.0.starts_with(CONTENT_MARK) == other.0.starts_with(CONTENT_MARK)

@@ -132,8 +132,9 @@ impl MessageId {
     }
 
     fn from_name(name: &[u8]) -> Result<Self> {
-        // `Uuid::try_parse_ascii` accepts four formats, but we only use the hyphenated one (the only 36-byte format) as
-        // is, and hash the others. The nil UUID is rejected in any format.
+        // Only a hyphenated UUID, which is 36 bytes long, becomes the id unchanged. A UUID in another notation (braced,
+        // URN, or without hyphens) is hashed like any other text. The nil UUID goes to `from_uuid` in any notation, so
+        // that it is rejected.
         if let Ok(uuid) = Uuid::try_parse_ascii(name) {
             if name.len() == 36 || uuid.is_nil() {
                 return Self::from_uuid(uuid);

@@ -42,8 +42,8 @@ impl ConsumerGroup {
         Ok(Self(name.into()))
     }
 
-    /// Returns the `inbox.internal` group. Consumers use it for leases that are not tied to a message, such as for
-    /// leader election.
+    /// Returns `inbox.internal`, the group under which the library stores its own rows. For example, consumers elect a
+    /// leader by competing for a lease in this group.
     pub fn internal() -> Self {
         Self(INTERNAL.into())
     }

@@ -38,23 +38,25 @@ pub struct Message {
     pub origin: String,
     /// When the message was published, by the broker's clock.
     pub published_at: Option<SystemTime>,
-    /// The number of attempts so far, including the current one. An attempt that was interrupted, by a crash for
-    /// example, only counts if the message was already saved in the store.
+    /// The number of attempts so far, including the current one.
+    ///
+    /// An attempt that was interrupted, by a crash for example, counts only if the message was already saved in the
+    /// store, such as for a retry. Otherwise, we have nowhere to record that attempt.
     pub attempt: u32,
     /// The fencing token if the message is processed under a lease, otherwise 0. See [`Lease::token`].
     pub token: i64,
 }
 
 impl Message {
-    /// The reserved header that holds the message's [key](Self::key). Keeping the key in a header means that every
-    /// store preserves it across retries.
+    /// The reserved header that holds the message's Kafka key or ordering key; see [`key`](Self::key). We use a header
+    /// because every store preserves headers when it saves a message for a retry.
     pub const KEY_HEADER: &'static str = "Inbox-Key";
 
     /// The reserved header that marks a [tombstone](Self::is_tombstone). Its value does not matter.
     pub const TOMBSTONE_HEADER: &'static str = "Inbox-Tombstone";
 
-    /// The reserved header that marks a message as [reread](Self::is_reread) after the database lost its commit. The
-    /// value is ignored.
+    /// The reserved header on a message that we [read from the broker again](Self::is_reread), because the database
+    /// lost the transaction that first processed it. The header's value is ignored.
     pub const REREAD_HEADER: &'static str = "Inbox-Reread";
 
     /// Creates a message with the given id and payload. `original_id` is set to `id` as a string, and all other fields
@@ -78,7 +80,8 @@ impl Message {
         self.headers.get_bytes(Self::KEY_HEADER)
     }
 
-    /// Returns the [key](Self::key) as an ordering key. A key that is not printable text is hashed.
+    /// Returns the [key](Self::key) as a string, for use as an ordering key: messages with the same ordering key are
+    /// processed in order. A key that is not printable text is hashed.
     pub fn ordering_key(&self) -> Option<String> {
         self.key().map(|key| match std::str::from_utf8(key) {
             Ok(text) if !text.is_empty() && !text.contains(char::is_control) => text.to_owned(),
@@ -103,7 +106,8 @@ impl Message {
         self.payload.len() + self.headers.size()
     }
 
-    /// Returns the lease on this message. Only meaningful for a message that was dequeued from a store.
+    /// Returns the lease (the temporary ownership) under which this message is being processed. Only meaningful for a
+    /// message that was dequeued from a store, rather than received from a broker.
     pub const fn lease(&self) -> Lease {
         Lease {
             id: self.id,

@@ -8,8 +8,10 @@ use super::MessageId;
 use crate::ErrorKind;
 use crate::error::Result;
 
-/// The top bit of an id's 48-bit sort prefix. A number this large or larger is shifted right by [`DROPPED_BITS`] to
-/// fit, and the prefix gets this bit to mark the shift.
+/// The smallest number that an ordered id cannot hold exactly.
+///
+/// An ordered id starts with a 48-bit prefix, which holds the number that the id sorts by. A number of `LARGE` or more
+/// is shifted right by [`DROPPED_BITS`] to fit. `LARGE` is also the prefix's top bit, which we set to mark the shift.
 const LARGE: u64 = 1 << 47;
 const DROPPED_BITS: u32 = 17;
 
@@ -23,14 +25,19 @@ impl MessageId {
     /// Creates an id that sorts by `number`: a Unix timestamp in milliseconds, or any other increasing number. New
     /// records are then adjacent in the index, which keeps large tables fast.
     ///
-    /// **The number must be the same in every delivery of the message**, so derive it from `text`, never from a clock.
-    /// The id also differs from the id that [`new`](Self::new) returns, so switching to `ordered` would reprocess a
-    /// message that was recorded under its `new` id. In a consumer, use `IdSource::ordered` instead, which guards
-    /// against both mistakes.
+    /// To avoid processing a message twice:
     ///
-    /// The id is a UUIDv8 with the layout of a UUIDv7. Its first 48 bits are the number or, for numbers of 2⁴⁷ and
-    /// above, `(1 << 47) + (number >> 17)`. Its 74 free bits come from a UUIDv5 whose namespace is
-    /// `MessageId::new(text)` and whose name is the number in decimal.
+    /// - **The number must be the same in every delivery of the message.** Derive it from `text`, never from a clock.
+    /// - Do not simply switch existing code from [`new`](Self::new) to `ordered`. The two return different ids for the
+    ///   same text, so a message that was recorded before the switch would look new.
+    ///
+    /// In a consumer, use `IdSource::ordered` instead, which guards against both mistakes.
+    ///
+    /// The id is a UUIDv8 with the layout of a UUIDv7:
+    ///
+    /// - The first 48 bits are the number. For numbers of 2⁴⁷ and above, they are `(1 << 47) + (number >> 17)`.
+    /// - The 74 free bits come from a UUIDv5. Its namespace is `MessageId::new(text)`, and its name is the number in
+    ///   decimal.
     ///
     /// ```
     /// use inbox_core::MessageId;
@@ -55,14 +62,16 @@ pub fn with_number(id: MessageId, number: u64) -> MessageId {
         LARGE | number >> DROPPED_BITS
     };
     let hash = Uuid::new_v5(&id.as_uuid(), number.to_string().as_bytes());
-    // Keep the hash's low 76 bits, which already include the two UUID variant bits.
+    // The id consists of the 48-bit prefix, 4 bits for the UUID version (8), and the hash's low 76 bits. The hash is
+    // itself a UUID, so those 76 bits already contain valid UUID variant bits.
     let rest = hash.as_u128() % (1 << BITS_AFTER_VERSION);
     let uuid = Uuid::from_u128(u128::from(prefix) << BITS_AFTER_PREFIX | 8 << BITS_AFTER_VERSION | rest);
     MessageId::from_uuid(uuid).unwrap_or_else(|_| unreachable!("its version is not zero"))
 }
 
-/// Returns the number that an id sorts by: a UUIDv7's timestamp, or an ordered id's number. Numbers of 2⁴⁷ and above
-/// come back without their low 17 bits.
+/// Returns the number at the start of an id: a UUIDv7's timestamp, or the number that was passed to
+/// [`MessageId::ordered`]. An id has no room for the low 17 bits of a number of 2⁴⁷ or more, so those bits come back as
+/// zeros.
 pub fn number_of(id: MessageId) -> Option<u64> {
     let prefix = prefix_of(id.as_uuid().as_u128());
     match id.as_uuid().get_version_num() {

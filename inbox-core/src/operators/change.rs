@@ -52,12 +52,18 @@ impl<S: Pending> Inbox<S> {
     /// Applies `change` to exactly the selected messages, and returns the messages that changed. To undo a discard,
     /// pass the result to [`restore`](Self::restore).
     ///
-    /// Skips messages whose state has changed since they were selected, and dead letters that have run again since
-    /// then. A retry also skips messages that [may have effects](Selection::may_have_effects).
+    /// Skips a message if:
+    ///
+    /// - its state has changed since it was selected,
+    /// - it is a dead letter that has run again since it was selected, or
+    /// - `change` is a retry, and an earlier attempt [may have stored effects](Selection::may_have_effects) that the
+    ///   retry would repeat.
     ///
     /// Commits in batches of up to 1,000 messages. After each batch, logs the changed ids and passes them to
-    /// `progress`. A discard works from the last message to the first. Otherwise, discarding the first message of an
-    /// ordering key would let consumers process the selected messages queued behind it.
+    /// `progress`.
+    ///
+    /// A discard works from the last message to the first. Messages with the same ordering key wait for each other, so
+    /// discarding the first one first would let consumers process the others before we discard them.
     ///
     /// If the call fails or is cancelled, earlier batches stay changed, and the current batch may or may not be
     /// changed. It is safe to apply the selection again.
@@ -74,19 +80,24 @@ impl<S: Pending> Inbox<S> {
         self.apply_as(change, change, selection, progress).await
     }
 
-    /// Undoes a discard, returning each message to its earlier state: dead or waiting. Returns the messages that
-    /// changed.
+    /// Undoes a discard: each message becomes a dead letter again, or waits to be processed again, as before the
+    /// discard. Returns the messages that changed.
     ///
     /// Batching, `progress` and cancellation work as in [`apply`](Self::apply).
     ///
-    /// The selection that a discard returns remembers each message's earlier state. For any other selection, a message
-    /// is assumed to have been waiting only if it has no error; override this with [`Selection::discarded_from`].
-    /// Messages that may have effects always become dead letters.
+    /// Each message's new state is chosen as follows:
     ///
-    /// Stores do not keep a discarded message's due time. A restored waiting message is therefore **due immediately**,
-    /// even if it was delayed, and its attempts start again at 1. To keep all messages from running, apply
-    /// [`PendingChange::Restore`] instead, which makes them dead letters. A restored dead letter no longer blocks its
-    /// ordering key.
+    /// - If you pass the selection that the discard returned, it remembers each message's earlier state.
+    /// - With any other selection, we guess: a message with an error was a dead letter, and one without was waiting.
+    ///   Override the guess with [`Selection::discarded_from`].
+    /// - A message always becomes a dead letter if an earlier attempt may have stored effects that a retry would
+    ///   repeat.
+    ///
+    /// A message that returns to waiting is **due immediately**, even if it was delayed, because stores do not keep a
+    /// discarded message's due time. Its attempts start again at 1. If you want none of the messages to run, apply
+    /// [`PendingChange::Restore`] instead, which makes them all dead letters.
+    ///
+    /// A restored dead letter no longer blocks later messages with its ordering key.
     ///
     /// # Errors
     ///
@@ -107,8 +118,10 @@ impl<S: Pending> Inbox<S> {
         Ok(Selection(restored))
     }
 
-    /// Applies `change` in batches, but logs it as `requested`, the operator's action. The two differ when a restore
-    /// retries messages that were waiting.
+    /// Applies `change` in batches, and logs each batch under `requested`, the action that the operator asked for.
+    ///
+    /// The two are usually equal. But to undo the discard of a waiting message, the operator asks for `Restore`, and we
+    /// apply `Retry`.
     async fn apply_as(
         &self,
         requested: PendingChange,
@@ -148,8 +161,10 @@ impl<S: Pending> Inbox<S> {
     }
 }
 
-/// Reverses the messages if `change` is a discard, so that messages queued on an ordering key are discarded before the
-/// message that blocks them. Calling this again restores the original order.
+/// Reverses the messages if `change` is a discard. Calling this again restores the original order.
+///
+/// Messages with the same ordering key wait for each other. If we discarded the first one first, consumers could
+/// process the others before we discard them.
 fn reverse_if_discard(mut messages: Vec<Selected>, change: PendingChange) -> Vec<Selected> {
     if change == PendingChange::Discard {
         messages.reverse();
@@ -157,11 +172,12 @@ fn reverse_if_discard(mut messages: Vec<Selected>, change: PendingChange) -> Vec
     messages
 }
 
-/// Splits a selection into batches that start at one message and grow tenfold, so that progress and errors show up
+/// Splits a selection into batches of 1, 10, 100 and then 1,000 messages, so that the operator sees progress and errors
 /// immediately.
 ///
-/// If any message has an ordering key, we use full-size batches from the start to keep such messages together. Messages
-/// that were selected by id can have equal timestamps, and then only the store knows their order.
+/// If any message has an ordering key, we use full-size batches from the start, so that a key's messages tend to share
+/// a batch. Separate batches could change them in the wrong order, because we do not always know their order:
+/// `select_ids` sorts by creation time, which can tie.
 fn batches(mut rest: &[Selected]) -> Vec<&[Selected]> {
     let has_order = rest.iter().any(|selected| selected.has_ordering_key);
     let mut batches = Vec::new();

@@ -24,10 +24,12 @@ pub struct ErrorCount {
     pub example: String,
     /// The number of messages in the group.
     pub count: u64,
-    /// When the group's oldest message [became pending](PendingMessage::created_at), which is usually when it first
-    /// failed.
+    /// When the oldest of these messages was [saved in the store](PendingMessage::created_at), which is usually when it
+    /// first failed.
     pub oldest: SystemTime,
-    /// Identifies the exact set of messages that were counted, so that a later change can be limited to them.
+    /// A short checksum of the messages that were counted. If an operator then retries or discards them, pass it to
+    /// [`Selection::as_shown`](crate::Selection::as_shown), so that only the messages that the operator saw are
+    /// changed.
     pub snapshot: Snapshot,
 }
 
@@ -62,11 +64,11 @@ impl<S: Pending> Inbox<S> {
         Ok(self.group_errors(&dead, usize::MAX).await?.groups)
     }
 
-    /// Groups the messages that match `filter` by error, and returns the `limit` largest groups.
+    /// Counts the messages that match `filter` by error pattern, and returns the `limit` most common patterns.
     ///
-    /// Memory use does not grow with the number of messages. The returned counts are always exact. However, if there
-    /// are more than 5,000 groups, a group with less than 1/5,000 of the messages may be omitted while a smaller group
-    /// is returned.
+    /// The returned counts are always exact, but the choice of patterns can be approximate. To keep memory use
+    /// independent of the number of messages, we drop rare patterns if there are more than 5,000. A pattern with less
+    /// than 1/5,000 of the messages may then be omitted, even though a rarer pattern is returned.
     ///
     /// # Errors
     ///
@@ -126,8 +128,9 @@ impl Tally {
         self.total += 1;
     }
 
-    /// Decrements every group's count and drops the groups that reach zero, so that only frequent errors remain (the
-    /// Misra-Gries heavy hitters algorithm).
+    /// Frees memory by forgetting rare errors: decrements every count, and drops the errors that reach zero. This is
+    /// the Misra-Gries heavy hitters algorithm. The remaining counts are too low afterward, so the caller must recount
+    /// them.
     fn drop_rare(&mut self) {
         self.groups.retain(|_, group| {
             group.count -= 1;

@@ -8,7 +8,8 @@ use crate::store::types::PendingMessage;
 /// The length in bytes after which a pattern is truncated, so that it fits in a URL.
 const MAX_PATTERN_BYTES: usize = 300;
 
-/// How many bytes to read from each end of an error's first line. Earlier versions stored errors of unlimited length.
+/// How many bytes of an error's first line we examine at its start, and again at its end. We need a limit because
+/// earlier versions of this library stored errors of unlimited length.
 const BYTES_PER_END: usize = 8_192;
 
 /// A short number after one of these words, as in `HTTP 503`, identifies the cause and is not masked.
@@ -30,8 +31,9 @@ impl PendingMessage {
         without_lists(&without_numbers(&without_addresses(&line), is_value))
     }
 
-    /// Returns the error's current pattern, followed by the patterns that earlier versions computed, which masked fewer
-    /// values. Operators' scripts may still filter by the old patterns.
+    /// Returns every pattern by which a filter can match this error: the current [pattern](Self::error_pattern), then
+    /// the patterns that earlier versions of this library computed. The old patterns replaced fewer values with `*`,
+    /// and operators' scripts may still use them.
     pub(super) fn error_patterns(&self) -> impl Iterator<Item = String> {
         let line = head_and_tail(self.error_line());
         let earlier = [without_addresses(&line).into_owned(), line.into_owned()].into_iter();
@@ -40,8 +42,8 @@ impl PendingMessage {
     }
 }
 
-/// Removes the middle of a long line. We keep the end because it has the closing quote of a long value, and often
-/// states the cause.
+/// Shortens a long error line by removing its middle. We keep the end because it often states the cause. The end may
+/// also hold the closing quote of a long value, which we need in order to mask that value.
 fn head_and_tail(line: &str) -> Cow<'_, str> {
     if line.len() <= 2 * BYTES_PER_END {
         return line.into();
@@ -63,8 +65,8 @@ fn ends_with_one_of(text: &str, words: &[&str]) -> bool {
 fn without_quoted(line: &str) -> String {
     let mut pattern = String::new();
     let mut rest = line;
-    // Count unmatched opening quotes, and stop matching quotes after ten. Each unmatched quote scans the rest of the
-    // line, which would otherwise take quadratic time.
+    // For each opening quote, we search the rest of the line for its closing quote. A line with many unclosed quotes
+    // would take quadratic time, so we count them, and stop searching after ten.
     let mut open_quotes = 0;
     while let Some(first) = rest.chars().next() {
         rest = &rest[first.len_utf8()..];
@@ -94,8 +96,8 @@ const fn closing_quote(opening: char) -> Option<char> {
     }
 }
 
-/// Returns the byte offset of the closing quote. A quote character that follows a backslash, or precedes a letter or
-/// digit, is part of the quoted value.
+/// Returns the byte offset of the closing quote in `text`, which starts just after the opening quote. A quote character
+/// does not close the value if it is escaped with a backslash, or if a letter or digit follows it, as in `'O'Brien'`.
 fn end_of_quoted(text: &str, quote: char) -> Option<usize> {
     let mut characters = text.char_indices();
     while let Some((index, character)) = characters.next() {
@@ -138,6 +140,8 @@ fn variable_part(word: &str) -> Option<usize> {
 
 /// Replaces each word that contains a digit with `*`, if `is_value` returns `true` for it. `is_value` receives the
 /// pattern so far and the word.
+///
+/// Also masks any word longer than [`MAX_PATTERN_BYTES`], and truncates the result at about that length.
 fn without_numbers(line: &str, is_value: impl Fn(&str, &str) -> bool) -> String {
     let in_word = |c: char| c.is_alphanumeric() || c == '-';
     let mut pattern = String::new();

@@ -11,16 +11,19 @@ use crate::store::{from_ticks, to_ticks};
 
 const TICK: Duration = Duration::from_micros(1);
 
-/// One shard's view of the election of the home shard, which stores the group's schedules and rate limits.
+/// The row in which a shard records whether it is the *home* shard.
+///
+/// A group with several database shards elects one of them, the home, to store its schedules and rate limits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HomeRow {
-    /// The latest election term that this shard knows about.
+    /// The latest election of a home shard that this shard knows about.
     pub term: Term,
     role: HomeRole,
 }
 
-/// Identifies one election of the home shard. Terms are ordered by number, and a random id breaks ties between
-/// concurrent elections.
+/// Identifies one election of the home shard, the shard that stores a group's schedules and rate limits.
+///
+/// As in Raft, a later election has a higher term number. A random id breaks ties between concurrent elections.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Term {
     /// The term number, starting at 1.
@@ -28,24 +31,27 @@ pub struct Term {
     id: String,
 }
 
-/// A shard's role in one term of the home shard election.
+/// A shard's role after an election of the home shard, which stores the group's schedules and rate limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum HomeRole {
-    /// This shard is the home. Contains the time at which it took over, or `None` if it is the group's first home.
+    /// This shard is the home: it stores the group's schedules and rate limits. The time is when it took over from the
+    /// previous home, or `None` if there was no previous home.
     Home(Option<SystemTime>),
-    /// This shard has been elected, and becomes the home once all other shards have stored the new term.
+    /// This shard has been elected to store the group's schedules and rate limits, but has not taken over yet. It takes
+    /// over once all other shards have recorded the election.
     Successor,
-    /// Another shard is the home.
+    /// Another shard stores the group's schedules and rate limits. This shard only records the election.
     Witness,
 }
 
 impl GroupState<'_> {
-    /// Reads this shard's view of the home shard election.
+    /// Reads the row that says whether this shard is the home, the shard that stores schedules and rate limits.
     pub async fn home(self) -> Result<Rows<HomeRow>> {
         self.read(HOME).await
     }
 
-    /// Stores a new role or term for this shard, unless the row has changed since `old` was read.
+    /// Writes the row that says whether this shard is the home, the shard that stores schedules and rate limits.
+    /// Returns `false` and writes nothing if the row has changed since `old` was read.
     pub async fn set_home(self, old: &Rows<HomeRow>, new: &HomeRow) -> Result<bool> {
         self.swap(&old.read, HOME, Some(&new.to_json())).await
     }
@@ -65,7 +71,7 @@ impl Term {
         Self { number, id }
     }
 
-    /// Returns the row to store for a shard that has `role` in this term.
+    /// Builds the row in which a shard records this election and the `role` that the election gave it.
     pub fn row(&self, role: HomeRole) -> HomeRow {
         let term = self.clone();
         HomeRow { term, role }
@@ -73,7 +79,7 @@ impl Term {
 }
 
 impl HomeRow {
-    /// Returns the shard's role in `term`, or `None` if the row belongs to a different term.
+    /// Returns the role that the election `term` gave this shard, or `None` if this row records a different election.
     pub fn role_in(&self, term: &Term) -> Option<HomeRole> {
         (self.term == *term).then_some(self.role)
     }

@@ -1,4 +1,7 @@
-//! [`IdOrder`]: which of a group's messages get ordered ids, and the checkpoint table row that stores this setting.
+//! [`IdOrder`], a group's stored setting for the format of its message ids.
+//!
+//! An *unordered* id is a plain hash of the producer's id. An *ordered* id starts with the message's sequence number or
+//! timestamp.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,21 +13,29 @@ use crate::store::{from_ticks, to_ticks};
 
 const TICK: Duration = Duration::from_millis(1);
 
-/// Which messages get ordered ids, based on the sequence number or timestamp in the producer's id.
+/// Which of a group's messages get ordered ids.
 ///
-/// An ordered id starts with that number instead of being a pure hash, so new records are adjacent in the index.
+/// By default, a message's id is *unordered*: a plain hash of the producer's id. An *ordered* id starts with the
+/// message's sequence number or timestamp, such as the 17 in `order-17`. New records are then adjacent in the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IdOrder {
-    /// No message gets an ordered id.
+    /// Every message's id is a plain hash.
     Unordered,
-    /// The group is migrating. Messages numbered `first` or higher get ordered ids, and every message with a number is
-    /// recorded under both its ordered and its unordered id.
+    /// The group is migrating from plain hashes to ordered ids, which start with the message's sequence number or
+    /// timestamp.
+    ///
+    /// Every message that has such a number is recorded under both ids, so that old and new processes both recognize
+    /// its duplicates. From number `first` on, the ordered id is the message's main id.
     Switching {
         /// The lowest number with an ordered id.
         first: u64,
     },
-    /// Messages numbered `first` or higher get ordered ids. Only those in `first..end`, the range of the migration, are
-    /// also recorded under their unordered id.
+    /// The group uses ordered ids, which start with the message's sequence number or timestamp. That number decides how
+    /// a message is recorded:
+    ///
+    /// - below `first`: under its plain hash, as before the migration to ordered ids,
+    /// - in `first..end`: under its ordered id, and also under its plain hash,
+    /// - from `end` on: only under its ordered id.
     Ordered {
         /// The lowest number with an ordered id.
         first: u64,
@@ -47,7 +58,8 @@ impl IdOrder {
         self.first().is_some_and(|first| first <= number)
     }
 
-    /// Returns whether a message with this number is recorded under both its ordered and its unordered id.
+    /// Returns whether the message with this sequence number or timestamp gets two records, one in each id format. A
+    /// group writes both while it migrates from plain hashes to ordered ids.
     pub fn records_twice(self, number: u64) -> bool {
         match self {
             Self::Unordered => false,
@@ -57,7 +69,7 @@ impl IdOrder {
     }
 }
 
-/// The ordered id setting that a group's consumers have stored. If the row is missing, the group uses unordered ids.
+/// The row that stores a group's message id format. If the row is missing, the group's ids are plain hashes.
 #[derive(Debug, Clone, Copy)]
 pub struct IdOrderRow {
     /// The group's setting.
@@ -77,12 +89,13 @@ struct Stored {
 }
 
 impl GroupState<'_> {
-    /// Reads the group's ordered id setting.
+    /// Reads the row that stores the group's message id format.
     pub async fn ids(self) -> Result<Rows<IdOrderRow>> {
         self.read(IDS).await
     }
 
-    /// Stores a new ordered id setting, unless the row has changed since `old` was read.
+    /// Stores `order` as the group's message id format. Returns `false` and writes nothing if the row has changed since
+    /// `old` was read.
     pub async fn set_ids(self, old: &Rows<IdOrderRow>, order: IdOrder) -> Result<bool> {
         let text = IdOrderRow {
             order,
@@ -124,7 +137,8 @@ impl IdOrderRow {
         Some(Self { order, since })
     }
 
-    /// Serializes the row. Returns `None` for unordered ids, which are represented by the absence of the row.
+    /// Serializes the row. Returns `None` for the default setting, [`IdOrder::Unordered`], which is stored by deleting
+    /// the row.
     fn to_json(self) -> Option<String> {
         let end = match self.order {
             IdOrder::Ordered { end, .. } => Some(end),

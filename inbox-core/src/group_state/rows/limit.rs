@@ -11,26 +11,33 @@ use crate::error::Result;
 use crate::message::MessageId;
 use crate::store::from_ticks;
 
-/// The stored state of a rate limit, from which processes reserve permits to run messages.
+/// The state of one rate limit, which all processes of a group share.
 ///
-/// Times are in microseconds since the Unix epoch. Version 0.1.4 knows only the first three fields, and drops the
-/// others when it writes the row.
+/// Before a process runs messages, it reserves them in this row. The next reservation must wait until the time that the
+/// rate allows for those messages has passed.
+///
+/// Times are in microseconds since the Unix epoch. Version 0.1.4 of this library knows only the first three fields, and
+/// drops the others when it writes the row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LimitRow {
-    /// The start of the time window for the most recently reserved permits. The window's end is computed from the
-    /// current rate instead of being stored, because a deployment can change the rate.
+    /// When the latest reservation of messages starts. For example, 5 messages at 10 per second use up the 500 ms from
+    /// this time on.
+    ///
+    /// The reservation's end is computed instead of stored, because a deployment can change the rate.
     pub drawn_at: i64,
-    /// The number of permits in the most recent reservation.
+    /// The number of messages that the latest reservation allows a process to run.
     pub runs: u32,
-    /// When the most recent hold (a suspension requested by a handler) ends.
+    /// No message under this limit may start before this time. A handler sets it by returning `Error::hold_back`, for
+    /// example after an HTTP 429.
     pub held_until: i64,
-    /// The reason that the handler gave for the most recent hold. It can contain personal data, so it is cleared once
-    /// the hold has ended.
+    /// The reason that a handler gave for stopping this limit's messages until `held_until`. The text can contain
+    /// personal data, so it is cleared after that time.
     pub held_for: String,
     /// What the rate limit applies to, such as `the consumer`.
     pub scope: String,
-    /// When the row was last written by a process that has this limit configured.
+    /// When a consumer that has this limit configured last wrote the row. Consumers refresh this time periodically, to
+    /// show that the limit is still in use.
     pub declared_at: i64,
 }
 
@@ -51,8 +58,10 @@ impl GroupState<'_> {
             .await
     }
 
-    /// Checks that rate limit rows can be read and written. Nothing changes, because the test write is a
-    /// compare-and-swap that never matches.
+    /// Checks that we can read and write rate limit rows, without changing any.
+    ///
+    /// The test write is a compare-and-swap that expects a value that the row never has. The store changes nothing, but
+    /// still returns an error if we may not write.
     pub async fn check_limits(self) -> Result<()> {
         let mut mismatched = self.limit("check").await?.read;
         mismatched.rows.insert(row_name("check"), "0".into());
@@ -102,7 +111,8 @@ impl LimitRow {
         text
     }
 
-    /// Returns when the limit's hold ends, or `None` if no hold is active at `now`.
+    /// If a handler has stopped this limit's messages with `Error::hold_back`, returns when they may resume. Returns
+    /// `None` if they are not stopped at `now`.
     pub fn hold(&self, now: SystemTime) -> Option<SystemTime> {
         from_ticks(self.held_until, Duration::from_micros(1)).filter(|until| now < *until)
     }

@@ -1,14 +1,18 @@
-//! [`GroupState`]: the group-wide settings and state that are stored in the checkpoint table alongside the checkpoints.
-//! Row names and contents are part of the stored format.
+//! [`GroupState`]: reads and writes the settings and state that all processes of a group share.
+//!
+//! The state is stored as named rows in the checkpoint table, the key-value table in which consumers also save their
+//! broker positions. Row names and contents are part of the stored format.
 //!
 //! | Row | Contents | If the row is missing | If the row is corrupt | If the table is missing |
 //! | --- | --- | --- | --- | --- |
 //! | `paused` | an operator's pause of the group | the group runs | the group is paused | pausing fails |
 //! | `timers-paused` | an operator's pause of the timers | timers fire | timers are paused | pausing fails |
-//! | `limit/ID` | a rate limit and its hold | the limit starts fresh | the limit starts fresh | a consumer with rate limits does not start |
+//! | `limit/ID` | a rate limit's state | the limit starts fresh | the limit starts fresh | a consumer with rate limits does not start |
 //! | `home` | which shard stores schedules and rate limits | a consumer elects a shard | as if the table were missing | the first shard is used, with a warning if there are several |
-//! | `ids` | the ordered id setting | ids are unordered | no consumer that reads from a broker starts | a consumer with ordered ids does not start |
-//! | `clock` | never exists; reading it returns the store's time | | | timers get the time from a lease |
+//! | `ids` | whether message ids are plain hashes or ordered (sorted by a number) | ids are plain hashes | no consumer that reads from a broker starts | a consumer with ordered ids does not start |
+//!
+//! Every read also returns the store's time. To get only the time, we read the name `clock`, which never has a row. If
+//! the table is missing, timers compute the store's time from the expiry of a temporary lease.
 
 #![allow(clippy::missing_errors_doc, reason = "`GroupState` names them once")]
 

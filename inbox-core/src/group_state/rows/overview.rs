@@ -1,10 +1,10 @@
-//! [`Overview`]: a group's pauses, rate limits and id setting, extracted from a single read.
+//! [`Overview`]: a group's pauses, rate limits and message id format, all from a single database read.
 
 use super::table::{IDS, LIMITS, PAUSED, TIMERS_PAUSED};
 use super::{IdOrderRow, LimitRow, Pause, Rows};
 use crate::store::CheckpointRows;
 
-/// The rows that can stop a group from processing messages, for use in health checks.
+/// The stored settings that a health check inspects, because each of them can stop a group from processing messages.
 pub(crate) struct Overview {
     pub(crate) pause: Rows<Pause>,
     pub(crate) timer_pause: Rows<Pause>,

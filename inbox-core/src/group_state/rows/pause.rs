@@ -11,7 +11,7 @@ use crate::store::{from_ticks, to_ticks};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// The maximum number of compare-and-swap conflicts with other operators who pause or resume at the same time.
+/// How many compare-and-swaps a pause or resume may lose to concurrent operators before it fails.
 const ATTEMPTS: usize = 5;
 
 /// What an operator can pause.
@@ -39,7 +39,7 @@ impl Pause {
 }
 
 impl GroupState<'_> {
-    /// Reads the row that exists while the group, or its timers, are paused.
+    /// Reads the row for this kind of pause. The row exists only while the pause is in effect.
     pub async fn pause(self, pause: Pause) -> Result<Rows<Pause>> {
         self.read(pause.name()).await
     }
@@ -52,9 +52,10 @@ impl GroupState<'_> {
             let found = self.pause(pause).await?;
             let since = to_ticks(found.since().unwrap_or(found.now()), SECOND);
             let text = format!(r#"{{"since":{since},"id":"{}"}}"#, MessageId::random());
-            // Use the name of the row that we found. A wrapper around a sharded store that does not forward `per_shard`
-            // returns one row per paused shard. Resuming must delete each of them, whereas writing any one of them
-            // pauses the group in all shards.
+            // Normally we find at most one row. But if a custom wrapper around a sharded store does not forward
+            // `Checkpoints::per_shard`, we see all shards merged, with a row for each paused shard: `paused`,
+            // `paused@1` and so on. We therefore use the name that we found. To resume, the loop deletes these rows one
+            // by one. To pause, one write is enough, because the sharded store copies it to every shard.
             let name = match found.read.rows.keys().next() {
                 Some(name) => name.as_str(),
                 None if is_paused => pause.name(),

@@ -16,11 +16,13 @@ pub(super) const LIMITS: &str = "limit/";
 pub(super) const HOME: &str = "home";
 pub(super) const IDS: &str = "ids";
 
-/// How long to wait before polling again if the checkpoint table is missing or access to it is denied. The interval is
-/// long because every failed read leaves an error in the database server's log.
+/// How long to wait before polling a group's state again if its table is missing or access to the table is denied. The
+/// interval is long because every failed read leaves an error in the database server's log.
 pub const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);
 
-/// Reads and writes a group's shared state in one shard's checkpoint table.
+/// Reads and writes the state that a group's processes share, such as pauses and rate limits, in one database shard.
+///
+/// The state is stored as named rows in the checkpoint table, a key-value table.
 ///
 /// All methods are cancel safe. They return the errors of [`Checkpoints`], or [`ErrorKind::Unsupported`] if the store
 /// does not support checkpoints. Writes use compare-and-swap, and return `false` if the row has changed since it was
@@ -30,11 +32,13 @@ pub const INTERVAL_AFTER_REFUSAL: Duration = Duration::from_secs(60);
 pub struct GroupState<'s> {
     table: Option<&'s dyn Checkpoints>,
     group: &'s ConsumerGroup,
-    /// The store's `longest_wait`, from which the request timeout is derived. `None` disables the timeout.
+    /// The longest that the store may block a request, on a lock for example. Each request times out after this long
+    /// plus a margin. `None` disables the timeout.
     longest_wait: Option<Duration>,
 }
 
-/// The result of one read: unparsed rows of type `R`, and the store's time.
+/// The raw rows that one read returned, and the store's time at that read. `R` is the type that the rows are parsed
+/// into.
 #[derive(Debug)]
 pub struct Rows<R> {
     pub(super) read: CheckpointRows,
@@ -56,7 +60,8 @@ impl<R> Rows<R> {
 }
 
 impl<'s> GroupState<'s> {
-    /// Accesses the state of the inbox's group, with the timeout that a consumer applies to all store requests.
+    /// Accesses the state of the inbox's group. Each request times out a little after the store's [longest expected
+    /// wait](Transactions::longest_wait).
     pub fn of<S: Transactions>(inbox: &'s Inbox<S>) -> Self {
         Self {
             table: inbox.store().checkpoints(),

@@ -16,20 +16,23 @@ pub(crate) struct Attempts<'g> {
     group: &'g ConsumerGroup,
     backoff: ExponentialBackoff,
     attempt_count: u32,
-    /// The number of retries caused by stale connections (those whose prepared statements a migration invalidated).
-    /// These retries do not count as attempts.
+    /// The number of retries so far that were needed because a schema migration had invalidated a connection's prepared
+    /// statements. These retries do not count as attempts.
     stale_retries: usize,
     pub(crate) deadline: Deadline,
     /// The error of the previous attempt.
     last_error: Option<Error>,
-    /// The error of an earlier commit that may or may not have succeeded. Cleared once a later claim reveals whether it
-    /// did.
+    /// The error of an earlier commit whose outcome is unknown, for example because it timed out. Cleared once a later
+    /// attempt reveals the outcome, by finding the message either still new or already recorded.
     unknown_commit: Option<Error>,
 }
 
 impl<'g> Attempts<'g> {
-    /// Starts the call's timeout. `longest_wait` is [how long the store may block](crate::Transactions::longest_wait),
-    /// on a lock for example, and determines the timeout for each store call.
+    /// Creates the retry state for one call, such as `process`.
+    ///
+    /// - `time_limit` bounds the whole call, starting now.
+    /// - `longest_wait` is [how long the store may block](crate::Transactions::longest_wait), on a lock for example.
+    ///   Each request to the store times out after this long plus a margin.
     pub(super) fn new(
         retry: RetryPolicy,
         time_limit: Duration,
@@ -47,8 +50,8 @@ impl<'g> Attempts<'g> {
         }
     }
 
-    /// Clears the saved errors after a successful attempt, which also resolves any earlier commit with an unknown
-    /// outcome.
+    /// Forgets the errors of earlier attempts, after an attempt has succeeded. If an earlier commit had an unknown
+    /// outcome, the successful attempt has since seen whether the messages were recorded.
     pub(crate) fn succeeded(&mut self) {
         self.last_error = None;
         self.unknown_commit = None;

@@ -178,8 +178,9 @@ impl<S: Transactions> Inbox<S> {
                 set_outcome(&mut outcomes[position], Err(failure.error.clone()));
             }
             if failure.caused_by_store {
-                // The store failed, so fail all remaining messages too. Prefer the rollback error, so that they report
-                // the store's failure rather than another message's handler error.
+                // The store failed, so fail all remaining messages too. If a handler failed and then the rollback
+                // failed, `failure.error` is the handler's error, which says nothing about the other messages. Give
+                // them the rollback's error instead.
                 let error = failure.rollback_error.unwrap_or(failure.error);
                 for (position, _) in part.into_iter().chain(parts.into_iter().flatten()) {
                     set_outcome(&mut outcomes[position], Err(error.clone()));
@@ -204,9 +205,10 @@ impl<S: Transactions> Inbox<S> {
             if options.stops_at_failure
                 && !(failure.failed_positions.is_empty() && failure.recorded_positions.is_empty())
             {
-                // Stop at the failure and leave later messages unattempted. The exception is when the handler may have
-                // committed the transaction itself: the rest of this sub-batch may already have records, so we still
-                // process it.
+                // Stop at the failure: drop the later sub-batches (`parts`) and the rest of this one (`after`).
+                //
+                // We keep `after` if the handler may have committed the transaction itself. Its messages may then
+                // already be recorded as processed, so we run them again now rather than leave them for a redelivery.
                 parts.clear();
                 if failure.recorded_positions.is_empty() {
                     after.clear();
@@ -260,11 +262,13 @@ impl<S: Transactions> Inbox<S> {
                 failure.failed_positions = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
                 match failure.remains {
                     Remains::Undone => {}
-                    // Some effects may have been stored without their records. Splitting and rerunning the batch could
-                    // repeat those effects, so fail every new message.
+                    // Part of the transaction was rolled back, so some of the handler's writes may be stored although
+                    // no message is recorded as processed. Running the messages again could repeat those writes, so
+                    // fail every message that the handler received.
                     Remains::MayHaveEffects { has_record: false } => failure.failed_positions = new,
-                    // The handler may have committed the records itself. Report that as an error even if everything was
-                    // stored, as `process` does.
+                    // The handler may have run `COMMIT` itself, which also commits the records that mark these messages
+                    // as processed. Handlers must not commit, so report an error even if all their writes were stored.
+                    // `process` does the same.
                     Remains::MayHaveEffects { has_record: true } | Remains::Processed | Remains::NotRun => {
                         failure.recorded_positions = new;
                     }
@@ -378,10 +382,11 @@ impl std::error::Error for FailedAt {
     }
 }
 
-/// Sets a message's outcome, but keeps an earlier error unless the message has now been processed.
+/// Sets a message's outcome. An earlier error is replaced only by `Outcome::Processed`.
 ///
-/// If a handler committed the transaction itself, a message can have a record without having been processed. A later
-/// attempt then sees a duplicate, and that result must not hide the error.
+/// Suppose that a handler runs `COMMIT` itself halfway through a batch, and then fails. All messages of the batch are
+/// now recorded as processed, although some never ran. The next attempt reports them as duplicates. If that result
+/// replaced the error, the caller would acknowledge and lose those messages.
 fn set_outcome(earlier: &mut Option<Result<Outcome<()>>>, outcome: Result<Outcome<()>>) {
     if !matches!(earlier, Some(Err(_))) || matches!(outcome, Ok(Outcome::Processed(()))) {
         *earlier = Some(outcome);

@@ -9,22 +9,27 @@ pub(crate) struct Failure {
     /// Whether the store itself failed or the call ran out of time. Other messages would then fail in the same way, so
     /// there is no point in trying them.
     pub(crate) caused_by_store: bool,
-    /// Whether this attempt claimed the message as new, which proves that no earlier attempt committed.
+    /// Whether this attempt proves that no earlier attempt committed. It does if it found the message still
+    /// unprocessed, or recorded with a different payload.
     pub(crate) claimed: bool,
     /// Whether the store reported that the transaction had already ended when we tried to commit or roll back.
     ended_early: bool,
     /// The rollback's error, if the rollback also failed. A failed rollback counts as a store failure.
     pub(super) rollback_error: Option<Error>,
-    /// What the failed transaction left in the store for each message that it claimed as new.
+    /// What the failed transaction left in the store for the messages that it was processing. Normally nothing, but a
+    /// handler's own `COMMIT`, for example, can leave writes behind.
     pub(super) remains: Remains,
     /// The batch indexes of the messages that failed. Empty if we don't know which messages caused the failure.
     pub(super) failed_positions: Vec<usize>,
-    /// The batch indexes of the messages whose records may have been committed because the handler ended the
-    /// transaction itself. Claiming these messages again reports a duplicate, even if they were never processed.
+    /// The batch indexes of the messages that may be recorded as processed despite the failure, because the handler
+    /// ended the transaction itself. Another attempt would report such a message as a duplicate, even if its handler
+    /// never ran.
     pub(super) recorded_positions: Vec<usize>,
-    /// How many retries the call may make without using up attempts, if the failure came from a stale connection (one
-    /// whose prepared statements a migration invalidated). Every pooled connection can be stale, so this is the pool
-    /// size, or 1 if that is unknown. 0 for other failures.
+    /// How many retries the call may make without counting them as attempts. 0 unless the connection was *stale*,
+    /// meaning that a schema migration had invalidated its prepared statements.
+    ///
+    /// Every pooled connection can be stale, so we allow one retry for each, or a single retry if the pool size is
+    /// unknown.
     pub(super) max_stale_retries: usize,
 }
 
@@ -69,8 +74,10 @@ impl Failure {
         }
     }
 
-    /// If the transaction ended early (through the handler's own `COMMIT`, for example), works out what was stored for
-    /// the handler's messages. Flags the error as having possible effects unless everything was undone.
+    /// Works out what the failed transaction left in the store, given how far the handler got.
+    ///
+    /// Normally a failure leaves nothing. But if the transaction ended early, through the handler's own `COMMIT` for
+    /// example, some writes may be stored. We then flag the error, so that nobody retries the message without checking.
     pub(super) fn with_progress(mut self, progress: HandlerProgress) -> Self {
         if self.ended_early {
             self.remains = Remains::of(self.error.early_end(), progress);
@@ -81,9 +88,14 @@ impl Failure {
         self
     }
 
-    /// Makes a handler failure retryable because it came from a stale connection (one whose prepared statements a
-    /// migration invalidated). Does nothing if the transaction ended early, the store failed, effects may have been
-    /// stored, or the handler returned a poison error.
+    /// Makes a handler's failure retryable, after the store has found that a schema migration invalidated the
+    /// connection's prepared statements. The handler may succeed on another connection.
+    ///
+    /// Does nothing if a retry would be unsafe or useless:
+    ///
+    /// - the transaction ended early, or some of the handler's writes may be stored,
+    /// - the store itself failed,
+    /// - the handler returned a poison error, which says that the message can never be processed.
     pub(super) fn on_stale_connection(mut self, retry: RetryPolicy, pool_size: Option<usize>) -> Self {
         if self.ended_early
             || self.caused_by_store
@@ -93,8 +105,8 @@ impl Failure {
             return self;
         }
         if retry.attempts() == 1 {
-            // Retries are disabled, possibly because the handler cannot run twice. Return a retryable error and let the
-            // caller repeat the call.
+            // Retries are disabled, possibly because the handler cannot run twice. Do not retry here, but change the
+            // error's kind to the retryable `Conflict`, so that the caller knows that trying again can help.
             self.error = Error::of_handler(ErrorKind::Conflict, self.error);
         } else {
             self.max_stale_retries = pool_size.unwrap_or(1);

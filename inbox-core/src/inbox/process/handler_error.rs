@@ -8,9 +8,13 @@ use crate::store::Transactions;
 impl<S: Transactions> Inbox<S> {
     /// Wraps a handler's error in an [`Error`], the way [`process`](Self::process) does.
     ///
-    /// If one of the error's causes is an inbox error or a temporary driver error, the result has that cause's kind.
-    /// This includes an inbox error wrapped with `#[error(transparent)]`. Otherwise, the kind is
-    /// [`ErrorKind::Handler`].
+    /// The result's kind comes from the error's chain of causes:
+    ///
+    /// - If a cause is an inbox [`Error`], the result has that cause's kind. This also works if the cause is wrapped
+    ///   with `#[error(transparent)]`.
+    /// - If a cause is a temporary database driver error, such as a deadlock, the result has the matching retryable
+    ///   kind.
+    /// - Otherwise, the kind is [`ErrorKind::Handler`].
     ///
     /// Intended for consumers that run handlers themselves.
     pub fn handler_error<E: Into<BoxError> + 'static>(&self, error: E) -> Error {

@@ -1,7 +1,11 @@
 //! The parts of an attempt that are specific to a delivery [with a lease](Delivery::with_lease).
 //!
-//! A leased message has a pending row and may already have a record, so inserting the record cannot decide who
-//! processes it. Instead, the transaction that deletes the pending row with a valid fencing token wins.
+//! Normally, the transaction that inserts a message's deduplication record gets to process the message. That does not
+//! work for a leased message, whose record may already exist: a message that is saved for a retry gets its record right
+//! away.
+//!
+//! Every leased message has a row in the table of pending messages, which holds the lease's fencing token. The
+//! transaction that deletes this row with the current token gets to process the message.
 
 use std::collections::HashMap;
 
@@ -17,8 +21,10 @@ use crate::store::{Pending, Transactions};
 use crate::telemetry::meter;
 
 impl<S: Transactions> Inbox<S> {
-    /// Claims messages in `tx`. For a delivery with a lease, also settles the lease (deletes its pending row) in the
-    /// same transaction, and reports the message as in flight if the lease was lost.
+    /// Claims messages in `tx`.
+    ///
+    /// A leased message also has a row in the table of pending messages, which we delete ("settle") in `tx`. If our
+    /// lease is no longer the current one, we leave the row alone and report the message as in flight.
     pub(super) async fn claim_or_settle_all(
         &self,
         tx: &mut S::Tx,
@@ -35,8 +41,9 @@ impl<S: Transactions> Inbox<S> {
         for &delivery in deliveries {
             let claim = match lease_of(&delivery).map(|lease| settled.remove(&lease).flatten()) {
                 None | Some(Some(PendingState::Leased)) => self.try_claim(tx, delivery).await,
-                // The record was written when the message became pending, so a claim would report a duplicate. Deleting
-                // the pending row is what entitles us to process the message.
+                // We have just deleted this message's row from the table of pending messages, which entitles us to
+                // process it. Do not call `try_claim`: the deduplication record was written when the message was saved
+                // in that table, so `try_claim` would wrongly report a duplicate.
                 Some(Some(_)) => Ok(Claim::New),
                 Some(None) => Ok(Claim::InFlight(InFlight::new())),
             };
@@ -50,9 +57,11 @@ impl<S: Transactions> Inbox<S> {
         Ok(claims)
     }
 
-    /// Turns an in-flight claim into an outcome. If the delivery lost its lease, checks whether the message has since
-    /// been processed, and if so reports a duplicate. This happens, for example, when an earlier attempt committed but
-    /// we never received the commit's response.
+    /// Returns the outcome for a message that was reported as in flight, that is, owned by another consumer.
+    ///
+    /// A leased message gets that report whenever our lease is gone, which may be our own doing. For example, an
+    /// earlier attempt committed and thereby ended the lease, but the commit's response was lost. For a leased message,
+    /// we therefore check whether it has been processed, and if so return a duplicate.
     pub(super) async fn resolve_in_flight<T>(
         &self,
         delivery: Delivery,
@@ -71,7 +80,10 @@ impl<S: Transactions> Inbox<S> {
         Outcome::InFlight(in_flight)
     }
 
-    /// Returns a message's record if the message is completely done: its record is finished, and it has no pending row.
+    /// Returns a message's deduplication record if the message has been fully processed.
+    ///
+    /// Returns `None` if the message has no record or is still pending, for example waiting for a retry. Also returns
+    /// `None` if a handler committed the record too early and was then interrupted.
     #[doc(hidden)]
     pub async fn find_processed(&self, delivery: Delivery) -> Result<Option<Processed>> {
         let mut tx = begin_own(self.store()).await?;
@@ -84,8 +96,9 @@ impl<S: Transactions> Inbox<S> {
         let Claim::Duplicate(processed) = claim.verified(&delivery)? else {
             return Ok(None);
         };
-        // Pending messages also have records, so check for a pending row. The row is created before or together with
-        // the record, so reading it after the record cannot miss a message that is still pending.
+        // A record does not prove that the message was processed: a message that is waiting for a retry, for example,
+        // has both a record and a pending row. That row is never written later than the record. We have already seen
+        // the record, so if we find no row now, the message is no longer pending.
         let pending = self.pending()?.find_pending(&self.key(delivery.id())).await?;
         Ok(pending.is_none().then_some(processed))
     }

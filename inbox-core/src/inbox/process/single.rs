@@ -133,8 +133,8 @@ impl<S: Transactions> Inbox<S> {
             }
             Ok(Claim::InFlight(in_flight)) => {
                 let _ = deadline.wait(self.roll_back(tx)).await;
-                // Usually `Outcome::InFlight`. If the delivery lost its lease and the message has been processed since,
-                // this returns `Outcome::Duplicate` instead.
+                // Usually `Outcome::InFlight`. But a leased message is also reported as in flight if our lease is gone
+                // because the message has been processed. In that case, this returns `Outcome::Duplicate`.
                 Ok(self.resolve_in_flight(delivery, in_flight, deadline).await)
             }
             Err(error) => Err(self.abort(tx, Failure::from_claim_error(error), deadline).await),

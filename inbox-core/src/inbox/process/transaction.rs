@@ -15,8 +15,8 @@ use crate::telemetry::meter;
 impl<S: Transactions> Inbox<S> {
     /// Begins a transaction and claims the messages in it.
     ///
-    /// `handler_time` is how long the handler may run, and determines the server's idle-in-transaction timeout. With
-    /// `None`, we set no such timeout.
+    /// `handler_time` is how long the handler may run. We set the database's idle-in-transaction timeout somewhat
+    /// higher, so that the database does not abort a slow handler's transaction. With `None`, we set no such timeout.
     pub(crate) async fn begin(
         &self,
         deliveries: &[Delivery],
@@ -106,8 +106,10 @@ impl<S: Transactions> Inbox<S> {
         })
     }
 
-    /// Rolls back and returns `failure`, updated if the rollback reveals that the transaction had already ended or that
-    /// the store is not responding.
+    /// Rolls back after `failure`, and returns the failure to report.
+    ///
+    /// The rollback can reveal a bigger problem: the transaction had already ended, or the store is not responding. The
+    /// returned failure then reflects that problem.
     pub(super) async fn abort(&self, tx: S::Tx, failure: Failure, deadline: Deadline) -> Failure {
         if failure.error.kind() == ErrorKind::TimedOut && deadline.has_passed() {
             drop(tx); // The store rolls back in the background. No time is left to wait, or to try other messages.
@@ -118,8 +120,9 @@ impl<S: Transactions> Inbox<S> {
             Err(error) if matches!(error.kind(), ErrorKind::TransactionEnded | ErrorKind::Conflict) => {
                 Failure::from_tx_end_error(error.with_source(failure.error))
             }
-            // The rollback found the connection dead. A custom handler error type can hide that a statement lost the
-            // connection, so reclassify the handler's failure as `Unavailable`, which is retryable.
+            // The handler failed, and the rollback then found the connection dead. The lost connection is probably why
+            // the handler failed, but a custom error type can hide the driver's error from us. Report the failure as
+            // `Unavailable`, so that it is retried.
             Err(error) if error.kind() == ErrorKind::Unavailable && failure.error.kind() == ErrorKind::Handler => {
                 Failure::from_message_error(Error::of_handler(error.kind(), failure.error))
                     .into_store_failure(Some(error))

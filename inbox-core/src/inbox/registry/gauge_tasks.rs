@@ -1,5 +1,7 @@
-//! [`GaugeTasks`]: tracks which groups have a background task that updates their pending-message gauges, and which
-//! inboxes still need each task.
+//! [`GaugeTasks`]: tracks the background tasks that publish each group's number of pending messages as metrics.
+//!
+//! There is one task per group. We also track the inboxes that use each task, so that the task can exit when they are
+//! gone.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -7,16 +9,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use crate::message::ConsumerGroup;
 use crate::telemetry::counts::Counters;
 
-/// An inbox that needs a gauge task. An inbox and its clones share one `Counters`, so this weak reference stays alive
-/// until the last clone is dropped.
+/// A handle that tells whether an inbox, and with it the need for a metrics task, still exists. We point to the inbox's
+/// `Counters` because all its clones share them, so the reference stays alive until the last clone is dropped.
 type User = Weak<Counters>;
 
 #[derive(Default)]
 pub(crate) struct GaugeTasks(Mutex<HashMap<ConsumerGroup, Vec<User>>>);
 
 impl GaugeTasks {
-    /// Registers an inbox as a user of the group's gauge task. Returns `true` if the group has no task yet, in which
-    /// case the caller must spawn it.
+    /// Registers an inbox as a user of the background task that updates the group's gauges. Returns `true` if the group
+    /// has no such task yet, in which case the caller must spawn it.
     pub(crate) fn register(&self, group: &ConsumerGroup, user: &Arc<Counters>) -> bool {
         let mut groups = self.groups();
         let is_first = !groups.contains_key(group);
@@ -32,8 +34,10 @@ impl GaugeTasks {
         }
     }
 
-    /// Unregisters the group's gauge task if `forget_dropped_users` left it without users and none has registered
-    /// since. Returns `true` if so, in which case the task must exit.
+    /// Unregisters the task that updates the group's gauges, if no inbox is registered as its user. Returns `true` if
+    /// so, in which case the task must exit.
+    ///
+    /// A dropped inbox stays registered until `forget_dropped_users` removes it.
     pub(crate) fn end_if_unused(&self, group: &ConsumerGroup) -> bool {
         let mut groups = self.groups();
         let is_unused = groups.get(group).is_none_or(Vec::is_empty);

@@ -1,4 +1,4 @@
-//! [`Registry`]: tracks the consumers and background tasks that run on a family of related inboxes.
+//! [`Registry`]: tracks the consumers and background tasks that run on an inbox and on the inboxes derived from it.
 
 #[cfg(any(feature = "metrics", feature = "metrics-0_24"))]
 mod gauge_tasks;
@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use crate::message::ConsumerGroup;
 
-/// Tracks running consumers and gauge tasks. Shared by an inbox and every inbox derived from it, for example through
-/// `clone` or `for_group`.
+/// Tracks running consumers and the background tasks that update metrics. Shared by an inbox and every inbox derived
+/// from it, for example through `clone` or `for_group`.
 #[derive(Default)]
 pub(crate) struct Registry {
     /// The group and source (such as a stream or topic) of each running consumer. Used to warn when two consumers of

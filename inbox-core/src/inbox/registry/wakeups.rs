@@ -15,8 +15,10 @@ use crate::message::ConsumerGroup;
 /// A notification that tells a consumer to poll for due messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wakeup {
-    /// A transaction enqueued a message and will probably commit soon. If the application commits through its driver,
-    /// we never see the commit, so no `Committed` notification follows automatically.
+    /// A transaction enqueued a message, and will probably commit soon.
+    ///
+    /// A `Committed` notification may never follow. If the application commits directly through its database driver,
+    /// this library does not see the commit.
     Enqueued,
     /// A transaction committed after a message was enqueued. It is not necessarily the transaction that enqueued the
     /// message.
@@ -28,7 +30,8 @@ pub enum Wakeup {
 #[derive(Default)]
 pub(crate) struct Wakeups {
     groups: Mutex<HashMap<ConsumerGroup, watch::Sender<Wakeup>>>,
-    /// Whether a message was enqueued since the last commit. Lets other commits skip locking `groups`.
+    /// Whether a message was enqueued since the last commit. If not, a commit has nobody to notify, and skips locking
+    /// `groups`.
     expects_commit: AtomicBool,
 }
 

@@ -40,8 +40,10 @@ impl Row {
         self.message.state == PendingState::Discarded
     }
 
-    /// Returns `true` if the row is a message that was discarded before `cutoff`, or a lease from `acquire` that ended
-    /// before `cutoff`. A purge can delete such rows.
+    /// Returns `true` if a purge with this `cutoff` can delete the row. That is the case for:
+    ///
+    /// - a message that an operator discarded before `cutoff`,
+    /// - a row that only holds a lease on a message that the broker still has, if the lease ended before `cutoff`.
     pub(super) fn has_ended(&self, cutoff: SystemTime) -> bool {
         let can_end = matches!(self.message.state, PendingState::Discarded | PendingState::Leased);
         can_end && self.message.available_at.is_some_and(|at| at < cutoff)
@@ -75,8 +77,10 @@ impl State {
         row.locked_by.map_or(Ok(Some(row)), Err)
     }
 
-    /// Leases a message under a new fencing token, and counts the attempt. The returned copy still has the `state` from
-    /// before the lease.
+    /// Leases a message under a new fencing token, and counts the attempt.
+    ///
+    /// The returned copy keeps its previous `state`. This lets the caller tell a message that was waiting from one that
+    /// was already running, whose consumer may have crashed.
     fn lease(&mut self, key: &Key, duration: Duration) -> Option<PendingMessage> {
         let token = self.next_token();
         let expires_at = time_after(self.now(), duration);

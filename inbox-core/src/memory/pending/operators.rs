@@ -8,7 +8,8 @@ use crate::store::types::{PendingChange, PendingMessage, Revision, ScanPage, Sca
 
 impl State {
     pub(super) fn scan(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Vec<Scanned> {
-        // Rows created by `acquire` all have position 0, so break ties by message id.
+        // Sort by queue position, then by message id. Positions can tie, because a row that only holds a lease is in no
+        // queue and always has position 0.
         let order = |row: &Row| (i64::try_from(row.position).unwrap_or(i64::MAX), row.message.message.id);
         let after = page.after.map(|last| (last.position, last.pending.message.id));
         let mut rows: Vec<&Row> = self

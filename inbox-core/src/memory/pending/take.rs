@@ -29,7 +29,8 @@ impl State {
         chosen.iter().filter_map(|key| self.lease(key, take.lease)).collect()
     }
 
-    /// Groups the active messages by ordering key. A message without an ordering key forms its own queue.
+    /// Builds one queue per ordering key, from the messages that are waiting, running, or dead but still blocking their
+    /// key. A message without an ordering key forms its own queue.
     fn queues(&self, group: &ConsumerGroup) -> Vec<Queue<'_>> {
         let rows = self.pending.values();
         let mut rows: Vec<&Row> = rows
@@ -41,15 +42,19 @@ impl State {
     }
 }
 
-/// Returns whether no message in the queue has an unexpired lease or is being settled by an open transaction. Token 0
-/// marks a revoked lease, because it is never issued to a holder.
+/// Returns whether no consumer is working on any message in the queue.
+///
+/// A consumer is working on a leased message until the lease expires, or for as long as its transaction has the row
+/// locked. A lease with token 0 does not count, because we set that token to revoke a lease.
 fn is_free(queue: &Queue<'_>, now: SystemTime) -> bool {
     let is_in_use = |row: &&Row| row.has_lease() && row.message.message.token != 0 && !row.is_due(now);
     !queue.iter().any(is_in_use)
 }
 
-/// Selects the messages to dequeue within the limits of `take`. In each of the `queues`, the first message must be due
-/// and no message may be in use.
+/// Selects the messages to dequeue, within the count and size limits in `take`. Prefers the first message of each
+/// queue, then fills up with later messages.
+///
+/// The caller must pass only queues whose first message is due, and that no consumer is working on.
 fn choose(queues: &[Queue<'_>], take: Take, now: SystemTime) -> Vec<Key> {
     let is_isolated = |row: &Row| take.isolates_interrupted && row.has_lease();
     let heads = queues.iter().map(|queue| queue[0]);
