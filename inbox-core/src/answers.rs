@@ -100,7 +100,8 @@ impl<S: Transactions> Inbox<S> {
                 return Ok(Answer::InFlight(InFlight::new()));
             }
         }
-        // Read the answer again: a pending message may have finished between the first read and the pending check.
+        // Read the answer again. A retry of the message may have committed after our first read, which stores the
+        // answer and deletes the pending row. We would then have seen neither.
         let answer = self.find_answer(id).await?;
         Ok(answer.map_or(Answer::Missing(processed), Answer::Repeated))
     }

@@ -38,15 +38,16 @@ impl Claim {
         matches!(self, Self::InFlight(_))
     }
 
-    /// Validates a duplicate: its record must be finished, and must not have a different payload fingerprint than
-    /// `delivery`. Returns `self` if the claim is valid or is not a duplicate.
+    /// Checks that a duplicate is safe to skip. Returns `self` if it is, or if the claim is not a duplicate.
     ///
     /// [`Inbox`](crate::Inbox) calls this for every claim, so a store only needs to report the contents of the record.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::PayloadMismatch`] if the record and `delivery` both have a fingerprint and the fingerprints
-    /// differ, and [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished).
+    /// - [`ErrorKind::PayloadMismatch`] if the record and `delivery` both have a fingerprint (a hash of the payload),
+    ///   and the fingerprints differ.
+    /// - [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished): a handler committed
+    ///   it early and was then interrupted.
     pub fn verified(self, delivery: &Delivery) -> Result<Self> {
         let Self::Duplicate(processed) = &self else {
             return Ok(self);
@@ -80,14 +81,16 @@ pub struct Processed {
     /// When the message was claimed, by the store's clock. Can be `None` if the record was written earlier in the same
     /// transaction, or by another application that stored no timestamp.
     pub at: Option<SystemTime>,
-    /// The payload's fingerprint, if the message was claimed with one.
+    /// A hash of the payload, if the claim that wrote this record supplied one.
     pub fingerprint: Option<Fingerprint>,
-    /// Whether a handler committed this record with its own `COMMIT`, and the inbox never saw the transaction end
-    /// (after a crash, for example). The handler's effects may then be incomplete.
+    /// Whether a handler committed this record early with its own `COMMIT`, and was then interrupted, for example by a
+    /// crash. The handler's effects may be incomplete.
     ///
-    /// A store that can detect this case sets the flag until the message is [parked](crate::Pending::park) (saved as a
-    /// pending message) or forgotten. [`Inbox`](crate::Inbox) turns the flag into an error that [may have
-    /// effects](Error::may_have_effects), so applications never see `true`.
+    /// A store that can detect this case reports `true` until one of two things happens: the message is [saved as a
+    /// pending message](crate::Pending::park), or its record is deleted with `forget`.
+    ///
+    /// Applications never see `true`. [`Inbox`](crate::Inbox) returns an error instead, which says that the message
+    /// [may have effects](Error::may_have_effects).
     pub is_unfinished: bool,
 }
 

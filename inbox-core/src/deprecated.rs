@@ -183,7 +183,7 @@ pub struct DeadLetterInfo {
     pub attempts: u32,
     /// When the message was published, by the broker's clock.
     pub published_at: Option<SystemTime>,
-    /// When the message was handed over from the broker to the store, by the store's clock.
+    /// When the message was saved in the store as a pending message, by the store's clock.
     pub died_at: SystemTime,
 }
 
@@ -364,8 +364,8 @@ impl<T> TurnQueue<T> {
         }
     }
 
-    /// Waits for exclusive access to the value, for as long as the queue keeps making progress. Dropping the future
-    /// gives up its position in the queue.
+    /// Waits for exclusive access to the value. The `timeout` restarts as long as other tasks keep getting their turns.
+    /// Dropping the future gives up its position in the queue.
     ///
     /// # Errors
     ///

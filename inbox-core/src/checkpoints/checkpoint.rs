@@ -13,25 +13,29 @@ use crate::store::to_ticks;
 
 /// A consumer group's progress through one partition of a broker's log, as stored in the group's database.
 ///
-/// A record marks one message as finished. A checkpoint marks whole ranges of positions (offsets) as finished, and
-/// survives when their records are purged. It is written after the commits it covers, so any backup that contains the
-/// checkpoint also contains their effects. Consumers maintain checkpoints automatically; operators read them with
-/// [`Inbox::checkpoints`](crate::Inbox::checkpoints).
+/// Each processed message leaves a deduplication record, but old records get purged. A checkpoint lists whole ranges of
+/// positions (offsets) as finished, so a replay can still skip those messages after the purge. Consumers maintain
+/// checkpoints automatically; operators read them with [`Inbox::checkpoints`](crate::Inbox::checkpoints).
+///
+/// A checkpoint also reveals a database restore. It is written after the commits that it lists, so any backup that
+/// contains the checkpoint also contains their effects. A restore therefore leaves the checkpoint behind the broker,
+/// and the consumer checks the messages in between.
 ///
 /// The fields and methods use these terms:
 ///
 /// - The *floor* is the position up to which the broker has the subscription's acks, such as Kafka's committed offset.
-/// - A *gap* is the range from `next` to the floor: acked at the broker, but not yet accounted for in this database.
-///   After a crash or a restore, the consumer rereads the gap and reprocesses any messages that the database lost.
+/// - A *gap* is the range from the checkpoint's position, `next`, to the floor. After a crash or a restore, the
+///   consumer reads the gap's messages from the log again, and reprocesses any that the database lost.
 /// - An *anchor* is a message that the checkpoint remembers by position, id and publish time. Looking it up shows
 ///   whether the log has been truncated or recreated.
 /// - A *survey* backfills the checkpoint: it reads messages from the log, and marks those with a record as finished.
-/// - The *seal* is a marker record whose timestamp reveals whether the records were restored without the checkpoints.
-/// - A *tenure* is an epoch reported by the broker. It changes whenever the floor may have jumped or the log may have
-///   been replaced.
+/// - The *seal* is a dummy record whose timestamp only advances. If the timestamp goes back, the records were restored
+///   from a backup.
+/// - A *tenure* is an epoch reported by the broker. It changes whenever the floor may have jumped, as in a rebalance,
+///   or the log may have been replaced.
 ///
-/// In this example, the group started at 20. Its consumer was processing 100 to 109 when the backup was taken, and the
-/// broker has acks up to 299. After the restore, the consumer rereads the gap:
+/// In this example, the group started at 20. Its consumer was processing 100 to 109 when a backup was taken. The backup
+/// is restored when the broker has acks up to 299, so the consumer checks 100 to 299:
 ///
 /// ```text
 /// 0         20                       100        110                     300
@@ -51,97 +55,125 @@ pub struct Checkpoint {
     pub subscription: String,
     /// The log that this checkpoint tracks, such as a Kafka topic partition or a JetStream stream.
     pub partition: String,
-    /// The first position whose ack is not yet accounted for. If the broker has acks at or above it, the consumer must
-    /// check that the database has not lost those messages.
+    /// The checkpoint's position in the log: the first message whose ack it has not recorded yet.
+    ///
+    /// If `next` is 100 and the broker has acks up to 299, the database may have been restored from a backup. The
+    /// consumer must then check that the database has not lost messages 100 to 299.
     pub next: u64,
-    /// The exclusive upper bound of the positions that had been delivered when the checkpoint was last written. One
-    /// slow message can keep `next` far behind this position.
+    /// One past the highest position that had been delivered when the checkpoint was last written.
+    ///
+    /// This can be far ahead of `next`, because `next` cannot pass a slow message that is still unacked.
     #[serde(default)]
     pub reached: u64,
-    /// The lowest position from which the consumer may reprocess acked messages that have no record. Below it, such
-    /// messages may have been skipped on purpose, for example by moving the subscription.
-    pub reread_from: u64,
-    /// The positions of messages that have a record, or had one before it was purged. With shards, the record is in the
-    /// shard that the message is routed to.
-    pub finished: Ranges,
-    /// The positions of messages that belong to this shard and have no record, although other shards counted them as
-    /// finished.
+    /// The lowest position at which the consumer may reprocess a message that a database restore has lost.
     ///
-    /// Consumers remove these positions from the other shards' checkpoints. Otherwise, a message that later moves to
-    /// one of those shards would be skipped without ever having been processed.
+    /// We recognize a lost message by its having an ack but no deduplication record. Below this position, such a
+    /// message may have been skipped on purpose instead, for example by an offset reset.
+    pub reread_from: u64,
+    /// The positions of processed messages. They stay listed after the messages' deduplication records are purged.
+    ///
+    /// With shards, this also includes messages that were routed to other shards and are assumed to be processed there.
+    pub finished: Ranges,
+    /// The positions of messages that were routed to this shard and acked, but that this shard has no record of.
+    ///
+    /// The other shards assume that we processed our acked messages, and list them as finished. If a resharding moved
+    /// such a message to one of those shards, a replay would wrongly skip it. Consumers therefore remove these
+    /// positions from the other shards' checkpoints.
     #[serde(default)]
     pub left_out: Ranges,
-    /// The lowest position at which this shard can conclude that one of its messages is `left_out` because it is not in
-    /// `finished` and has no record.
+    /// The lowest position at which this shard can tell that it never processed one of its messages.
     ///
-    /// An earlier message may have been finished in another shard, or before the checkpoint was restarted.
+    /// From here on, an acked message that has no record and is not in `finished` can be added to `left_out`. An
+    /// earlier message may have been processed anyway: in another shard, or before this checkpoint lost some of its
+    /// `finished` positions.
     #[serde(default)]
     pub accountable_from: u64,
     /// The shard configuration of the consumers that write this checkpoint.
     #[serde(default)]
     pub sharding: Sharding,
-    /// For each shard, the position below which no message was routed to it. Empty unless the last resharding added
-    /// shards.
+    /// The log position at which each shard was added, by shard index. Empty unless the last resharding added shards.
+    ///
+    /// For example, `[0, 0, 200]` means that the third shard received no message below position 200.
     #[serde(default)]
     pub shards_since: Vec<u64>,
-    /// A range enclosing the positions that the shards disagreed on in any resharding so far: those that only some
-    /// shards counted as finished, and those in a shard's `left_out`.
+    /// One range that spans all positions on which the shards have disagreed in any resharding.
     ///
-    /// These messages may have been processed since the resharding, so a shard restored from a backup older than
-    /// `disputed_epoch` must not count them as finished.
+    /// The shards disagree on a position if only some list it as finished, or if one lists it in `left_out`.
+    ///
+    /// Suppose that only shard A lists position 7 as finished. The resharding marks 7 as unfinished, and a replay may
+    /// then process the message. If A is later restored from an older backup, it lists 7 as finished again, but lacks
+    /// the replay's effects. This range tells us which of A's positions not to trust.
     #[serde(default)]
     pub disputed: Range<u64>,
-    /// The [epoch](Sharding::epoch) of the last resharding that found `disputed` positions, or zero if none did.
+    /// The [sequence number](Sharding::epoch) of the last resharding in which the shards disagreed on which positions
+    /// are finished, or zero if they never did.
+    ///
+    /// A shard restored from a backup older than that resharding must not count the `disputed` positions as finished.
     #[serde(default)]
     pub disputed_epoch: u64,
     /// The positions that were finished under the subscription's previous message filters, oldest filter first.
     #[serde(default)]
     pub former: Vec<FormerFilter>,
-    /// The positions that the subscription has moved past. The group may have processed any of these messages,
-    /// including those that are not in `finished`.
+    /// The positions that the subscription has moved past, whether or not we know that their messages were processed.
+    ///
+    /// If the broker replays such a message and it is not in `finished`, we cannot assume that it is new. It may have
+    /// been processed, and its deduplication record purged since.
     #[serde(default)]
     pub passed: Range<u64>,
-    /// The positions whose messages may have a record but are not in `finished` yet. Purges keep those records until a
-    /// consumer has checked the positions.
+    /// Positions whose messages may have been processed, but are not listed in `finished` yet.
+    ///
+    /// A background scan looks up each message's deduplication record, and marks the message as finished if it has one.
+    /// Purges keep those records until the scan has checked them.
     #[serde(default)]
     pub unsurveyed: Option<Unsurveyed>,
-    /// The timestamp of the group's *seal* that this checkpoint relies on.
+    /// A copy of the timestamp on the *seal*, a dummy record stored among the deduplication records.
     ///
-    /// The seal is a marker record without a message. Consumers advance its timestamp before they add positions to
-    /// `finished`, so a seal older than this value means that the records were restored without this checkpoint.
+    /// Before a consumer adds positions to `finished`, it advances the seal's timestamp and copies it here. If someone
+    /// later restores only the records from a backup, the seal becomes older than this copy. That tells us that
+    /// `finished` may list messages whose effects are gone.
     #[serde(default)]
     pub sealed_at: Option<SystemTime>,
-    /// The newest anchor: a known message that consumers look up to verify that the log has not been truncated or
-    /// recreated. Positions after it are not [covered](Self::covers), so they are not skipped.
-    pub anchor: Option<Anchor>,
-    /// The value of `anchor` when a consumer last verified it against the log.
+    /// A recent message that consumers look up in the log, to verify that the log was not truncated or recreated.
     ///
-    /// If the log is replaced unnoticed, `anchor` advances to a message in the new log and still matches. This older
-    /// anchor then reveals the replacement.
+    /// The lookup proves nothing about later positions, so a replay [never skips](Self::covers) those.
+    pub anchor: Option<Anchor>,
+    /// The value of `anchor` (a sample message that identifies the log) when a consumer last verified it.
+    ///
+    /// Suppose that the topic is recreated unnoticed. `anchor` then advances to a message of the new topic, so looking
+    /// it up shows nothing wrong. This older message is missing from the new topic, which reveals the change.
     pub checked_anchor: Option<Anchor>,
     /// The subscription's message filter, or an empty string if it has none. `finished` is valid only for messages that
     /// this filter selects.
     pub filter: String,
     /// The position at which the subscription started or to which it was last moved, if the broker reports it.
     pub since: Option<u64>,
-    /// The subscription's *tenure*: an opaque epoch reported by the broker. It changes whenever the acked position may
-    /// have jumped or the log may have been replaced, such as when the partition is reassigned.
+    /// An opaque epoch that the broker reports for the subscription.
+    ///
+    /// It changes whenever the committed offset may have jumped or the log may have been replaced, as in a rebalance.
     pub tenure: String,
-    /// A random token that is replaced whenever a consumer finds that the database or the log has changed, for example
-    /// after a restore. A new value tells other consumers to discard their earlier observations.
+    /// A random token by which one consumer tells the others to discard what they know about the partition.
+    ///
+    /// A consumer replaces the token when it finds that the database or the log has changed, as after a restore.
     pub generation: String,
-    /// The number of attempts to reprocess the lost messages at `next`. After two unfinished attempts, the consumer
-    /// suspects that one of those messages crashes the process.
+    /// How often consumers have started to reprocess the same batch of messages that a database restore has lost.
+    ///
+    /// After two attempts that never finished, the consumer suspects that one of the messages crashes the process.
     pub rereads: u32,
-    /// A lower bound, by the store's clock, on when the messages at or above `next` were delivered.
+    /// The time up to which the checkpoint is complete, by the store's clock. No message at or above position `next`
+    /// was delivered before this time.
     pub complete_at: SystemTime,
     /// When the checkpoint was last written, by the store's clock.
     pub written_at: SystemTime,
-    /// Whether a consumer is running, or stopped with unfinished deliveries. While the checkpoint is open, purges
-    /// measure the retention period back from `complete_at` instead of from the current time.
+    /// Whether a consumer is running, or has stopped with unfinished deliveries.
+    ///
+    /// The checkpoint may then not list the latest processed messages, so only their deduplication records prevent a
+    /// second run. To keep those records, purges count the retention period back from `complete_at` instead of from
+    /// now.
     pub is_open: bool,
-    /// Whether an operator or a purge has [released](crate::Inbox::release_checkpoints) the checkpoint, so that it no
-    /// longer delays purges. Cleared when a consumer resumes the checkpoint.
+    /// Whether purges have stopped waiting for this checkpoint, and may delete records that it still needs.
+    ///
+    /// An operator can [release](crate::Inbox::release_checkpoints) a checkpoint, and a purge releases one that has
+    /// been stuck for too long. The flag is cleared when a consumer resumes the checkpoint.
     #[serde(default)]
     pub is_released: bool,
     #[doc(hidden)]
@@ -186,7 +218,8 @@ impl Checkpoint {
         checkpoint
     }
 
-    /// Decodes [`reread_from`](Self::reread_from), in which `u64::MAX` means that no message may be reprocessed.
+    /// Returns which acked messages the consumer may reprocess if the database has lost them. This decodes
+    /// [`reread_from`](Self::reread_from), in which `u64::MAX` means none.
     #[doc(hidden)]
     pub const fn rereadable(&self) -> Rereadable {
         match self.reread_from {
@@ -203,27 +236,27 @@ impl Checkpoint {
         };
     }
 
-    /// Returns whether the checkpoint *covers* `position`: the position is finished, and not after the
-    /// [anchor](Self::anchor).
+    /// Returns whether the checkpoint *covers* `position`, meaning that a replay may skip the message there.
     ///
-    /// Before skipping a covered message, verify that the log still contains the anchor message. A truncated or
-    /// recreated log reuses positions.
+    /// The position must be finished, and not after the [anchor](Self::anchor), a message by which we recognize the
+    /// log. Before you skip, verify that the log still contains the anchor message. A truncated or recreated log reuses
+    /// positions for new messages.
     pub fn covers(&self, position: u64) -> bool {
         self.covered_around(position).is_some()
     }
 
-    /// Returns the contiguous range of [covered](Self::covers) positions that contains `position`, or `None` if
-    /// `position` is not covered.
+    /// Returns the contiguous range around `position` that a replay [may skip](Self::covers) as finished, or `None` if
+    /// `position` itself may not be skipped.
     pub fn covered_around(&self, position: u64) -> Option<Range<u64>> {
         let finished = self.finished.around(position)?;
         let anchor = self.anchor?;
         (position <= anchor.position).then(|| finished.start..finished.end.min(anchor.position + 1))
     }
 
-    /// Returns the position just after the [anchor](Self::anchor) (the newest message that identifies the log), or zero
-    /// without an anchor.
+    /// Returns the position below which we can verify that the broker's log is unchanged.
     ///
-    /// From this position on, the log could have been truncated and refilled with different messages unnoticed.
+    /// We verify the log by looking up one remembered message, the [anchor](Self::anchor). That lookup would miss a
+    /// truncation after the anchor, so the result is the anchor's position plus one. It is zero without an anchor.
     pub fn recognized_until(&self) -> u64 {
         self.anchor.map_or(0, |anchor| anchor.position + 1)
     }
@@ -242,8 +275,10 @@ impl Checkpoint {
         }
     }
 
-    /// Switches to the subscription filter `new`, and moves the finished positions into a [`former`](Self::former)
-    /// entry for the old filter. Does nothing if the filter is unchanged.
+    /// Switches to the subscription filter `new`. Does nothing if the filter is unchanged.
+    ///
+    /// The finished positions are valid only for messages that the old filter selected. They therefore move to
+    /// [`former`](Self::former), together with that filter.
     pub fn change_filter(&mut self, new: &str) {
         if self.filter == new {
             return;
@@ -257,10 +292,11 @@ impl Checkpoint {
         self.add_former(former);
     }
 
-    /// Marks as *in doubt* the positions that `other`, another subscription's checkpoint for this partition, has moved
-    /// past.
+    /// Marks the positions that another subscription has moved past as "possibly processed". `other` is that
+    /// subscription's checkpoint for this partition.
     ///
-    /// The group may have processed those messages, but that is not certain enough to skip them.
+    /// That is not certain enough to skip those messages. If one is delivered and has no record, the consumer reports
+    /// that its effects may be repeated.
     pub fn doubt_what_was_passed(&mut self, other: &Self) {
         let mut passed = Ranges::default();
         passed.add(other.passed.clone());
@@ -286,10 +322,10 @@ impl Checkpoint {
         }
     }
 
-    /// Clears the finished positions and the anchor, so that the checkpoint no longer skips any message.
+    /// Forgets which messages are finished, so that the checkpoint no longer skips any. Also clears the anchor.
     ///
-    /// All [passed](Self::passed) positions become [unsurveyed](Self::unsurveyed): a consumer has to find their records
-    /// before they count as finished again.
+    /// All positions that the subscription has [passed](Self::passed) are [queued](Self::unsurveyed) for a background
+    /// scan. The scan marks a message as finished again if it finds the message's deduplication record.
     pub fn cover_nothing(&mut self, now: SystemTime) {
         let finished = mem::take(&mut self.finished);
         if let Some((first, last)) = finished.iter().next().zip(finished.iter().next_back()) {
@@ -304,8 +340,11 @@ impl Checkpoint {
         self.add_unsurveyed(self.passed.clone(), now);
     }
 
-    /// Extends the [unsurveyed](Self::unsurveyed) range, whose records still need checking, to include `positions`.
-    /// Purges then measure the retention period back from `since` or an earlier time.
+    /// Queues `positions` for the background scan that looks up their messages' deduplication records, by extending
+    /// [`unsurveyed`](Self::unsurveyed).
+    ///
+    /// To keep those records for the scan, purges count the retention period back from `since` (or an earlier time)
+    /// instead of from now.
     pub fn add_unsurveyed(&mut self, positions: Range<u64>, since: SystemTime) {
         if positions.is_empty() {
             return;
@@ -322,8 +361,8 @@ impl Checkpoint {
         unsurveyed.later = (from < unsurveyed.positions.end).then_some((from, time.min(since)));
     }
 
-    /// Advances the start of the [unsurveyed](Self::unsurveyed) range past finished positions, and clears the range if
-    /// it becomes empty.
+    /// Drops finished positions from the start of [`unsurveyed`](Self::unsurveyed), the range whose deduplication
+    /// records we still have to look up. Clears the range if it becomes empty.
     pub fn trim_unsurveyed(&mut self) {
         let Some(remaining) = &mut self.unsurveyed else { return };
         if let Some(finished) = self.finished.around(remaining.positions.start) {
@@ -344,8 +383,10 @@ impl Checkpoint {
         }
     }
 
-    /// Returns the time from which purges must measure the retention period to keep the records that this checkpoint
-    /// needs, or `None` if the checkpoint does not delay purges.
+    /// Returns the time from which purges must count the retention period back, in place of the current time.
+    ///
+    /// This keeps the records of messages that the checkpoint does not list as finished yet. Returns `None` if purges
+    /// need not wait for this checkpoint.
     pub(crate) fn purge_limit(&self) -> Option<SystemTime> {
         let unsurveyed = self.unsurveyed.iter().map(|unsurveyed| unsurveyed.since);
         let limit = unsurveyed.chain(self.is_open.then_some(self.complete_at)).min();
@@ -357,20 +398,22 @@ impl Checkpoint {
         self.written_at.max(self.complete_at)
     }
 
-    /// Replaces the [`generation`](Self::generation) token, which makes all consumers discard their earlier
-    /// observations of the partition and check it again.
+    /// Replaces the [`generation`](Self::generation) token. A consumer that sees a new token discards what it knows
+    /// about the partition, and compares the checkpoint with the broker again.
     pub fn renew_generation(&mut self) {
         self.generation = Uuid::new_v4().simple().to_string();
     }
 }
 
-/// Which acked messages a consumer may reprocess if it finds that they have no record.
+/// Which messages a consumer may reprocess after a database restore, when it finds them acked but without a record.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rereadable {
     From(u64),
-    /// No message may be reprocessed. The sharding has changed since a consumer last started on the partition, so a
-    /// message without a record here may have been processed in its previous shard.
+    /// No acked message may be reprocessed as lost, because the shard configuration has just changed. A message that
+    /// has no record in this shard may have been processed in the shard that it belonged to before.
+    ///
+    /// This lasts until a consumer next starts on the partition.
     Nothing,
 }
 
@@ -414,29 +457,38 @@ impl Default for Sharding {
 pub struct FormerFilter {
     /// The subscription's message filter, in the broker's syntax.
     pub filter: String,
-    /// The finished positions. A message at one of these positions is finished only if `filter` selects it.
+    /// The ranges that the subscription finished. They also span messages that `filter` excluded, which do not count as
+    /// finished.
     pub finished: Ranges,
-    /// Whether the messages at the `finished` positions that `filter` does not select are known to have been left
-    /// unprocessed. This is `false` if, for example, the filter belonged to another subscription.
+    /// Whether we know that the group never processed the messages that `filter` excluded from the `finished` ranges.
+    /// If so, a replay can treat those messages as new.
+    ///
+    /// This is `false` if, for example, the filter belonged to another subscription.
     pub is_complete: bool,
-    /// Only messages below this position may be skipped. From here on, the log may have been truncated and refilled
-    /// with different messages.
+    /// A replay may skip finished messages only below this position. We cannot verify the log from here on: it may have
+    /// been truncated, so that new messages now have the same positions.
     pub recognized_until: u64,
 }
 
-/// Log positions whose records must be kept until a consumer has matched them to messages.
+/// Log positions whose messages may have been processed, but that the checkpoint does not list as finished yet.
 ///
-/// Examples are messages processed before the first checkpoint, and messages that a crashed consumer may have processed
-/// before the subscription was rewound. Their records are the only evidence that they are finished.
+/// Only its deduplication record shows that such a message is finished. Purges therefore keep the records until a
+/// consumer has read the messages from the log and looked up each record. Examples:
+///
+/// - Messages that were processed before the first checkpoint existed.
+/// - Messages that a consumer may have processed just before it crashed and the subscription was rewound.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Unsurveyed {
     /// The positions that still need checking. The range is never empty, and may include finished positions.
     pub positions: Range<u64>,
-    /// The time, by the store's clock, from which purges measure the retention period while this range exists.
+    /// Purges count the retention period back from this time instead of from now, so that they keep the records of the
+    /// messages at `positions`. By the store's clock.
     pub since: SystemTime,
-    /// The start of the positions that were appended to the range later, and the time from which their records must be
-    /// kept. That time replaces `since` once all earlier positions have been checked.
+    /// A more recent `since` for the end of the range, so that purges can catch up before the whole range is checked.
+    ///
+    /// For example, 0..100 is added on Monday and 100..200 on Friday, which gives `(100, Friday)`. Once the positions
+    /// below 100 are checked, `since` advances from Monday to Friday.
     later: Option<(u64, SystemTime)>,
 }
 

@@ -8,7 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Anchor, Numbers, Ranges};
 
-/// Supporting observations that consumers store in a checkpoint alongside its positions.
+/// Extra facts that consumers store in a checkpoint, such as which deliveries they have acked. These mostly save
+/// reading messages from the broker's log to look up their records.
 ///
 /// Falling back to the default value is always safe: consumers then read more of the log and skip fewer messages.
 #[doc(hidden)]
@@ -16,37 +17,50 @@ use super::{Anchor, Numbers, Ranges};
 #[serde(default)]
 #[non_exhaustive]
 pub struct Evidence {
-    /// Older anchors (known messages that identify the log), in ascending order of position. If the log has lost its
-    /// newest messages, these anchors show how much of it is unchanged.
-    pub earlier_anchors: Vec<Anchor>,
-    /// Acks below this position do not mark a position as finished, because they may refer to messages that the log has
-    /// since lost or replaced.
-    pub unrecognized_until: u64,
-    /// Deliveries below this position may be replays. They may have been acked as duplicates because of an arbitrarily
-    /// old record, so a missing record does not prove that the database lost a commit.
-    pub replayed_until: u64,
-    /// The broker's sequence numbers of the deliveries that this database's consumers have acked or nacked. If no
-    /// number in a range is missing, no other database received any of those deliveries.
-    pub numbers: Numbers,
-    /// Positions from the checkpoint's `next` on that this database's consumers have acked, so that other consumers
-    /// need not check them for lost commits.
+    /// Older sample messages by which we recognize the log, in ascending order of position.
     ///
-    /// The set is incomplete. Its size is limited, and a consumer adds its acks from `watched_from` on only when it
-    /// stops or loses the partition.
+    /// If the log has lost its newest messages, we look these up to find out how much of the log is unchanged.
+    pub earlier_anchors: Vec<Anchor>,
+    /// Below this position, an ack is not enough to mark a position as finished.
+    ///
+    /// The log may have been truncated since the ack. A new message could then have the same position, and we would
+    /// wrongly skip it.
+    pub unrecognized_until: u64,
+    /// Deliveries below this position may be replays of messages that were processed long ago.
+    ///
+    /// We ack such a delivery as a duplicate, because the old record exists. A purge may then delete that record. This
+    /// leaves a recent ack without a record, which we must not mistake for a commit that the database lost.
+    pub replayed_until: u64,
+    /// The broker's sequence numbers of the deliveries that our consumers have acked or nacked.
+    ///
+    /// Consumers that write to another database may share the subscription. If we have every number from 11 to 20, none
+    /// of those ten deliveries went to such a consumer.
+    pub numbers: Numbers,
+    /// Positions that this database's consumers have acked, from the checkpoint's `next` position on.
+    ///
+    /// A position is added after its commit, so a database that has this checkpoint has the commit too. That saves
+    /// other consumers looking up the message's record.
+    ///
+    /// The set is incomplete. Its size is limited, and some acks are added late: a consumer adds those at or above
+    /// `watched_from` only when it stops or loses the partition.
     pub acked: Ranges,
-    /// The start of the range that running consumers have observed without interruption. The database has lost no
-    /// message delivered at or after this position.
+    /// The database has lost no message at or above this position. Ever since those messages were delivered, some
+    /// consumer has been polling the database, and has seen no restore or failover.
     pub watched_from: Option<u64>,
-    /// The processes that share the partition, with the time of each one's last heartbeat. Only the last process to
-    /// stop closes the checkpoint.
+    /// The running processes that share the partition, by id, with the time of each one's last heartbeat. Only the last
+    /// process to stop may mark the checkpoint as cleanly shut down.
     pub sharers: BTreeMap<u64, SystemTime>,
     /// When a consumer last found that a message was acked by a consumer that writes to a different database.
     pub shared_at: Option<SystemTime>,
-    /// Whether the acks from the checkpoint's `next` position on are tagged with this database's [`DatabaseName`]. Only
-    /// some brokers can store such a tag.
+    /// Whether our consumers have tagged their acks with this database's id (its [`DatabaseName`]), from the
+    /// checkpoint's `next` position on. If so, we can tell our acks from those of consumers that use another database.
+    ///
+    /// Only some brokers can store such a tag.
     pub is_named: bool,
-    /// Positions that were acked before the checkpoint existed. The survey (the background scan that matches messages
-    /// to records) reports any of them that the database may have lost.
+    /// Positions that were already acked when the checkpoint was created, or when it restarted in a replaced log.
+    ///
+    /// A restore may have lost these messages without our noticing. A background scan looks up their deduplication
+    /// records, and reports any that may be lost.
     pub unexplained: Option<Unexplained>,
 }
 
@@ -55,10 +69,10 @@ pub struct Evidence {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unexplained {
     pub positions: Range<u64>,
-    /// Whether the message at the start of `positions` is known to have no record.
+    /// Whether we have already looked up the first message in `positions`, and found no deduplication record for it.
     pub is_missing: bool,
-    /// Whether the group may have processed these messages before it used checkpoints, in which case a purge could
-    /// explain their missing records.
+    /// Whether these messages' records may have been purged, in which case a missing record does not prove a loss. This
+    /// is possible if the group processed the messages before it started to use checkpoints.
     pub may_be_purged: bool,
 }
 

@@ -10,7 +10,8 @@ use crate::message::ConsumerGroup;
 use crate::store::InboxStore;
 use crate::store::types::Health;
 
-/// Health checks and purges warn about a checkpoint that delays purges if no consumer has updated it for this long.
+/// How long a checkpoint may go without an update before we warn that it is abandoned. We warn only if purges are
+/// keeping old records for that checkpoint.
 const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 60 * 60);
 
 const ABANDONED_REMEDY: &str = "start its consumer, and let it catch up. If you will not read this partition again, run \
@@ -27,8 +28,10 @@ impl<S: InboxStore> Inbox<S> {
     }
 }
 
-/// Adds warnings to `health` if a checkpoint in any shard is abandoned, or if the group's consumers read from different
-/// sources.
+/// Adds a warning to `health` for each of these problems:
+///
+/// - Purges keep old records for a checkpoint that no consumer updates any more.
+/// - The group's consumers read different topics or queues.
 pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, health: &mut Health) {
     if let Some(problem) = describe_abandoned(tables, group) {
         health.warning(problem, ABANDONED_REMEDY);
@@ -50,8 +53,8 @@ pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, heal
     }
 }
 
-/// Describes the least recently updated checkpoint that delays purges, if no consumer has updated it for
-/// [`ABANDONED_AFTER`].
+/// Returns a warning if purges are keeping old records for a checkpoint that no consumer has updated for
+/// [`ABANDONED_AFTER`]. If there are several such checkpoints, names the least recently updated.
 fn describe_abandoned(tables: &[CheckpointTable<'_>], group: &ConsumerGroup) -> Option<String> {
     let blocking_purge = tables
         .iter()

@@ -3,8 +3,9 @@
 use super::{Checkpoint, Rereadable};
 
 impl Checkpoint {
-    /// Describes the first invariant that this checkpoint violates, if any. Rows written by version 0.1.3 can violate
-    /// the invariants on `reached`.
+    /// Describes the first invariant that this checkpoint violates, if any.
+    ///
+    /// A row written by version 0.1.3 of this library can violate the invariants that involve the `reached` field.
     #[doc(hidden)]
     pub fn broken_invariant(&self) -> Option<&'static str> {
         let all = self

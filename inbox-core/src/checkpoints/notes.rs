@@ -14,11 +14,13 @@ use crate::store::to_ticks;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GroupNotes {
-    /// The canaries (marker records whose deletion reveals a purge) that still existed at the last check, oldest first.
+    /// Dummy records that we insert and later look up, to see how far purges have got. Lists those that still existed
+    /// at the last check, oldest first.
     pub canaries: Vec<Canary>,
-    /// When a consumer last found a canary record missing, which means that records were purged, expired or lost.
+    /// When a consumer last found that one of the dummy records in `canaries` was gone. That means that deduplication
+    /// records were purged, expired or lost.
     pub canary_died_at: Option<SystemTime>,
-    /// The message sources that the group's consumers read, with the time at which a consumer last reported each.
+    /// The topics or queues that the group's consumers read, each with the time at which a consumer last reported it.
     pub sources: BTreeMap<String, SystemTime>,
     #[serde(default)]
     pub(super) stalls: Stalls,
@@ -28,8 +30,9 @@ impl GroupNotes {
     /// The maximum interval at which a running consumer updates the notes.
     pub const INTERVAL: Duration = Duration::from_secs(60);
 
-    /// Returns the next canary (marker record) to write. Its id is derived from these notes, so consumers that race to
-    /// add a canary all write the same record.
+    /// Returns the next canary to insert: a dummy record that we look up later to see how far purges have got.
+    ///
+    /// Its id is derived from `self` instead of being random, so consumers that race all insert the same record.
     pub fn next_canary(&self, at: SystemTime) -> Canary {
         let died = self
             .canary_died_at
@@ -40,8 +43,8 @@ impl GroupNotes {
         Canary { at, id }
     }
 
-    /// Returns the sources that consumers have reported in the last three minutes. A consumer that shuts down cleanly
-    /// removes its source right away.
+    /// Returns the topics or queues that consumers have reported reading in the last three minutes. A consumer that
+    /// shuts down cleanly removes its entry right away.
     pub fn current_sources(&self, now: SystemTime) -> impl Iterator<Item = &str> {
         let is_current = move |seen: SystemTime| now.duration_since(seen).unwrap_or_default() < 3 * Self::INTERVAL;
         let current = self.sources.iter().filter(move |(_, seen)| is_current(**seen));

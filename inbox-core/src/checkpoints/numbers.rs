@@ -9,14 +9,16 @@ use super::Ranges;
 
 const WORD_BITS: u64 = u64::BITS as u64;
 
-/// Limits on the size of the serialized set. When either is exceeded, the lowest numbers are dropped.
+/// Limits on the two parts of the bitmap: runs of words with all bits set, and words with only some bits set. They keep
+/// the serialized set small. When either is exceeded, the lowest numbers are dropped.
 const MAX_FULL_RUNS: usize = 100;
 const MAX_PARTIAL_WORDS: usize = 2_000;
 
-/// A set of delivery sequence numbers, stored as a bitmap of 64-bit words in which full words collapse into ranges.
+/// A set of the sequence numbers that a broker gives to its deliveries.
 ///
-/// A broker distributes deliveries among the waiting processes one at a time, so each process sees scattered numbers.
-/// They form contiguous ranges only after all processes have merged theirs.
+/// Processes that share a subscription each see scattered numbers, such as 1, 4 and 7, so the set is a bitmap of 64-bit
+/// words. Once all processes have merged their numbers, the words fill up. Runs of full words are stored as ranges to
+/// save space.
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]

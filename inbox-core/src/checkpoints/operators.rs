@@ -33,14 +33,17 @@ impl<S: InboxStore> Inbox<S> {
         Ok(all)
     }
 
-    /// Releases the group's checkpoints that no consumer has updated for `older_than`, so that they no longer [delay
-    /// purges](Self::purge_delay). Returns the number of released checkpoints.
+    /// Makes purges [stop waiting](Self::purge_delay) for the group's checkpoints that no consumer has updated for
+    /// `older_than`. Returns the number of checkpoints that were released in this way.
     ///
-    /// Use this after you stop reading a topic or rename a subscription.
+    /// Purges keep the records of messages that a checkpoint does not list as finished yet. After you stop reading a
+    /// topic or rename a subscription, its checkpoint never catches up, so release it.
     ///
     /// A replay still skips the messages that a released checkpoint marks as finished. **The partition's other messages
     /// can be processed again** once their records are purged, and the consumer warns about that. If a consumer resumes
-    /// the checkpoint, it delays purges again. If you drop the future, only some checkpoints may be released.
+    /// the checkpoint, purges wait for it again.
+    ///
+    /// If you drop the future, only some checkpoints may be released.
     ///
     /// # Errors
     ///
@@ -79,8 +82,11 @@ impl<S: InboxStore> Inbox<S> {
         Ok(count)
     }
 
-    /// Marks a message as forgotten, so that no checkpoint skips its next delivery. We mark it in every shard, because
-    /// the message may be routed to any of them, and a shard can inherit another's checkpoints.
+    /// Stores a "do not skip" mark for a message that [`forget`](Self::forget) allows to run again. Without the mark, a
+    /// checkpoint that lists the message as finished would skip its next delivery.
+    ///
+    /// We store the mark in every shard, because the message may be routed to any of them, and a shard can inherit
+    /// another's checkpoints.
     pub(crate) async fn mark_forgotten(&self, id: MessageId) -> Result<()> {
         let shards = Shards::of(self.store());
         let tables = shards.tables(&self.group).await?;

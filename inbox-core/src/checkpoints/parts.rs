@@ -1,9 +1,14 @@
 //! Splits a checkpoint that is too large for one row across several rows. These types are part of the stored format.
 //!
-//! The checkpoint's main row references *parts*: immutable overflow rows with random names. A part is written before
-//! the main row references it, and deleted after the main row stops referencing it. The main row lists the parts that
-//! hold the chunks of an [`Index`], and the index lists one part per page of ranges. An update therefore rewrites only
-//! the pages that changed.
+//! A large checkpoint is stored in three levels:
+//!
+//! 1. *Pages*. Its lists of position ranges are cut into pages, each with its own row. An update then rewrites only the
+//!    pages that changed.
+//! 2. An [`Index`] that lists the pages. The index can be large too, so it is cut into chunks, each with its own row.
+//! 3. The *main row*, which holds the other fields and lists the index chunks.
+//!
+//! The rows of pages and chunks are called overflow rows, or *parts*. They are immutable and have random names. A part
+//! is written before the main row references it, and deleted after the main row stops referencing it.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::mem;
@@ -35,7 +40,8 @@ impl PartId {
     }
 }
 
-/// The extra field in a large checkpoint's main row, which lists the overflow rows that hold its [`Index`].
+/// The field that links a large checkpoint's main row to the rest of its data. It lists the rows that hold the
+/// [`Index`], the table of contents of that data.
 #[derive(Default, Serialize, Deserialize)]
 struct Root {
     #[serde(default)]
@@ -50,14 +56,14 @@ struct Row {
     root: Root,
 }
 
-/// The data that was moved out of a large checkpoint's main row: its former filters, and references to its pages of
-/// ranges.
+/// The table of contents of a checkpoint that is too large for one row. It says which rows hold the checkpoint's
+/// position ranges, and also stores the subscription's previous message filters.
 #[derive(Serialize, Deserialize)]
 struct Index {
     /// The former filters, without their ranges.
     former: Vec<FormerFilter>,
-    /// For each range set, in the order of [`all_ranges`], the id of each page's overflow row and the positions that
-    /// the page spans.
+    /// One list for each of the checkpoint's [`Ranges`] fields, in the order of [`all_ranges`]. Each entry describes
+    /// one page of ranges: the id of the row that stores the page, and the positions that the page spans.
     pages: Vec<Vec<(PartId, Range<u64>)>>,
 }
 
@@ -75,8 +81,10 @@ pub(super) struct Split {
 }
 
 impl CheckpointParts {
-    /// Returns the ids of the overflow rows that a checkpoint's main row references. The ids of its pages are included
-    /// only if all chunks of its index are already cached.
+    /// Returns the ids of the overflow rows that hold the rest of a large checkpoint, given its main `row`.
+    ///
+    /// The main row points to index rows, which in turn point to data rows. The result includes the data rows only if
+    /// all index rows are already cached.
     pub(super) fn referenced_by(&self, row: Option<&str>) -> HashSet<PartId> {
         let root: Root = row.and_then(|row| serde_json::from_str(row).ok()).unwrap_or_default();
         let pages = self.index(&root).into_iter().flat_map(|index| index.pages).flatten();
@@ -108,8 +116,8 @@ impl CheckpointParts {
 
     /// Serializes a checkpoint into a main row and, if it is large, overflow rows.
     ///
-    /// Only the overflow rows in `replaces`, which belong to the row being replaced, are reused. Those of any other
-    /// checkpoint could be deleted concurrently.
+    /// `replaces` lists the overflow rows of this checkpoint's previous version. We reuse those whose content is
+    /// unchanged. We never reuse another checkpoint's rows, because they could be deleted concurrently.
     pub(super) fn split(&self, checkpoint: &Checkpoint, replaces: &HashSet<PartId>) -> Result<Split> {
         let mut checkpoint = checkpoint.clone();
         if all_ranges(&mut checkpoint).all(|ranges| ranges.pages.len() <= 1) {
@@ -127,8 +135,8 @@ impl CheckpointParts {
                 id
             })
         };
-        // The last page of `finished` changes about once a second, so keep it in the main row. Otherwise, every update
-        // would have to write new overflow rows.
+        // Newly finished positions are appended about once a second, so the last page of `finished` changes all the
+        // time. Keep that page in the main row. Otherwise, every update would have to write additional rows.
         let last = checkpoint.finished.pages.pop();
         let pages = all_ranges(&mut checkpoint).map(|ranges| {
             let pages = mem::take(&mut ranges.pages).into_iter();

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The maximum number of ranges per page, chosen so that a page fits in one row whether it is serialized as deltas or
-/// as start and end pairs.
+/// The maximum number of ranges in a [`Page`]. A page must fit in one database row in both of its JSON encodings: as
+/// deltas, and as `(start, end)` pairs.
 const MAX_RANGES_PER_PAGE: usize = 1_000;
 
 /// A set of positions in a log, stored as ranges. It uses about four bytes per range, and clones share that memory.
@@ -114,8 +114,10 @@ impl Ranges {
         }
     }
 
-    /// Returns the indexes of the pages that overlap or adjoin `range`. If there are none, returns the index of a
-    /// neighboring page, if any.
+    /// Returns the indexes of the pages to rewrite when `range` is added or removed.
+    ///
+    /// These are the pages that overlap or adjoin `range`. If there are none, we pick a neighboring page to insert
+    /// into. The result is empty only if the set has no pages.
     fn pages_for(&self, range: &Range<u64>) -> Range<usize> {
         let first = self.pages.partition_point(|page| page.span.end < range.start);
         let end = self.pages.partition_point(|page| page.span.start <= range.end);

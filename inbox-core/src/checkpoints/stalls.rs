@@ -1,7 +1,11 @@
-//! [`Stalls`]: tracks how long each checkpoint has delayed purges without advancing. This module does no I/O.
+//! [`Stalls`]: tracks how long each checkpoint has been stuck. This module does no I/O.
 //!
-//! Only time during which the group is active counts. Consumers accumulate that time, because only they know when they
-//! are active. Purges decide when to stop waiting, because only they know the retention period.
+//! Purges keep old records until a checkpoint has caught up with them. A stuck checkpoint would make them wait forever,
+//! so they eventually give up. The work is split in two:
+//!
+//! - Consumers add up how long a checkpoint has been stuck. Only time in which the group is consuming counts, and only
+//!   consumers know when that is.
+//! - Purges decide when to give up, because that depends on the retention period, which only they know.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -10,15 +14,15 @@ use serde::{Deserialize, Serialize};
 
 use super::Checkpoint;
 
-/// How many retention periods purges wait for a checkpoint that does not advance.
+/// How long purges keep old records for a checkpoint that is stuck, as a multiple of the retention period.
 const STALL_LIMIT_IN_RETENTIONS: u32 = 3;
 
-/// The minimum time that purges wait for a stalled checkpoint, because even a healthy checkpoint can go several seconds
-/// without advancing.
+/// The minimum time for which purges keep old records for a stuck checkpoint, however short the retention period. Even
+/// a healthy checkpoint can go several seconds without advancing.
 const MIN_STALL_LIMIT: Duration = Duration::from_secs(30);
 
-/// The maximum number of stalled checkpoints to track, which bounds the size of the row that stores them. Any others
-/// are tracked once earlier ones have been released.
+/// The maximum number of stuck checkpoints to track, because the list must fit in one database row. Any others are
+/// tracked once there is room in the list.
 const MAX_STALLS: usize = 300;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -40,10 +44,11 @@ struct Stall {
 pub(crate) enum StallReason {
     /// No consumer is updating the checkpoint.
     NoConsumer,
-    /// The consumer has yet to reread the gap: positions that are acked at the broker but not yet accounted for in the
-    /// checkpoint.
+    /// The broker has acks beyond the checkpoint's position, and the consumer has yet to check whether the database
+    /// lost those messages.
     Gap,
-    /// The consumer has yet to finish its survey, the scan that matches older messages in the log to their records.
+    /// The consumer has yet to finish a background scan that reads older messages from the log and looks up their
+    /// deduplication records.
     Survey,
 }
 
@@ -69,9 +74,10 @@ impl StallContext {
         self.now.duration_since(checkpoint.last_active_at()).unwrap_or_default()
     }
 
-    /// Returns why a checkpoint appears to be stalled and the position at which it is stuck, or `None` if it is not.
+    /// Returns why a checkpoint appears to be stuck and at which position, or `None` if it is not stuck.
     ///
-    /// Waiting for an unacked message does not count as a stall, because purges must keep waiting in that case.
+    /// Purges eventually stop keeping records for a stuck checkpoint. A checkpoint that merely waits for a message to
+    /// be acked does not count as stuck, because purges must go on keeping its records.
     pub(super) fn stall_reason(self, checkpoint: &Checkpoint) -> Option<(StallReason, u64)> {
         let waited_for = self.now.duration_since(checkpoint.purge_limit()?).unwrap_or_default();
         if waited_for <= 2 * heartbeat(self.checkpoint_count) {
@@ -92,9 +98,12 @@ impl StallContext {
 }
 
 impl Stalls {
-    /// Updates the list of stalled checkpoints, and adds the time since the last call to each that has not advanced.
+    /// Updates the list of stuck checkpoints. If a checkpoint is still at the same position, adds the time since the
+    /// last call to its total.
     ///
-    /// At most `active_for`, the time for which the caller has been continuously active, is added.
+    /// - `blocking_purge`: the checkpoints that purges are waiting for, with their row names.
+    /// - `active_for`: how long the caller has been consuming without a break. We add no more than this, so that
+    ///   downtime does not count.
     pub(super) fn count<'c>(
         &mut self,
         blocking_purge: impl Iterator<Item = (&'c String, Checkpoint)>,
@@ -106,8 +115,9 @@ impl Stalls {
         let stall = |(name, checkpoint): (&String, Checkpoint)| {
             let (stall_reason, position) = context.stall_reason(&checkpoint)?;
             let earlier = self.rows.get(name).filter(|earlier| earlier.position == position);
-            // A new stall starts with only the time it takes to detect a missing consumer. We cannot use the
-            // checkpoint's age, because it may have just been restored from an old backup.
+            // Choose the initial total for a checkpoint that has just become stuck. If its consumer is gone, we needed
+            // two missed heartbeats to notice, so count that time. We cannot use the time since the checkpoint's last
+            // write, because the checkpoint may have just been restored from an old backup.
             let detection_seconds = match stall_reason {
                 StallReason::NoConsumer => (2 * heartbeat(0)).min(active_for).as_secs(),
                 StallReason::Gap | StallReason::Survey => 0,
@@ -121,8 +131,8 @@ impl Stalls {
         self.counted_at = (!self.rows.is_empty()).then(|| context.now - fraction);
     }
 
-    /// Returns the reason for a checkpoint's stall if it has lasted so long that a purge with this `retention` should
-    /// stop waiting for the checkpoint.
+    /// Checks whether a checkpoint has been stuck for so long that purges should stop keeping old records for it. If
+    /// so, returns why it is stuck. The time limit grows with `retention`.
     pub(super) fn overdue(
         &self,
         name: &str,

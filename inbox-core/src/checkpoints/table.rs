@@ -77,7 +77,8 @@ impl<'s> CheckpointTable<'s> {
         ))
     }
 
-    /// Reads the table without the overflow rows of large checkpoints, whose position ranges are then incomplete.
+    /// Reads only the main row of each checkpoint. A large checkpoint keeps most of its position ranges in additional
+    /// rows (*parts*), so those ranges are missing from the result.
     pub(crate) async fn read_without_parts(store: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Result<Self> {
         let read = store.read_checkpoints(group, STATE_PREFIX).await?;
         let parts = CheckpointParts::default();
@@ -126,8 +127,11 @@ impl<'s> CheckpointTable<'s> {
         &self.parts
     }
 
-    /// Returns the message id of the [seal](Checkpoint::sealed_at), the marker record that detects a restore of the
-    /// records without the checkpoints. The id is the same in every group.
+    /// Returns the id of the [seal](Checkpoint::sealed_at), a dummy record whose timestamp only advances. The id is the
+    /// same in every group.
+    ///
+    /// If the timestamp is older than a checkpoint expects, the records were restored from a backup and the checkpoint
+    /// was not.
     pub fn seal_id() -> MessageId {
         MessageId::from_uuid(SEAL_ID).unwrap_or_else(|_| unreachable!("only zero is invalid"))
     }
@@ -180,8 +184,8 @@ impl<'s> CheckpointTable<'s> {
         }
         is_written = is_written && self.swap(name.clone(), Some(row)).await?;
         for id in touched.difference(&self.parts_of(&name)) {
-            // Delete the overflow rows that are no longer referenced. This is best effort: an orphaned row is harmless,
-            // and the next reset deletes it.
+            // Delete the overflow rows that the checkpoint no longer references. This is best effort: an orphaned row
+            // is harmless, and `Inbox::reset_checkpoints` deletes it.
             let Some(text) = self.parts.0.remove(id) else { continue };
             if self.swap_part(*id, Some(&text), None).await.is_err() {
                 break;
@@ -210,7 +214,7 @@ impl<'s> CheckpointTable<'s> {
         self.swap(DATABASE_NAME_ROW.into(), Some(to_json(name)?)).await
     }
 
-    /// Returns the partitions whose checkpoints are delaying purges and appear to have stopped advancing.
+    /// Returns the partitions whose checkpoints appear to be stuck while purges are keeping old records for them.
     #[doc(hidden)]
     pub fn stalled_partitions(&self) -> BTreeSet<String> {
         let context = self.stall_context();
@@ -220,8 +224,10 @@ impl<'s> CheckpointTable<'s> {
         stalled.map(|(_, checkpoint)| checkpoint.partition).collect()
     }
 
-    /// Records in `notes` which checkpoints are stalled, and for how long. `active_for` is how long the calling
-    /// consumer has been continuously active, and limits the time that is added.
+    /// Updates the list in `notes` of which checkpoints are stuck, and for how long.
+    ///
+    /// `active_for` is how long the caller has been consuming without a break. One call adds no more than this to a
+    /// checkpoint's total, so that downtime does not count.
     #[doc(hidden)]
     pub fn count_stalls(&self, notes: &mut GroupNotes, active_for: Duration) {
         notes
@@ -229,7 +235,8 @@ impl<'s> CheckpointTable<'s> {
             .count(self.blocking_purge(), self.stall_context(), active_for);
     }
 
-    /// Stops checkpoints that have been stalled for too long from delaying purges, and returns those checkpoints.
+    /// Finds the checkpoints that have been stuck for too long, and lets purges delete the old records that were being
+    /// kept for them. Returns those checkpoints.
     pub(crate) async fn release_stalled(&mut self, retention: Duration) -> Result<Vec<(Checkpoint, StallReason)>> {
         let stalls = self.notes().unwrap_or_default().stalls;
         let context = self.stall_context();
@@ -248,9 +255,11 @@ impl<'s> CheckpointTable<'s> {
         Ok(released)
     }
 
-    /// Abandons a stalled survey (the scan that matches old messages to records), so that it stops delaying purges.
+    /// Cancels a checkpoint's background scan of older messages, because the scan is stuck. Purges may then delete the
+    /// records that the scan was going to look up.
     ///
-    /// The unchecked positions are merged into `passed`, so a replay treats their messages as possibly processed.
+    /// We will never learn whether the remaining messages were processed. Their positions are added to `passed`, so
+    /// that a replay treats them as possibly processed instead of new.
     async fn end_survey(&mut self, name: String, checkpoint: &Checkpoint) -> Result<bool> {
         let (Some(mut row), Some(unsurveyed)) = (self.parse::<serde_json::Map<_, _>>(&name)?, &checkpoint.unsurveyed)
         else {
@@ -274,7 +283,7 @@ impl<'s> CheckpointTable<'s> {
         }
     }
 
-    /// Returns the group's shared notes, or empty notes if none are stored.
+    /// Returns the bookkeeping row that the group's consumers share, or an empty value if none is stored.
     pub fn notes(&self) -> Result<GroupNotes> {
         self.parse(NOTES_ROW).map(Option::unwrap_or_default)
     }
@@ -292,7 +301,8 @@ impl<'s> CheckpointTable<'s> {
         Ok(marks.rows.keys().filter_map(id).collect())
     }
 
-    /// Adds or removes the marker row that stops checkpoints from skipping a forgotten message.
+    /// Adds or removes the "do not skip" row for a [forgotten](crate::Inbox::forget) message. While the row exists,
+    /// consumers process the message again even if a checkpoint lists it as finished.
     pub async fn set_forgotten(&self, id: MessageId, is_forgotten: bool) -> Result<bool> {
         let name = format!("{FORGOTTEN_PREFIX}{id}");
         let mark = self.store.read_checkpoints(self.group, &name).await?;
@@ -303,15 +313,16 @@ impl<'s> CheckpointTable<'s> {
         self.store.swap_checkpoint(self.group, swap).await
     }
 
-    /// Returns the furthest position that the group may have reached in `partition` when its checkpoints were last
-    /// [reset](crate::Inbox::reset_checkpoints).
+    /// Returns the furthest position that the group may have reached in `partition` when an operator last [deleted its
+    /// checkpoints](crate::Inbox::reset_checkpoints).
     ///
-    /// A checkpoint created after the reset says nothing about earlier messages.
+    /// The next checkpoint ignores earlier messages, instead of scanning them to find out which were processed.
     pub fn reset_at(&self, partition: &str) -> Option<u64> {
         self.parse(&reset_row_name(partition)).ok().flatten()
     }
 
-    /// Deletes the checkpoint in the row `name`, after saving its position for [`reset_at`](Self::reset_at).
+    /// Deletes the checkpoint in the row `name`. First saves how far it had got, so that the next checkpoint can
+    /// [ignore the earlier messages](Self::reset_at).
     pub(crate) async fn reset(&mut self, name: String) -> Result<bool> {
         if let Ok(Some(checkpoint)) = self.parse::<Checkpoint>(&name) {
             // If the checkpoint is open, its consumer is running or did not stop cleanly, and may be well past the
@@ -333,8 +344,10 @@ impl<'s> CheckpointTable<'s> {
         self.swap(name, None).await
     }
 
-    /// Sets [`Checkpoint::is_released`] in the row `name`. We take the row name instead of deriving it from the
-    /// checkpoint, because a store that combines several shards renames their rows.
+    /// Sets [`Checkpoint::is_released`] in the row `name`, so that purges stop keeping old records for that checkpoint.
+    ///
+    /// The caller passes the name under which it read the row. We cannot derive the name from the checkpoint, because a
+    /// sharded store may append the shard's index to it.
     pub(crate) async fn release(&mut self, name: String) -> Result<bool> {
         let Some(mut row) = self.parse::<serde_json::Map<_, _>>(&name)? else {
             return Ok(false);
@@ -360,7 +373,8 @@ impl<'s> CheckpointTable<'s> {
         self.checkpoint_rows().map(|(name, _)| name.clone()).collect()
     }
 
-    /// Returns the checkpoints that delay purges, with their row names but without the data in their overflow rows.
+    /// Returns the checkpoints for which purges must keep old records, each with its row name. Only a checkpoint's main
+    /// row is parsed, so a large checkpoint lacks most of its position ranges.
     ///
     /// Rows that cannot be parsed are skipped, because consumers cannot use them either.
     pub(crate) fn blocking_purge(&self) -> impl Iterator<Item = (&String, Checkpoint)> {

@@ -18,9 +18,10 @@ pub enum Delay {
     HoldBack(Duration),
 }
 
-/// Wraps a handler's error together with the requested delay. The delay lives in the `source` chain rather than in an
-/// [`Error`] field, so we can still find it when the application's error type hides our `Error`, as
-/// `#[error(transparent)]` does.
+/// Wraps a handler's error together with the requested delay.
+///
+/// We put this wrapper in the `source` chain instead of adding a field to [`Error`]. An application may wrap our
+/// `Error` with `#[error(transparent)]`. We then cannot reach the `Error` itself, but can still reach its source.
 #[derive(Debug)]
 struct Delayed {
     delay: Delay,

@@ -13,15 +13,16 @@ use crate::Transactions;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum EarlyEnd {
-    /// The transaction's claims were rolled back, for example because a statement failed.
+    /// The transaction's deduplication records were rolled back, for example because a statement failed.
     RolledBack,
-    /// The claims were rolled back, but some effects may be stored. Either the handler kept writing after its own
-    /// rollback, or one command of a Redis commit failed while the other commands ran.
+    /// The deduplication records were rolled back, but some effects may be stored. Either the handler kept writing
+    /// after its own rollback, or one command of a Redis commit failed while the other commands ran.
     PartlyRolledBack,
-    /// The handler committed. The claims are stored, and so is everything that the handler wrote.
+    /// The handler ran `COMMIT` itself. The deduplication records are stored, and so is everything that the handler
+    /// wrote.
     Committed,
-    /// The handler committed, so the claims are stored. Anything that the handler wrote after its commit may have been
-    /// rolled back.
+    /// The handler ran `COMMIT` itself, so the deduplication records are stored. Anything that the handler wrote after
+    /// its commit may have been rolled back.
     PartlyCommitted,
 }
 
@@ -57,8 +58,8 @@ pub enum Remains {
     Undone,
     /// The message's record and all of its effects were stored.
     Processed,
-    /// Only the record was stored. The handler still has to run, even though a redelivery would be skipped as a
-    /// duplicate.
+    /// The message's record was committed before its handler started, for example by another handler in the same batch.
+    /// The handler still has to run, but a redelivery would be skipped as a duplicate.
     NotRun,
     /// Some of the message's effects may have been stored, so an operator has to decide whether to retry it.
     MayHaveEffects {
@@ -79,8 +80,9 @@ impl Remains {
             (Some(PartlyRolledBack), _) => Self::MayHaveEffects { has_record: false },
             (Some(Committed | PartlyCommitted), NotStarted) => Self::NotRun,
             (Some(Committed), Succeeded) => Self::Processed,
-            // With `None`, we have no proof that this transaction committed. An existing record may belong to another
-            // consumer that processed the message, so rerunning is unsafe even if our handler never started.
+            // With `None`, we do not know whether this transaction committed. If the message has a record, another
+            // consumer may have written that record and processed the message. Running the handler is therefore unsafe,
+            // even if we never started it.
             (Some(Committed | PartlyCommitted) | None, _) => Self::MayHaveEffects { has_record: true },
         }
     }

@@ -221,17 +221,20 @@ impl Error {
         self
     }
 
-    /// Returns what was stored by a transaction that ended early or was only partly applied, if the store could tell.
+    /// Returns what the failed transaction stored anyway, for example because the handler ran its own `COMMIT`. Returns
+    /// `None` if that does not apply, or if the store could not tell.
     pub const fn early_end(&self) -> Option<EarlyEnd> {
         self.early_end
     }
 
-    /// Records that this store leaves markers if a handler runs its own `COMMIT`, so that other processes can see which
-    /// messages the commit interrupted.
+    /// Flags that the store leaves a visible trace on each message that a handler's own `COMMIT` interrupts. Other
+    /// processes can then tell that the message is incomplete.
     ///
-    /// A message that came from the broker is left with an [unfinished](crate::Processed::is_unfinished) record. A
-    /// message that was dequeued from the store is left as a dead letter, with its lease's fencing token or that token
-    /// plus one.
+    /// The trace depends on where the message came from:
+    ///
+    /// - From the broker: its record is marked as [unfinished](crate::Processed::is_unfinished).
+    /// - From the store, under a lease: it is left as a dead letter. The dead letter's fencing token is that of the
+    ///   lease, or one higher.
     #[doc(hidden)]
     #[must_use]
     pub const fn with_traces(mut self) -> Self {
@@ -319,8 +322,10 @@ pub(crate) fn chain<'e>(error: &'e (dyn StdError + 'static)) -> impl Iterator<It
 }
 
 thread_local! {
-    /// The kind of the [`Error`] whose `source()` was most recently called on this thread. [`inbox_error_kind`] uses
-    /// this to detect our error inside a transparent wrapper.
+    /// The kind of the [`Error`] whose `source()` was most recently called on this thread.
+    ///
+    /// A `#[error(transparent)]` wrapper hides our error from downcasts, but forwards `source()` to it.
+    /// [`inbox_error_kind`] calls `source()` on the wrapper, and then reads the kind from here.
     static LAST_SOURCE_CALL_KIND: Cell<Option<ErrorKind>> = const { Cell::new(None) };
 }
 

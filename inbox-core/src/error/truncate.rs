@@ -8,8 +8,8 @@ use super::markers;
 /// Text longer than this many bytes is truncated.
 pub(crate) const MAX_BYTES: usize = 4_096;
 
-/// How many bytes to keep from an error's beginning, root cause and end. The remainder of [`MAX_BYTES`] leaves room for
-/// the [`markers`].
+/// How many bytes to keep from an error's beginning, root cause and end. They add up to less than [`MAX_BYTES`], to
+/// leave room for the [`markers`], fixed phrases that must survive truncation.
 const HEAD_BYTES: usize = 1_536;
 const ROOT_CAUSE_BYTES: usize = 1_024;
 const TAIL_BYTES: usize = 768;
@@ -26,8 +26,8 @@ pub fn cut_text(text: &str) -> Cow<'_, str> {
         .into()
 }
 
-/// Truncates an error like [`cut_text`], but preserves the marker strings that this and earlier versions search for in
-/// stored errors.
+/// Truncates an error like [`cut_text`], but keeps the fixed phrases by which we classify stored errors, such as "the
+/// message can never be processed". That includes the phrases that earlier versions search for.
 pub fn cut_error(text: &str) -> Cow<'_, str> {
     if text.len() <= MAX_BYTES {
         return text.into();
@@ -35,8 +35,11 @@ pub fn cut_error(text: &str) -> Cow<'_, str> {
     around_root_cause(text, 0).into()
 }
 
-/// Truncates an error longer than [`MAX_BYTES`], keeping its beginning, its end, any markers, and the root cause, which
-/// starts at byte offset `root`.
+/// Truncates an error longer than [`MAX_BYTES`]. Keeps:
+///
+/// - its beginning and its end;
+/// - the root cause, which starts at byte offset `root`;
+/// - any of the [`markers`], the fixed phrases by which we classify stored errors.
 pub(crate) fn around_root_cause(text: &str, root: usize) -> String {
     let root_end = root + ROOT_CAUSE_BYTES;
     let mut parts = if root <= HEAD_BYTES {
@@ -55,8 +58,8 @@ pub(crate) fn around_root_cause(text: &str, root: usize) -> String {
     };
     for marker in markers::EFFECT_MARKERS.into_iter().chain([markers::POISON]) {
         if !parts.iter().any(|part| part.contains(marker)) && text.contains(marker) {
-            // Truncation dropped this marker, so put it back. It goes in the middle, because consumers also parse the
-            // beginning and the end of a stored error.
+            // Truncation dropped a phrase by which we classify stored errors, so put it back. It goes in the middle,
+            // because consumers also parse the beginning and the end of a stored error.
             parts.insert(1, marker);
         }
     }
@@ -68,8 +71,10 @@ pub(crate) fn tail(text: &str, bytes: usize) -> &str {
     slice(text, text.len() - bytes..text.len())
 }
 
-/// Returns the part of `text` within `bytes`, shrunk to character boundaries. Never cuts right after a backslash:
-/// splitting an escaped quote would change the pattern by which similar errors are grouped.
+/// Returns the part of `text` within `bytes`, shrunk to character boundaries.
+///
+/// Never cuts right after a backslash. We group similar errors by masking their quoted values, and splitting a `\"`
+/// would change what counts as quoted.
 pub(crate) fn slice(text: &str, bytes: Range<usize>) -> &str {
     let follows_backslash = |position: usize| text[..position].ends_with('\\');
     let mut boundaries = (bytes.start..=bytes.end).filter(|position| {

@@ -41,7 +41,7 @@ pub mod timers {
     pub use crate::timers::slot::{Content, FIRED, Recurrence, Slot, TICK, Version, whole};
 }
 
-/// Derives ordered ids, and describes which messages get them. Only for this project's crates.
+/// Support for message ids that sort by a number, such as a timestamp. Only for this project's crates.
 #[doc(hidden)]
 pub mod ordered {
     pub use crate::group_state::rows::IdOrder;
@@ -56,11 +56,15 @@ pub mod state {
     };
 }
 
-/// Begins a transaction and claims messages in it. Returns one result per delivery, in the same order.
+/// Begins a transaction and claims messages in it, by inserting their deduplication records. Returns one result per
+/// delivery, in the same order.
 ///
-/// A delivery [with a lease](Delivery::with_lease) is [settled](crate::Pending::settle): its pending row is deleted in
-/// the transaction. Its result is [`Claim::InFlight`] if the lease was lost. If an id occurs twice, the second result
-/// is [`Claim::Duplicate`], which is valid only if the transaction commits.
+/// A delivery [with a lease](Delivery::with_lease) is a message that is already pending in the store. We [delete its
+/// pending row](crate::Pending::settle) in the transaction instead. Its result is [`Claim::InFlight`] if the lease was
+/// lost.
+///
+/// If an id occurs twice, the second result is [`Claim::Duplicate`]. That result is valid only if the transaction
+/// commits.
 ///
 /// # Errors
 ///
@@ -69,8 +73,8 @@ pub async fn begin<S: Transactions>(inbox: &Inbox<S>, deliveries: &[Delivery]) -
     Ok(inbox.begin(deliveries, None, deadline(inbox)).await?)
 }
 
-/// Like [`begin`], but with an [idle timeout](Transactions::begin_limited) on the transaction that allows for a handler
-/// running for up to `handler_time`.
+/// Like [`begin`], but lets the server roll the transaction back if it [stays idle](Transactions::begin_limited) for
+/// too long. The timeout is long enough for a handler that runs for `handler_time`.
 #[doc(hidden)]
 pub async fn begin_limited<S: Transactions>(
     inbox: &Inbox<S>,
@@ -80,8 +84,8 @@ pub async fn begin_limited<S: Transactions>(
     Ok(inbox.begin(deliveries, Some(handler_time), deadline(inbox)).await?)
 }
 
-/// Claims messages like [`begin`], but in `tx`, an empty transaction that was [begun ahead of
-/// time](Transactions::can_begin_early).
+/// Claims messages like [`begin`], but in the existing transaction `tx`, which must be empty. Use this if you [begin a
+/// transaction early](Transactions::can_begin_early), while the previous one is still committing.
 ///
 /// # Errors
 ///
@@ -133,7 +137,9 @@ pub async fn answer<S: Transactions, T>(inbox: &Inbox<S>, call: impl Future<Outp
     deadline(inbox).await_store(call, ErrorKind::Unavailable).await
 }
 
-/// Returns a message's record if the message has been processed, meaning that it has a record and is not pending.
+/// Returns a message's record if the message has been processed.
+///
+/// Returns `None` if there is no record, or if the message is still pending in the store, for example awaiting a retry.
 ///
 /// # Errors
 ///
@@ -167,8 +173,8 @@ pub async fn release<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Res
     answer(inbox, released).await.map(drop)
 }
 
-/// Releases leases without counting an attempt, and makes their messages due after `delay`. Returns the number of
-/// leases that were still valid.
+/// Gives up the leases on dequeued messages, and schedules the messages to run again after `delay`. This does not count
+/// as a failed attempt. Returns the number of leases that were still valid.
 ///
 /// # Errors
 ///
@@ -213,8 +219,10 @@ pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
     inbox.wakeups.subscribe(inbox.group())
 }
 
-/// Registers that a consumer of this inbox reads from `source`. Logs a warning if another consumer of the same group,
-/// on a clone of this inbox, reads from a different source.
+/// Registers that a consumer of this inbox reads from `source`, such as a topic or a stream.
+///
+/// Logs a warning if another consumer of the same group reads from a different source. Only consumers that use this
+/// inbox or a clone of it are compared.
 pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str) -> Reading {
     inbox.registry.register_source(inbox.group(), source)
 }
