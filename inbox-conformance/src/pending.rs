@@ -61,7 +61,7 @@ impl Consumer {
         PendingMessage::new(self.group.clone(), Message::new(id, id.to_string()), state)
     }
 
-    /// Creates one waiting message with a new id for each ordering key in `keys`.
+    /// Builds one message for each ordering key in `keys`, with a new id and the `Waiting` state. Stores nothing.
     pub(crate) fn messages(&self, keys: &[Option<&str>]) -> Vec<PendingMessage> {
         let message = |key: Option<&str>| {
             let mut message = self.message(self.cx.new_id(), PendingState::Waiting);
@@ -71,7 +71,7 @@ impl Consumer {
         keys.iter().copied().map(message).collect()
     }
 
-    /// Claims messages and parks them, in one transaction if they fit.
+    /// Claims messages and stores them as pending messages, in one transaction if they fit.
     pub(crate) async fn park(&self, messages: &[PendingMessage], delay: Duration) -> Check {
         for batch in self.cx.batches(messages) {
             let mut tx = self.begin().await?;
@@ -84,7 +84,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Claims messages and parks them with `park_batch`, committing up to 300 per transaction.
+    /// Claims messages and stores them as pending messages with `park_batch`, up to 300 per transaction.
     pub(crate) async fn park_all(&self, messages: &[(&PendingMessage, Duration)]) -> Check {
         for batch in messages.chunks(self.cx.clamp_batch(300)) {
             let mut tx = self.begin().await?;
@@ -94,7 +94,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Parks a message in `tx` and checks that `park` returns `expected`.
+    /// Stores a pending message in `tx`, and checks that `park` returns `expected`.
     pub(crate) async fn park_in(
         &self,
         tx: &mut Tx,
@@ -119,7 +119,8 @@ impl Consumer {
         self.cx.retry(|| store.take_batch(&self.group, take)).await
     }
 
-    /// Claims messages, parks them with one `park_batch` call, and checks its results.
+    /// Claims messages, and stores them as pending messages with one `park_batch` call. Checks that the call returns
+    /// `expected`.
     pub(crate) async fn park_batch(
         &self,
         tx: &mut Tx,
@@ -234,7 +235,8 @@ impl Consumer {
         expect(changed == expected, expected.to_string(), changed)
     }
 
-    /// Checks that the store rejects `lease` for renewing, failing, releasing and settling its message.
+    /// Checks that `lease` is no longer valid: the store must refuse to renew or release it, and to fail or complete
+    /// its message.
     pub(crate) async fn expect_lost(&self, lease: Lease) -> Check {
         for change in [Change::Renew(lease), Change::Fail(lease, None), Change::Release(lease)] {
             self.change(change, false).await?;

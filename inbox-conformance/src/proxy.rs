@@ -11,8 +11,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
-/// How long to keep the connection open after withholding the server's first response. In some protocols, that response
-/// only acknowledges receipt, and the server is still working on the request.
+/// How long to wait before cutting the connection when we simulate a lost response.
+///
+/// The wait lets the server finish the request. In some protocols, its first response only acknowledges receipt.
 const GRACE: Duration = Duration::from_millis(50);
 
 const BUFFER: usize = 1 << 16;
@@ -37,8 +38,8 @@ pub(crate) struct Cut {
 struct Plan {
     /// The cut that has not happened yet.
     cut: Option<Cut>,
-    /// The clients that have sent a request and are waiting for the response, each with the loss planned for that
-    /// request.
+    /// The clients that have sent a request and are waiting for the response. The value is `Some` if we cut the
+    /// connection during that request, and says which data to drop.
     awaiting_response: HashMap<SocketAddr, Option<Loss>>,
 }
 
@@ -82,8 +83,8 @@ impl Proxy {
     }
 
     pub(crate) fn plan(&self, cut: Cut) {
-        // Forget any open requests. Some protocols end a call with data that gets no response, and the client's next
-        // data must still count as a new request.
+        // Forget which clients are waiting for a response. In some protocols, a call ends with data that the server
+        // never responds to. We would count the client's next call as part of that old request.
         *lock(&self.plan) = Plan {
             cut: Some(cut),
             awaiting_response: HashMap::new(),

@@ -7,18 +7,20 @@ use std::time::Duration;
 
 use crate::{Capability, Law, Support, Timing};
 
-/// The outcomes of all laws, the store's capabilities, and its per-message latency. Its `Display` output has one line
-/// for each, followed by the details of each failure.
+/// The results of running the conformance suite against a store.
+///
+/// It holds the outcome of each law (conformance test), the optional features that the store supports, and the store's
+/// per-message latency. The `Display` output has one line per result, followed by the details of each failure.
 #[derive(Debug, Clone)]
 #[must_use = "a broken law does not panic; assert `is_conforming`, and print the report"]
 pub struct Report {
     pub(crate) laws: Vec<LawReport>,
     pub(crate) largest_batch: Option<NonZeroUsize>,
-    /// The measured latencies, or the reason why they are missing even though the options asked for them.
+    /// The measured latencies, or the reason why we could not measure them. Empty if the options skip the measurement.
     pub(crate) timings: Result<Vec<Timing>, String>,
 }
 
-/// The outcome of one law.
+/// The outcome of one law (conformance test).
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct LawReport {
@@ -44,7 +46,8 @@ pub enum Outcome {
 }
 
 impl Report {
-    /// Returns `true` if no law failed. To see which laws do not apply to the store, call [`laws`](Self::laws).
+    /// Returns `true` if no law (conformance test) failed. To see which were skipped because they do not apply to the
+    /// store, call [`laws`](Self::laws).
     pub fn is_conforming(&self) -> bool {
         self.failures().next().is_none()
     }
@@ -62,7 +65,8 @@ impl Report {
             .map(|report| &report.outcome)
     }
 
-    /// Returns the failures, in the order of the laws. Fix the earliest one first, because it often causes the others.
+    /// Returns the failures, in the order in which the tests ran. Fix the earliest one first, because it often causes
+    /// the others.
     pub fn failures(&self) -> impl Iterator<Item = &Failure> {
         self.laws.iter().filter_map(|report| match &report.outcome {
             Outcome::Failed(failure) => Some(failure),
@@ -70,7 +74,8 @@ impl Report {
         })
     }
 
-    /// Returns whether the store has a capability. Returns `None` if [too few laws ran](crate::Options::only) to tell.
+    /// Returns whether the store supports an optional feature. Returns `None` if the options [excluded
+    /// tests](crate::Options::only) that are needed to tell.
     pub fn support(&self, capability: Capability) -> Option<Support> {
         let outcomes: Vec<_> = capability.laws().iter().map(|&law| self.outcome(law)).collect();
         if outcomes
@@ -93,13 +98,13 @@ impl Report {
 
     /// Returns the store's per-message latencies.
     ///
-    /// The slice is empty if the options skip the measurement, if a law failed, or if the measurement failed or timed
-    /// out. In the last two cases, the printed report says why.
+    /// The slice is empty if the options skip the measurement, if a conformance test failed, or if the measurement
+    /// failed or timed out. Unless the options skipped it, the printed report says why.
     pub fn timings(&self) -> &[Timing] {
         self.timings.as_deref().unwrap_or_default()
     }
 
-    /// Returns a comma-separated list of the capability's laws whose outcome satisfies `predicate`.
+    /// Returns the comma-separated names of the tests for `capability` whose outcome satisfies `predicate`.
     fn laws_of(&self, capability: Capability, predicate: fn(&Outcome) -> bool) -> String {
         let laws = capability.laws().iter();
         let laws = laws.filter(|&&law| self.outcome(law).is_some_and(predicate));

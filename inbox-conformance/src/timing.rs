@@ -1,4 +1,4 @@
-//! Measures a store's per-message latency with a small and a large backlog.
+//! Measures a store's per-message latency twice: with few messages already stored, and with many.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -16,14 +16,14 @@ const SAMPLES: usize = 21;
 /// The number of messages inserted per transaction while building the backlog.
 const BATCH: usize = 100;
 
-/// The workload that a [`Timing`] measures. Each message runs in its own transaction and writes no effect.
+/// The workload that a [`Timing`] measures. Each message gets its own transaction, in which no handler runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Work {
-    /// The path of every message from a broker: begin, claim and commit.
+    /// What a consumer does for a message from a broker: begin, insert the deduplication record, and commit.
     ClaimAndCommit,
-    /// The path of every retry: take (dequeue), begin, settle and commit. Measured only for stores with pending
-    /// messages.
+    /// What a consumer does for a retry: dequeue the message from the store, begin, delete its pending row, and commit.
+    /// Measured only for stores that support pending messages.
     TakeAndSettle,
 }
 
@@ -36,8 +36,8 @@ impl fmt::Display for Work {
     }
 }
 
-/// A store's per-message latency with the small and the large [backlog](crate::Options::backlogs). Timings are
-/// informational, and never make a store fail.
+/// A store's per-message latency, measured once with few and once with many [stored
+/// messages](crate::Options::backlogs). Timings are informational, and never make a store fail the suite.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Timing {
@@ -53,15 +53,17 @@ pub struct Timing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Measurement {
-    /// The number of due messages in the store, half of which have ordering keys. If the store does not support pending
-    /// messages, this is the number of records.
+    /// The number of messages that were waiting in the store during the measurement. All were due, and half had
+    /// ordering keys.
+    ///
+    /// If the store does not support pending messages, this is the number of deduplication records instead.
     pub backlog: usize,
     /// The median latency per message.
     pub per_message: Duration,
 }
 
 impl Timing {
-    /// Returns the latency with the large backlog divided by the latency with the small one. The ratio is close to 1 if
+    /// Returns how many times slower the store is with many stored messages than with few. The ratio is close to 1 if
     /// the store finds its rows through an index.
     pub fn ratio(&self) -> f64 {
         let small = self.small.per_message.max(Duration::from_nanos(1));
