@@ -14,8 +14,10 @@ use crate::message::{ConsumerGroup, Key, MessageId};
 /// Creates and checks the store's table, and finds and deletes records.
 ///
 /// If the table is missing, methods that read it return [`ErrorKind::Schema`] with a message that mentions `setup`.
-/// Before [`setup`](Self::setup) has run, claims and all reads must either work or return that error. If the database
-/// creates tables implicitly but without the indexes that the store needs, check for the indexes before first use.
+/// Before [`setup`](Self::setup) has run, claims and all reads must either work or return that error.
+///
+/// Some databases create a missing table on the first write, but without the indexes that the store needs. A store for
+/// such a database must check for its indexes before first use.
 #[async_trait]
 pub trait Upkeep: InboxStore {
     /// Creates the store's table if it does not exist, and migrates data from an older [`SchemaVersion`].
@@ -68,9 +70,11 @@ pub trait Upkeep: InboxStore {
     /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
     /// guarantee](crate#the-guarantee). Changes nothing.
     ///
-    /// The default implementation only looks up a record. Override it if server settings can break the guarantee.
-    /// Each finding should say how to fix the problem, which no conformance test can verify. Return in well under two
-    /// seconds, the timeout of [`Inbox::check`](crate::Inbox::check).
+    /// The default implementation only looks up a record. Override it if server settings can break the guarantee. An
+    /// override should:
+    ///
+    /// - Say in each finding how to fix the problem. The conformance test suite cannot check this for you.
+    /// - Return in well under two seconds, which is the timeout of [`Inbox::check`](crate::Inbox::check).
     ///
     /// # Errors
     ///
@@ -115,13 +119,17 @@ pub trait Upkeep: InboxStore {
     /// [discarded](crate::PendingState::Discarded) more than `older_than` ago. In that case, deletes the message before
     /// its record, or both atomically. Also deletes leases that ended more than `older_than` ago.
     ///
-    /// The cost of a step should not depend on how many records it has to keep. If the caller [follows
-    /// cursors](Purge::follows_cursors), a store may therefore examine a limited number of records and return a cursor
-    /// at which the next step resumes: examine at most [`Purge::step`] records in index order, and return the last one
-    /// with [`Purged::continued_at`]. The next step receives it as [`Purge::cursor`].
+    /// # Cursors
     ///
-    /// A cursor holds an id as well as a time, because many records can share a timestamp. It cannot hold a group, so a
-    /// purge of all groups may return no cursor and work through the groups one by one.
+    /// Many old records may have to be kept, and a step should not get slower by scanning past them again and again. If
+    /// the caller [follows cursors](Purge::follows_cursors), a store may therefore paginate:
+    ///
+    /// 1. Examine at most [`Purge::step`] records in index order.
+    /// 2. Return the position of the last examined record with [`Purged::continued_at`].
+    /// 3. In the next step, resume from that position, which arrives as [`Purge::cursor`].
+    ///
+    /// A cursor holds an id as well as a time, because many records can share a timestamp. A cursor has no field for a
+    /// group. A purge of all groups may therefore return no cursor, and work through the groups one by one.
     ///
     /// # Errors
     ///
@@ -146,8 +154,8 @@ pub trait Upkeep: InboxStore {
     /// Returns the ages of the group's oldest and newest records, by the store's clock. Implementations should be fast
     /// regardless of the number of records.
     ///
-    /// This method lets a consumer begin purging as soon as it starts, and report the age of the oldest record. The
-    /// default implementation returns [`ErrorKind::Unsupported`].
+    /// Consumers report the oldest age as a metric. They need the newest age to decide which records are safe to purge
+    /// right after startup. The default implementation returns [`ErrorKind::Unsupported`].
     ///
     /// # Errors
     ///
@@ -174,8 +182,9 @@ pub trait Upkeep: InboxStore {
 
     /// Returns the groups that have records or pending messages, sorted alphabetically or bytewise.
     ///
-    /// Implementations should be fast regardless of the number of records, and should omit the
-    /// [internal](ConsumerGroup::is_internal) group.
+    /// Implementations should be fast regardless of the number of records. They should omit the
+    /// [internal](ConsumerGroup::is_internal) group, in which consumers keep their own leases, such as for leader
+    /// election.
     ///
     /// The CLI and the web UI need this method and [`count_records`](Self::count_records). The default implementations
     /// return [`ErrorKind::Unsupported`].

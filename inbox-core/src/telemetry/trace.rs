@@ -71,11 +71,13 @@ fn fields(read: impl Fn(&str) -> Option<String>) -> Fields {
     [TRACEPARENT, TRACESTATE].into_iter().filter_map(field).collect()
 }
 
-/// Copies only `traceparent` and `tracestate` from `fields` into `headers`. Any other header that a propagator injected
-/// would change the message's fingerprint between attempts.
+/// Copies only `traceparent` and `tracestate` from `fields` into `headers`.
+///
+/// When an id is enqueued twice, we compare the two messages, ignoring the trace headers. Any other injected header
+/// could differ between the two calls, and make a retry look like a different message.
 fn add(headers: &mut Headers, fields: &Fields) {
     for name in [TRACEPARENT, TRACESTATE] {
-        // A broker would reject the whole message because of a malformed header.
+        // Skip a malformed value, because a broker would reject the whole message.
         let is_valid = |value: &&String| value.len() <= 512 && !value.contains(char::is_control);
         if let Some(value) = fields.get(name).filter(is_valid) {
             headers.push(name, value.as_str());

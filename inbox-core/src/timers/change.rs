@@ -11,9 +11,10 @@ use crate::error::{Error, Result};
 use crate::message::{ConsumerGroup, Key};
 use crate::store::types::{Due, PendingMessage};
 
-/// A planned write to a timer's slot (the pending row that stores the timer).
+/// A planned write to the row that stores a timer.
 ///
-/// To apply it, [replace](crate::Pending::replace) the slot, and then pass the previous row to [`next`](Self::next).
+/// To apply the change, [replace](crate::Pending::replace) that row. Then pass the old row to [`next`](Self::next),
+/// which says whether a message has to be deleted too.
 #[derive(Debug)]
 pub struct TimerChange {
     group: ConsumerGroup,
@@ -22,10 +23,11 @@ pub struct TimerChange {
     new: Option<(PendingMessage, Due)>,
 }
 
-/// The work that remains after a [`TimerChange`] has replaced the timer's row.
+/// What the caller must still do to cancel the old timer, after a [`TimerChange`] has overwritten or deleted its row.
 #[derive(Debug)]
 pub enum Rest {
-    /// No work remains, because the previous timer had not fired or did not exist.
+    /// Nothing more has to be deleted, because the old timer had not fired or did not exist. Holds the result to
+    /// report.
     Nothing(Cancellation),
     /// The previous timer has already fired, so the message that it enqueued under this key must be deleted too.
     Delete(Key),
@@ -49,7 +51,8 @@ impl TimerChange {
         Ok(change)
     }
 
-    /// Returns the change that requests a run of a job in `group`.
+    /// Returns the change that asks for one run of a named job in `group`. See
+    /// [`Inbox::request_run`](crate::Inbox::request_run).
     ///
     /// # Errors
     ///
@@ -60,8 +63,9 @@ impl TimerChange {
                 "each run gets a new id, and the name as its ordering key; remove `.id(..)` and `.ordering_key(..)`";
             return Err(Error::invalid("request", &timer.name, why));
         }
-        // Use a random id. A run that is repeated after a database restore sees different data, so downstream consumers
-        // must not drop the messages it sends as duplicates of the earlier run's.
+        // Use a random id, because the ids of the messages that the run sends are derived from it. If a database
+        // restore makes the job run again, the job sees different data. With the same ids as before, downstream
+        // consumers would drop its new messages as duplicates.
         let id = format!("{}@{}", timer.name, Uuid::new_v4());
         let key = timer.name.clone();
         let Timer { name, message, at, .. } = timer.id(id).ordering_key(key).with_message(Ok)?;
@@ -93,7 +97,8 @@ impl TimerChange {
         self.new.as_ref().map(|(row, due)| (row, *due))
     }
 
-    /// Returns the remaining work, given the `previous` row that this change replaced.
+    /// Returns whether the caller must also delete a message, which is the case if the old timer had already fired and
+    /// enqueued one. `previous` is the timer's row before this change.
     ///
     /// # Errors
     ///

@@ -10,9 +10,9 @@ tokio::task_local! {
 
 /// The messages that the handlers of one transaction have tried to cancel.
 ///
-/// A batch transaction deletes the pending rows of all its messages before it runs any handler. If a handler cancels a
-/// later message in the same batch, the store no longer finds that message, so the consumer has to check this list
-/// before running it.
+/// Suppose that one transaction processes the stored messages A and B. It deletes both from the store up front, and
+/// then runs their handlers. If A's handler cancels B, the cancellation finds nothing to delete, and B would still run.
+/// The consumer therefore checks this list before it runs each handler.
 #[doc(hidden)]
 #[derive(Debug, Clone, Default)]
 pub struct Cancels(Arc<Mutex<Vec<Key>>>);

@@ -1,9 +1,14 @@
 //! Timers: delayed messages that can be rescheduled or cancelled by name.
 //!
-//! Until it is due, a timer is a single pending row, its [slot](slot), in a separate internal consumer group. Setting
-//! the timer again therefore just replaces that row, the timer does not block its ordering key, and applications
-//! without timer support never see it. When the timer is due, a consumer enqueues its message, and the slot points to
-//! that message until it has been processed. Cancelling a fired timer follows the pointer and deletes the message.
+//! A timer is stored as one row in the table of pending messages. We call that row the timer's [slot](slot).
+//!
+//! 1. Setting a timer writes its row, replacing any previous row with the same name.
+//! 2. When the timer is due, a consumer enqueues the timer's message. The row then holds only that message's id, until
+//!    the message has been processed.
+//! 3. Cancelling a timer deletes its row. If the timer has fired, the enqueued message is deleted too.
+//!
+//! The rows belong to a separate internal consumer group. A waiting timer therefore does not block other messages with
+//! its ordering key, and applications without timer support never see it.
 
 // Declared first, so that rustdoc lists the `Inbox` methods for applications before those for operators.
 mod set_and_cancel;

@@ -30,7 +30,8 @@ pub struct TimerInfo {
     pub request: Option<TimerRequest>,
     /// The error that kept a consumer from firing the timer or schedule. Empty if no attempt has failed.
     pub error: String,
-    /// The due time of a schedule's last run. `None` for a timer, or if version 0.1.4 or earlier enqueued that run.
+    /// The due time of a schedule's last run. `None` for a timer. Also `None` if the run was enqueued by version 0.1.4
+    /// or earlier of this library, which did not store the time.
     pub last: Option<SystemTime>,
 }
 
@@ -79,7 +80,8 @@ impl TimerInfo {
         }))
     }
 
-    /// Builds a partial description from a row returned by `list_pending`, which omits the header with the details.
+    /// Builds a partial description from a row returned by `list_pending`. Such rows have no headers, so the fields
+    /// that are stored in a header, such as a schedule's rule, stay empty.
     fn from_listed_row(row: PendingMessage) -> Self {
         let name = row.message.original_id;
         let is_schedule = row.message.origin == SCHEDULE;
@@ -115,8 +117,10 @@ impl<S: Pending> Inbox<S> {
     /// Returns up to `limit` of the group's schedules and timers: schedules first, and each kind sorted by due time.
     /// Cancel safe.
     ///
-    /// To sort them, this reads the name and due time of every timer, or only of the `scan_limit` timers that were set
-    /// first. A timer that fires or is removed during the call may still be listed, with fewer details.
+    /// Sorting requires a scan of the timers' names and due times. The scan starts with the timer that was set first,
+    /// and stops after `scan_limit` timers. Any further timers are left out.
+    ///
+    /// A timer that fires or is removed during the call may still be listed, with fewer details.
     ///
     /// # Errors
     ///
@@ -174,10 +178,10 @@ impl<S: Pending> Inbox<S> {
         Ok(result)
     }
 
-    /// Summarizes the unprocessed runs of each schedule in `names`, in the same order.
+    /// Returns one summary of unprocessed runs for each schedule in `names`, in the order of `names`. Cancel safe.
     ///
-    /// For each state (dead, running and waiting), this scans up to about `scan_limit` of the group's pending messages.
-    /// Cancel safe.
+    /// To find the runs, this scans the group's dead, running and waiting messages. Each of the three scans stops after
+    /// about `scan_limit` messages.
     ///
     /// # Errors
     ///
@@ -243,11 +247,13 @@ impl<S: Pending> Inbox<S> {
         Ok(self.find_slot(name).await?.map(|(info, _)| info))
     }
 
-    /// Asks the group's consumers to run or cancel the schedule or timer that [`find_timer`](Self::find_timer) finds
-    /// for `name`, and returns that schedule or timer.
+    /// Asks the group's consumers to run or cancel the schedule or timer called `name`. Returns that schedule or timer,
+    /// as [`find_timer`](Self::find_timer) does.
     ///
-    /// A consumer carries out the request within a few seconds. Until then, a later request replaces it, and setting
-    /// the timer again discards it. If you drop the future, the request may or may not have been stored.
+    /// The request is stored with the timer, and a consumer carries it out within a few seconds. While the request is
+    /// waiting, a newer request overwrites it. Setting the timer again in that time discards the request.
+    ///
+    /// If you drop the future, the request may or may not have been stored.
     ///
     /// # Errors
     ///

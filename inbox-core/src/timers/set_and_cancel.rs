@@ -18,10 +18,11 @@ impl<S: InboxStore> Inbox<S> {
     /// Sets a timer in this inbox's group, or reschedules it if a timer with this name exists. If `tx` commits, one of
     /// the group's consumers processes the timer's message once it is due.
     ///
-    /// `tx` is a handler's transaction, or one that you began with your database driver. On SQLite, use `SqliteTable`
-    /// to set timers in your own transactions. Any previous timer with this name is [cancelled](Self::cancel_timer). If
-    /// two transactions set the same name concurrently, either the later commit wins or one of them fails with a
-    /// retryable error.
+    /// `tx` is a handler's transaction, or one that you began with your database driver. To set a timer in a
+    /// transaction of your own on SQLite, use the SQLite store's `SqliteTable` instead of this method.
+    ///
+    /// Any previous timer with this name is [cancelled](Self::cancel_timer). If two transactions set the same name
+    /// concurrently, either the later commit wins or one of them fails with a retryable error.
     ///
     /// ```
     /// use std::time::Duration;
@@ -56,20 +57,25 @@ impl<S: InboxStore> Inbox<S> {
     }
 
     /// Requests another run of a named job, such as `reindex-17`. If `tx` commits, a run of the job starts after the
-    /// commit and sees its changes.
+    /// commit and sees the changes made in `tx`.
     ///
-    /// Requests are coalesced. If a run is still waiting for its first attempt, it serves this request too. If a run is
-    /// in progress or has failed, one more run follows it. Runs use the job's name as their ordering key, so they never
-    /// commit concurrently. A run receives the payload and headers of only one of its requests, so use those to
-    /// identify what to work on, and read the latest state from your database.
+    /// A run is a message that one of the group's consumers handles. Several requests can share one run:
     ///
-    /// A [delay](Timer::after) collects more requests into one run, and if the job runs earlier, that run serves them
-    /// too. Unlike with [`set_timer`](Self::set_timer), a later request does not postpone the run. Requests never block
-    /// each other, and cannot be cancelled. Job names and timer names are separate namespaces.
+    /// - If a run is still waiting for its first attempt, that run serves this request too.
+    /// - If a run is in progress or has failed, one more run follows it.
+    /// - A [delay](Timer::after) gives more requests time to join the run. If another request makes the job run sooner,
+    ///   that run serves the delayed requests too.
+    /// - Unlike with [`set_timer`](Self::set_timer), a later request does not postpone the run.
     ///
-    /// **Use a separate name for each subject and each [due time](Timer::at).** A name has only one upcoming run,
-    /// determined by its earliest request. A consumer drops requests with a different subject or a later time, and logs
-    /// a warning for each.
+    /// A run receives the payload and headers of only one of its requests. Use them only to identify what to work on,
+    /// and read the latest state from your database.
+    ///
+    /// Runs use the job's name as their ordering key, so they never commit concurrently. Requests never block each
+    /// other, and cannot be cancelled. Job names and timer names are separate namespaces.
+    ///
+    /// **Use a separate name for each subject and each [due time](Timer::at).** A name has only one upcoming run, which
+    /// gets the subject and due time of the earliest request. A consumer drops requests with a different subject or a
+    /// later time, and logs a warning for each.
     ///
     /// ```
     /// use inbox_core::{Inbox, MemoryInbox, Timer, Transactions};

@@ -1,14 +1,18 @@
-//! [`Slot`]: a timer or schedule, encoded as a pending message. The encoding is part of the stored format.
+//! [`Slot`]: the row that stores a timer or a schedule.
+//!
+//! Timers have no table of their own, so each is encoded as a pending message. The encoding is part of the stored
+//! format:
 //!
 //! | Field of the pending message | Contents |
 //! | --- | --- |
 //! | group | the timer's consumer group, followed by [`SUFFIX`] |
-//! | id | a hash of the name; no record is written for this id |
-//! | original id, origin | the name and the [kind](Content::kind), so that listings, which omit headers, include them |
+//! | id | a hash of the name; no deduplication record is written for this id |
+//! | original id | the name, kept outside the headers because listings omit them |
+//! | origin | the [kind](Content::kind) of row, which listings also need: `timer`, `fired` or `schedule` |
 //! | publish time | the due time, unless the timer was set with a delay |
 //! | subject, payload, headers | copied from the timer's message |
 //! | last header | all remaining fields, as JSON |
-//! | token | the time of the write, so that the token changes whenever the slot is rewritten |
+//! | token | the time of the write, which serves as a version number for detecting concurrent changes |
 
 use std::time::{Duration, SystemTime};
 
@@ -65,16 +69,18 @@ pub enum Content {
     Schedule(Recurrence),
 }
 
-/// The stored state of a schedule. Version 0.1.4 knows only the first two fields, and drops the others when it writes
-/// the row.
+/// The stored state of a schedule.
+///
+/// Version 0.1.4 of this library knows only `rule` and `next`. If a process on that version rewrites the row, the other
+/// fields are lost.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recurrence {
     /// The recurrence rule, such as `every 1h`, as declared by the process that last wrote the row.
     pub rule: String,
-    /// The first occurrence of `rule` that has been neither enqueued nor skipped. `None` in a row that version 0.1.4
-    /// has just created.
+    /// The next time at which `rule` calls for a run that has not been enqueued or skipped yet. `None` if version 0.1.4
+    /// of this library has just created the row.
     pub next: Option<SystemTime>,
-    /// All versions of the schedule while a deployment is changing its rule. Empty at other times.
+    /// The old and new rules, while a rolling deployment is changing the schedule's rule. Empty at other times.
     pub versions: Vec<Version>,
     /// The due time of the last enqueued run, not counting runs that an operator requested.
     pub last: Option<SystemTime>,
@@ -88,7 +94,8 @@ pub struct Version {
     pub rule: String,
     /// The first occurrence of `rule` that has been neither enqueued nor skipped.
     pub next: SystemTime,
-    /// The latest time at which this version is known to have been deployed.
+    /// The last time at which the application is known to have declared this rule. The rule produces no runs after this
+    /// time, unless a process that still declares it moves the time forward.
     pub until: SystemTime,
 }
 
@@ -99,7 +106,8 @@ pub struct Version {
 pub enum TimerRequest {
     /// Fires a timer now. A schedule gets an additional run.
     Run,
-    /// Deletes a timer. A schedule skips its next run, because only a deployment can remove it.
+    /// Deletes a timer. For a schedule, only skips the next run, because schedules are declared in the application's
+    /// code.
     Cancel,
 }
 
@@ -211,8 +219,8 @@ impl Slot {
         key(group, "Inbox-Schedule", name)
     }
 
-    /// Returns the key of the row that points to a schedule's enqueued run. Consumers use that row to notice when the
-    /// run is late.
+    /// Returns the key of the row that tracks one run of a schedule after the run has been enqueued as the message
+    /// `id`. The row holds the run's due time, so that consumers can notice when the run is late.
     ///
     /// # Errors
     ///
@@ -221,7 +229,8 @@ impl Slot {
         key(group, "Inbox-Run", &id.to_string())
     }
 
-    /// Returns the key of the timer row into which all run requests for the job `name` are coalesced.
+    /// Returns the key of the timer that starts the next run of the job `name`. All calls of
+    /// [`Inbox::request_run`](crate::Inbox::request_run) for the job are merged into this one timer.
     ///
     /// # Errors
     ///
@@ -230,8 +239,10 @@ impl Slot {
         key(group, "Inbox-Job", name)
     }
 
-    /// Returns the key of the row that stores a single run request. The row is encoded as a timer whose message has
-    /// this `id`, so version 0.1.4 fires it as an ordinary timer.
+    /// Returns the key of the row that one call of [`Inbox::request_run`](crate::Inbox::request_run) writes.
+    ///
+    /// The row is encoded as a timer whose message has this `id`. Version 0.1.4 of this library, which does not know
+    /// run requests, can therefore still fire it as an ordinary timer.
     ///
     /// # Errors
     ///
@@ -240,8 +251,11 @@ impl Slot {
         key(group, "Inbox-Request", &id.to_string())
     }
 
-    /// Returns the message id for a schedule's run at `time`. The id is deterministic, so if the run is repeated after
-    /// a database restore, downstream consumers can deduplicate the messages that it sends.
+    /// Returns the message id for a schedule's run at `time`.
+    ///
+    /// The id must be deterministic, because the ids of the messages that the run sends are derived from it. If a
+    /// database restore causes the run to be repeated, downstream consumers then see the same ids and drop the
+    /// duplicates.
     pub fn run_id(name: &str, time: SystemTime) -> String {
         format!("{name}@{}", humantime::format_rfc3339_millis(whole(time)))
     }

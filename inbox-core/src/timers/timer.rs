@@ -120,16 +120,18 @@ impl Timer {
         }
     }
 
-    /// Returns the id of the message being handled, if the timer has no explicit id and will derive one from that
-    /// message. Used by the outbox.
+    /// Returns the id of the message whose handler is setting this timer. The timer's own id will be derived from it.
+    ///
+    /// Returns `None` if the timer has an explicit id, or if no single-message handler is running. Used by the outbox.
     #[doc(hidden)]
     pub fn cause(&self) -> Option<MessageId> {
         let (_, cause) = handled_message()?;
         self.id.is_none().then_some(cause)
     }
 
-    /// Assigns the id of the timer's message, deriving one if necessary, and then applies `change` to the message. Used
-    /// by the outbox.
+    /// Gives the timer's message its id, and then applies `change` to the message. Used by the outbox.
+    ///
+    /// If the timer has no explicit id, one is derived from the timer's name and the message being handled.
     ///
     /// # Errors
     ///
@@ -147,8 +149,9 @@ impl Timer {
 
 /// Derives a timer's id from its name and the message being handled. The result is part of the stored format.
 ///
-/// The id must be deterministic. If the handler ran again after a database restore, a random id would keep downstream
-/// consumers from deduplicating the messages that the timer leads to.
+/// The id must be deterministic. After a database restore, the handler may run again and set the timer a second time.
+/// Messages sent when the timer fires derive their ids from the timer's id. With a random id, downstream consumers
+/// would not recognize the second set of messages as duplicates.
 fn derived_id(name: &str) -> Result<String> {
     let Some((group, cause)) = handled_message() else {
         warn_if_batch_handler(name);
@@ -161,8 +164,11 @@ fn derived_id(name: &str) -> Result<String> {
     Ok(format!("{name}@{group}/{cause}"))
 }
 
-/// Warns once if a batch handler sets a timer without an id. Nobody would see the error otherwise: the consumer halves
-/// a failed batch, and the handler succeeds once the batch is down to one message.
+/// Warns once if a batch handler sets a timer without an id.
+///
+/// An id can be derived only while a single message is being handled, so the batch fails. The consumer then splits the
+/// batch and retries, down to single messages, which succeed. Without this warning, nobody would learn why batching has
+/// stopped working.
 fn warn_if_batch_handler(timer: &str) {
     static ONCE: Once = Once::new();
     if let Some(group) = handled_batch() {
@@ -196,8 +202,11 @@ pub fn check_timer_name(name: &str) -> Result<()> {
 pub enum Cancellation {
     /// The message will never run, and no consumer or relay has ever dequeued it.
     Cancelled,
-    /// The message's handler will never commit. However, a consumer or relay has already dequeued the message, so its
-    /// step (the hook that runs before the transaction) or its publication may have happened or be in progress.
+    /// The message's handler will never commit, but the message has already been dequeued. Work outside the transaction
+    /// may therefore have happened, or still be in progress:
+    ///
+    /// - A consumer may have run the application's step, an optional function that runs before the transaction.
+    /// - An outbox relay may have published the message.
     Interrupted,
     /// There is nothing to cancel: the message was already processed or cancelled, or never existed. This is also the
     /// result for a message that your own transaction is processing.
@@ -210,7 +219,8 @@ impl Cancellation {
     pub fn of(deleted: Option<&PendingMessage>) -> Self {
         match deleted {
             None => Self::NotFound,
-            // A nonzero token shows that the message has been leased, even if that attempt was not counted.
+            // Some attempts are not counted in `attempt`, so also check the fencing token. A message that has ever been
+            // leased for an attempt has a nonzero token.
             Some(PendingMessage { state, message, .. })
                 if *state == PendingState::Running || message.attempt > 0 || message.token != 0 =>
             {

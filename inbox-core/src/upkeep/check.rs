@@ -18,8 +18,8 @@ use crate::store::{InboxStore, Upkeep};
 
 const CHECK_TIMEOUT: Duration = Duration::from_millis(1_900);
 
-/// The clock speed check is skipped if less time than this remains before the timeout, because cancelling a request in
-/// flight costs a connection.
+/// We only start measuring the speed of the store's clock if this much time is left before the health check times out.
+/// A timeout would cancel a query in flight, which costs us its connection.
 const MIN_TIME_FOR_SPEED_CHECK: Duration = Duration::from_millis(500);
 
 /// # For health checks: the store
@@ -50,12 +50,13 @@ impl<S: Upkeep> Inbox<S> {
         };
         let read_group_state = || timeout_at(deadline, read_group(&shards, &self.group));
         let (mut health, mut reads) = tokio::try_join!(check_store, async { Ok(read_group_state().await) })?;
-        // Retry after a transient error. The first read ran concurrently with the store's check, and the server may not
-        // have had a second connection available.
+        // If reading the group's state failed with a transient error, read it again. The read ran concurrently with
+        // `check_store`, and the server may have had a connection for only one of the two.
         if reads.as_deref().is_ok_and(has_outage) {
             reads = read_group_state().await;
         }
-        // The store responded to its own check, so a timeout while reading the group's state is only a warning.
+        // `check_store` got a response, so the database is up. A timeout in reading the group's state is therefore only
+        // a warning.
         let Ok(reads) = reads else {
             health.warning(
                 "no time was left to look at the group's state and the store's clock",
@@ -93,8 +94,8 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns an error only if it is [retryable](Error::is_retryable) and `health` does not already contain a fault
-    /// that could explain it.
+    /// Returns an error if reading the state fails with a [retryable](Error::is_retryable) error. If `health` already
+    /// contains a fault, which could explain the failure, the error is ignored. Other errors are never returned.
     pub async fn check_consumers(&self, health: &mut Health) -> Result<()> {
         let shards = Shards::of(self.store());
         let reads = read_group(&shards, &self.group).await;
@@ -102,7 +103,8 @@ impl<S: InboxStore> Inbox<S> {
     }
 }
 
-/// Reads all of the group's rows in the checkpoint table, with one request per shard.
+/// Reads the group's stored state, such as its checkpoints and pauses, from each shard of the store. Each result also
+/// includes the time on that shard's clock.
 async fn read_group<'s>(shards: &'s Shards<'_>, group: &ConsumerGroup) -> Vec<Result<ClockReading<'s>>> {
     let mut reads = Vec::new();
     for shard in shards.all() {
@@ -167,8 +169,8 @@ fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health)
     }
 }
 
-/// Reports an error in reading the group's state as a fault, because a consumer does not start unless it can read
-/// whether its group uses ordered ids.
+/// Reports an error in reading the group's state as a fault. That state says how the group computes its message ids, so
+/// consumers refuse to start without it.
 fn report_startup_fault(error: &Error, group: &ConsumerGroup, health: &mut Health) {
     let remedy = format!("no consumer of a broker starts in the group {group} until this is fixed");
     health.fault(error.to_string(), remedy);

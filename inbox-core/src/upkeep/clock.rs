@@ -51,7 +51,8 @@ pub(super) async fn check_speed(readings: Vec<ClockReading<'_>>, group: &Consume
     }
 }
 
-/// The result of reading a shard's checkpoint table, with the local times before and after the request.
+/// One reading of a store shard's clock, with the local times before and after the request. We get the store's time by
+/// reading its checkpoint table, so the reading also holds the rows from that table.
 ///
 /// The store read its clock at some point between the request and the response. We allow for that whole interval, so
 /// that a slow request is not mistaken for clock skew.

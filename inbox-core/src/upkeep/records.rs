@@ -31,15 +31,17 @@ impl<S: Upkeep> Inbox<S> {
     /// Deletes this group's record of a message, so that the next delivery is processed again. Returns `false` if there
     /// was no record.
     ///
-    /// Either way, [checkpoints](crate::Checkpoint) will not skip the message's next delivery.
+    /// Consumers also skip messages whose offsets a [checkpoint](crate::Checkpoint) lists as finished. This method
+    /// exempts the message's next delivery from that check, even if there was no record.
     ///
     /// # Errors
     ///
     /// Returns the errors of [`Upkeep::forget`] and [`Checkpoints`](crate::Checkpoints). Repeat the call after an
     /// error, or if you have dropped its future.
     pub async fn forget(&self, id: MessageId) -> Result<bool> {
-        // Delete the record before marking the message as forgotten, because consumers remove that marker from any
-        // message that still has a record.
+        // `mark_forgotten` tells consumers not to skip the message, even if a checkpoint lists its offset as finished.
+        // A consumer clears that mark when it sees a record for the message, assuming that the message has been
+        // processed again. We must therefore delete the old record first.
         let is_deleted = self.store.forget(&self.key(id)).await?;
         warn_if_denied(self.mark_forgotten(id).await)?;
         Ok(is_deleted)

@@ -26,7 +26,7 @@ impl Health {
 
     /// Adds a problem that does not fail the check, and says how to fix it.
     ///
-    /// A warning can still put effects at risk. See [`Severity::Warning`].
+    /// Some warnings still describe a risk of lost or repeated effects. See [`Severity::Warning`].
     pub fn warning(&mut self, problem: impl Into<String>, remedy: impl Into<String>) {
         self.add(Severity::Warning, problem.into(), remedy.into());
     }

@@ -12,7 +12,8 @@ pub enum PendingChange {
     Retry,
     /// Discards a waiting message or a dead letter.
     Discard,
-    /// Undoes a discard without processing the message: it becomes a dead letter, even if it was waiting.
+    /// Turns a discarded message into a dead letter, so that it is kept but not processed. This also applies to a
+    /// message that was waiting when it was discarded.
     Restore,
 }
 
@@ -59,8 +60,8 @@ impl PendingChange {
     }
 }
 
-/// The state and token of a pending message when an operator saw it. [`Pending::change_batch`] changes the message only
-/// if they still match.
+/// The version of a pending message that an operator was shown, used for optimistic locking. [`Pending::change_batch`]
+/// changes the message only if it still matches this version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Revision {
@@ -68,8 +69,10 @@ pub struct Revision {
     pub id: MessageId,
     /// The state that the message must still be in.
     pub state: PendingState,
-    /// The fencing token that the message must still have, which proves that it has not run since the operator saw it.
-    /// `None` for a waiting message, because consumers keep retrying it while the operator decides.
+    /// The fencing token that the message must still have. The token increases whenever a consumer leases the message,
+    /// so an unchanged token proves that the message has not run since the operator saw it.
+    ///
+    /// `None` skips this check. That is used for a waiting message, whose token changes with every automatic retry.
     pub token: Option<i64>,
 }
 
@@ -100,8 +103,8 @@ pub struct ScanPage<'a> {
     pub after: Option<&'a Scanned>,
     /// The page size, in messages.
     pub limit: u32,
-    /// A message should be returned with its headers and payload if their stored size is below this many bytes. All
-    /// other messages must be returned without them, to bound the size of a page.
+    /// A size limit in bytes, which bounds the size of a page. If a message's stored headers and payload are smaller
+    /// than this, the store should include them. Otherwise, it must omit them.
     pub whole_below: u32,
 }
 
@@ -131,8 +134,8 @@ pub struct Scanned {
     pub pending: PendingMessage,
     /// Whether `pending` includes the headers and payload.
     pub is_whole: bool,
-    /// The message's position in the order in which messages were parked. 0 in stores that order by
-    /// [`PendingMessage::created_at`] instead.
+    /// A sequence number that reflects the order in which the pending messages were stored. Always 0 in stores that
+    /// order messages by [`PendingMessage::created_at`] instead.
     pub position: i64,
 }
 

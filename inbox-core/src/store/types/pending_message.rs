@@ -20,20 +20,27 @@ pub struct PendingMessage {
     pub ordering_key: Option<String>,
     /// The error of the last failed attempt, with its causes. Empty if no attempt has failed.
     pub error: String,
-    /// When the store created this pending message, by the store's clock. [`Pending::park`] sets it.
+    /// When the store created this pending message, by the store's clock. The store sets this field when it [saves the
+    /// message](Pending::park).
     pub created_at: SystemTime,
-    /// When the next attempt is due, when the current lease expires, or when the message was discarded, by the store's
-    /// clock. `None` for a dead letter. [`Pending::park`] sets it.
+    /// A time on the store's clock, whose meaning depends on the state:
+    ///
+    /// - Waiting: when the next attempt is due.
+    /// - Running or leased: when the lease expires.
+    /// - Discarded: when the message was discarded.
+    /// - Dead: always `None`.
+    ///
+    /// The store sets this field when it [saves the message](Pending::park).
     pub available_at: Option<SystemTime>,
     /// Whether this dead letter blocks later messages with the same ordering key. See [`Pending::block`].
     pub blocks_key: bool,
-    /// The fingerprint of the content, used to detect a different message with the same id. Only set while the message
-    /// is being enqueued.
+    /// A hash of the content, used to detect a different message with the same id. Only set while the message is being
+    /// enqueued.
     pub(crate) content: Option<Fingerprint>,
 }
 
 impl PendingMessage {
-    /// Creates a pending message to [park](Pending::park) in this state.
+    /// Creates a pending message in `state`, ready to be saved with [`Pending::park`].
     pub const fn new(group: ConsumerGroup, message: Message, state: PendingState) -> Self {
         Self {
             group,
@@ -48,8 +55,10 @@ impl PendingMessage {
         }
     }
 
-    /// Returns the delivery that a store must claim when it [enqueues](crate::Transactions::enqueue) this message: the
-    /// id, plus the content fingerprint if the caller compares content.
+    /// Returns the message's id, together with a hash of its content if duplicates are to be compared by content.
+    ///
+    /// A store that [enqueues](crate::Transactions::enqueue) this message must claim this value, which writes the
+    /// message's deduplication record.
     pub const fn delivery(&self) -> Delivery {
         let delivery = Delivery::new(self.message.id);
         match self.content {
@@ -83,10 +92,11 @@ pub enum PendingState {
     Running,
     /// A dead letter, which is not retried automatically.
     Dead,
-    /// An operator discarded the message. Consumers do not process it, and redeliveries are duplicates. It can be
-    /// retried until a purge deletes it together with its record.
+    /// An operator discarded the message. Consumers do not process it, and skip its redeliveries as duplicates. An
+    /// operator can still retry the message until a purge deletes both the message and its deduplication record.
     Discarded,
-    /// A consumer has a lease on a message that the broker still has.
+    /// A consumer has a lease on the message, but the store holds only that lease. The message itself is still with the
+    /// broker.
     Leased,
 }
 

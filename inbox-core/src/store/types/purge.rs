@@ -24,8 +24,10 @@ pub struct Purge {
     /// [`Record::processed_at`], or from when the message was [discarded](PendingState::Discarded).
     ///
     /// **Keep records for longer than a message can take to arrive again.** Once the record is deleted, the next
-    /// delivery is processed again. [Checkpoints](crate::Checkpoint) protect against replays of a log, but not against
-    /// a producer publishing the message a second time.
+    /// delivery is processed again.
+    ///
+    /// With [checkpoints](crate::Checkpoint), which store the offsets that a group has finished, a replayed log is
+    /// skipped even without records. Checkpoints do not help if a producer publishes the message a second time.
     pub older_than: Duration,
     /// Delete only this group's records. If this is `None`, [`Inbox::purge_with`](crate::Inbox::purge_with) deletes the
     /// records of the inbox's own group, and [`Upkeep::purge`] deletes the records of all groups.
@@ -35,8 +37,10 @@ pub struct Purge {
     pub step: NonZeroU32,
     /// The [cursor](Purged::cursor) that the previous step returned, or `None` in the first step.
     pub cursor: Option<PurgeCursor>,
-    /// Whether the caller passes each step's cursor to the next step, as [`Inbox`](crate::Inbox) does. If not, a step
-    /// must keep scanning until it finds records to delete, or the caller would repeat the same step forever.
+    /// Whether the caller passes each step's cursor to the next step, as [`Inbox`](crate::Inbox) does.
+    ///
+    /// If `false`, every step starts again at the oldest record. A step must then keep scanning until it finds records
+    /// to delete. If it gave up earlier, the caller would scan the same records forever.
     pub follows_cursors: bool,
     pub(crate) everything: bool,
     is_step_chosen: bool,
@@ -68,8 +72,10 @@ impl Purge {
         }
     }
 
-    /// Selects all records, whatever their age. [`Inbox::purge_with`](crate::Inbox::purge_with) also resets the group's
-    /// checkpoints. Redelivered messages are then processed again.
+    /// Selects all records, whatever their age, so that redelivered messages are processed again.
+    ///
+    /// [`Inbox::purge_with`](crate::Inbox::purge_with) also resets the group's checkpoints (its stored offsets), which
+    /// would otherwise make consumers skip those messages.
     pub const fn everything() -> Self {
         let mut purge = Self::older_than(Duration::ZERO);
         purge.everything = true;
@@ -105,8 +111,8 @@ impl Purge {
         now.checked_sub(self.older_than)
     }
 
-    /// Like [`cutoff`](Self::cutoff), for stores that keep times as whole ticks since 1970 (see [`to_ticks`]). Returns
-    /// `i64::MIN` if no record is old enough.
+    /// Like [`cutoff`](Self::cutoff), but returns the time as a number of `tick`s since 1970, such as Unix milliseconds
+    /// (see [`to_ticks`]). Returns `i64::MIN` if no record is old enough.
     pub fn cutoff_in_ticks(&self, now: SystemTime, tick: Duration) -> i64 {
         self.cutoff(now).map_or(i64::MIN, |cutoff| to_ticks(cutoff, tick))
     }
@@ -162,7 +168,8 @@ mod tests {
 
         let in_millis = |older_than| Purge::older_than(older_than).cutoff_in_ticks(now, Duration::from_millis(1));
         assert_eq!(in_millis(Duration::from_secs(40)), 60_000);
-        // The cutoff is rounded down like record timestamps, so that a record from the same tick is kept.
+        // The exact cutoff is just under 100,000 ms, and is rounded down as record timestamps are. A record stamped
+        // 99,999 may be newer than the exact cutoff, so it must be kept.
         assert_eq!(in_millis(Duration::from_nanos(1)), 99_999);
         assert_eq!(in_millis(Duration::MAX), i64::MIN);
     }

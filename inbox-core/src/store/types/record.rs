@@ -13,8 +13,8 @@ use crate::{Pending, Upkeep};
 pub struct Record {
     /// The message id and the consumer group.
     pub key: Key,
-    /// The time of the claim, by the store's clock. If the message was retried from the store, the time of the attempt
-    /// that succeeded. `None` if another application wrote the record without a timestamp.
+    /// When the record was written, by the store's clock. If the message was saved in the store and retried later, this
+    /// is the time of the attempt that succeeded. `None` if another application wrote the record without a timestamp.
     pub processed_at: Option<SystemTime>,
     /// The payload's fingerprint, if the message was claimed with one.
     pub fingerprint: Option<Fingerprint>,
@@ -35,8 +35,8 @@ impl Record {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RecordAges {
-    /// The age of the oldest record without a [pending message](Pending). Records with a pending message are ignored
-    /// because purges skip them.
+    /// The age of the oldest record. Ignores the records of [pending messages](Pending), such as retries and dead
+    /// letters, because purges do not delete them.
     pub oldest: Duration,
     /// The age of the newest record.
     pub newest: Duration,
@@ -80,11 +80,14 @@ impl RecordCounts {
         }
     }
 
-    /// Fills the older entries of [`per_minute`](Self::per_minute) with the average of the fully counted minutes. For
-    /// stores that count only the newest records.
+    /// Estimates the entries of [`per_minute`](Self::per_minute) that a partial count did not reach.
+    ///
+    /// Call this if the store counted only its newest records. The older minutes are set to the average of the fully
+    /// counted minutes.
     pub fn continue_average(&mut self) {
-        // Treat the two oldest counted buckets as incomplete. The store's count stops somewhere within a wall-clock
-        // minute, which overlaps two buckets because buckets are measured back from now.
+        // The two oldest nonempty entries may both be incomplete. A store may have counted an arbitrary subset of the
+        // records from its last clock minute, say 12:05. Our entries are measured back from now, so at 12:30:20 they
+        // split that minute in two, at 12:05:20.
         let last = self.per_minute.iter().rposition(|count| *count > 0).unwrap_or(0);
         let complete = last.saturating_sub(1).max(1);
         let average = self.per_minute[..complete].iter().sum::<u64>() / complete as u64;

@@ -9,7 +9,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// | version | written by | contents |
 /// | --- | --- | --- |
 /// | 1 | version 0.1.0 | records, and a separate table of dead letters |
-/// | 2 | version 0.1.1 | records with answers, and pending messages |
+/// | 2 | version 0.1.1 | records that can store a handler's result, and pending messages |
 /// | 3 | this library | adds the stored schema version, and an index of the messages that can run next |
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SchemaVersion(u32);

@@ -1,12 +1,12 @@
-//! [`UnfinishedEnqueues`], which stops a transaction from committing a record without its pending message.
+//! [`UnfinishedEnqueues`], which stops a transaction from committing a half-written enqueue.
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// Counts a transaction's enqueues that were cancelled, or that failed after writing the record but before writing the
-/// pending message.
+/// Counts the enqueues in a transaction that were cancelled or failed partway.
 ///
-/// Committing the transaction would lose such a message, and the leftover record could make every later enqueue of that
-/// id a duplicate.
+/// An enqueue makes two writes: first the deduplication record for the id, and then the message itself. If the
+/// transaction committed only the record, the message would be lost. Every later enqueue of that id could then be
+/// dropped as a duplicate.
 ///
 /// Keep this counter in your [`Tx`](crate::InboxStore::Tx), return it from
 /// [`Transactions::unfinished_enqueues`](crate::Transactions::unfinished_enqueues), and call [`check`](Self::check) in
@@ -20,7 +20,8 @@ impl UnfinishedEnqueues {
         self.0 += 1;
     }
 
-    /// Marks an enqueue as finished, which means that it left no record without a pending message.
+    /// Marks an enqueue as finished. Call this once the enqueue has written both the deduplication record and the
+    /// message, or has ended without writing either.
     pub const fn finish(&mut self) {
         self.0 = self.0.saturating_sub(1);
     }

@@ -104,7 +104,8 @@ fn describe() {
 pub fn start(group: &ConsumerGroup) {
     describe();
     for server in ["store", "broker"] {
-        // Add zero instead of setting it, because another consumer of the group may be in an outage.
+        // Create the gauge by adding zero. Setting it to zero could hide an outage that another consumer of the group
+        // is reporting.
         outages(group, server).increment(0.0);
     }
     gauge!(PAUSED, GROUP => name(group)).increment(0.0);
@@ -182,7 +183,7 @@ pub fn out_of_order(group: &ConsumerGroup) {
     counter!(OUT_OF_ORDER, GROUP => name(group)).increment(1);
 }
 
-/// Counts a message that could not be saved as a pending message, because the store rejected it.
+/// Counts a message that the store refused to save for later processing, for example because of its size.
 pub fn not_stored(group: &ConsumerGroup) {
     counter!(NOT_STORED, GROUP => name(group)).increment(1);
 }
@@ -198,17 +199,20 @@ pub fn lost_leases(group: &ConsumerGroup, count: usize) {
     counter!(LOST_LEASES, GROUP => name(group)).increment(count as u64);
 }
 
-/// Counts replayed messages that were skipped because a checkpoint marks them as finished.
+/// Counts redelivered messages that were skipped because the group's checkpoint (its progress, as stored in the
+/// database) lists their offsets as finished.
 pub fn skipped(group: &ConsumerGroup, messages: u64) {
     counter!(SKIPPED, GROUP => name(group)).increment(messages);
 }
 
-/// Counts messages that were reread from the broker because the database lost their commits.
+/// Counts acked messages that were read from the broker again because the database had lost their effects, for example
+/// in a restore.
 pub fn reread(group: &ConsumerGroup, messages: u64) {
     counter!(REREAD, GROUP => name(group)).increment(messages);
 }
 
-/// Counts acked log positions whose commits the database may have lost, but that the consumer did not reprocess.
+/// Counts acked offsets whose effects the database may have lost, for example in a restore, and that the consumer could
+/// not read from the broker again to check.
 pub fn unchecked(group: &ConsumerGroup, positions: u64) {
     counter!(UNCHECKED, GROUP => name(group)).increment(positions);
 }
@@ -291,14 +295,14 @@ pub fn skipped_runs(group: &ConsumerGroup, times: u64) {
     counter!(SKIPPED_RUNS, GROUP => name(group)).increment(times);
 }
 
-/// Reports the remaining time of the longest hold (a suspension requested by a handler) on any of a consumer's rate
-/// limits.
+/// Reports how much longer a rate limit stays blocked. A handler can block all messages under a rate limit for a while,
+/// which is called a *hold*. If a consumer has several holds, `left` is the longest.
 #[doc(hidden)]
 pub fn hold(group: &ConsumerGroup, left: Duration) {
     gauge!(HOLD, GROUP => name(group)).set(left.as_secs_f64());
 }
 
-/// Reports the delay of the most overdue timer or scheduled run that this process knows about.
+/// Reports how late the most overdue timer or scheduled run is, among those that this process knows about.
 pub fn lateness(group: &ConsumerGroup, lateness: Duration) {
     gauge!(LATENESS, GROUP => name(group)).set(lateness.as_secs_f64());
 }
@@ -317,7 +321,8 @@ pub struct Timer {
     histogram: Histogram,
 }
 
-/// Starts timing a call into application code. `operation` is `handle` or `prepare`.
+/// Starts timing a call into application code. `operation` is `handle` for a handler that runs in a transaction, and
+/// `prepare` for work outside a transaction.
 pub fn time(group: &ConsumerGroup, operation: &'static str) -> Timer {
     Timer {
         histogram: histogram!(PROCESS_DURATION, GROUP => name(group), OPERATION => operation),

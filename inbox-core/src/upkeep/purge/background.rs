@@ -22,8 +22,8 @@ use crate::upkeep::clock::excessive_clock_lead;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
-/// How often a long-running purge measures the age of the oldest record. If half of the purge interval is shorter, that
-/// is used instead.
+/// While a purge runs, it measures the age of the oldest record this often, to see whether it is catching up. The
+/// period is capped at half of the interval between purges.
 const METER_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The maximum number of concurrent purge workers. Each needs its own connection, and has to skip over the records that
@@ -64,7 +64,8 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if `purge` would delete all records, like [`purge`](Self::purge).
+    /// Returns [`ErrorKind::InvalidInput`] if the retention period of `purge` is zero, like [`purge`](Self::purge).
+    /// [`Purge::everything`] is exempt from this check.
     pub fn purge_every(&self, interval: Duration, purge: Purge) -> Result<impl Future<Output = ()> + Send + use<S>> {
         Ok(BackgroundPurge::new(erase_upkeep(self), interval, purge)?.run(FirstPurge::AfterDelay))
     }
@@ -73,12 +74,13 @@ impl<S: Upkeep> Inbox<S> {
 /// Like [`Inbox::purge_every`], but starts the first purge as soon as `idle` resolves, so that short-lived jobs purge
 /// too.
 ///
-/// `idle` yields the [age](Upkeep::record_ages) of the group's newest record **before this process has claimed
-/// anything**. After a long downtime, the broker may still redeliver the messages that were processed last. During a
-/// grace period, purges therefore measure the retention period back from that record instead of from the current time.
+/// Purging right after a long downtime is risky. Every record may be older than the retention period by then, but the
+/// broker may still redeliver the messages that were processed last. During a grace period, purges therefore act as if
+/// no time had passed since the group's newest record was written. The grace period equals the retention period,
+/// clamped to between one and ten minutes.
 ///
-/// The grace period equals the retention period, clamped to between one and ten minutes. If `idle` yields `None`, the
-/// first purge waits until the grace period is over.
+/// `idle` must yield the [age](Upkeep::record_ages) of that newest record, measured **before this process has claimed
+/// anything**. If `idle` yields `None`, the first purge waits until the grace period is over.
 ///
 /// # Errors
 ///
@@ -108,10 +110,11 @@ enum FirstPurge {
     AfterDelay,
 }
 
-/// The grace period after a process starts. Until `grace` has elapsed, purges measure the retention period back from
-/// the newest record that existed at startup, whose age was then `idle`.
+/// A grace period after startup, during which purges do not count the preceding downtime toward a record's age. This
+/// keeps the last records from before the downtime, whose messages the broker may still redeliver.
 struct Startup {
     at: Instant,
+    /// The age of the group's newest record at startup.
     idle: Duration,
     grace: Duration,
 }
@@ -161,7 +164,8 @@ impl BackgroundPurge {
         self.purge.group.as_ref().unwrap_or(self.inbox.group())
     }
 
-    /// Returns the purge loop as a boxed future, because an `async fn` would be compiled again in every application.
+    /// Returns the purge loop as a boxed future, to reduce build times. Boxing makes rustc generate the loop's code
+    /// once, in this crate. The body of an `async fn` would be compiled again in every application that awaits it.
     fn run(self, first: FirstPurge) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         Box::pin(self.purge_loop(first))
     }
@@ -225,8 +229,8 @@ impl BackgroundPurge {
             if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
                 let before = std::mem::replace(&mut oldest, self.measure_oldest_age().await.filter(|_| slack <= 0.0));
                 if oldest.is_some_and(|age| age <= self.purge.older_than.saturating_add(self.interval)) {
-                    // We are less than one interval behind, which is normal between two purges. Go back to one worker,
-                    // because each extra worker uses a connection.
+                    // The oldest record is overdue for deletion by at most one purge interval, so we have caught up. Go
+                    // back to one worker, because each extra worker uses a connection.
                     workers.truncate(1);
                 } else if before.is_some() && oldest > before && workers.len() < MAX_WORKERS {
                     workers.push(last);
@@ -283,8 +287,10 @@ impl BackgroundPurge {
     }
 }
 
-/// Returns whether all workers read the same page of records, as happens in stores that read without locking. Extra
-/// workers then add load without deleting any faster.
+/// Returns whether the concurrent purge workers all tried to delete the same records in their last step.
+///
+/// This happens in stores that select records without locking them, so that a worker cannot skip another worker's
+/// records. Extra workers then add load without deleting any faster.
 fn have_read_same_page(workers: &[Purge], removed: u64) -> bool {
     let Some(first) = workers.first() else { return false };
     let have_same_cursor = first.cursor.is_some() && workers.iter().all(|worker| worker.cursor == first.cursor);

@@ -1,4 +1,4 @@
-//! [`Inbox::purge`]: deletes old records in steps, but keeps those that a checkpoint still needs.
+//! [`Inbox::purge`]: deletes old records in small steps, but keeps those that consumers still need for crash recovery.
 
 use std::time::Duration;
 
@@ -21,8 +21,9 @@ impl<S: Upkeep> Inbox<S> {
     /// small steps, so consumers can claim messages at the same time. If you drop the future, finished steps are not
     /// undone.
     ///
-    /// After a consumer has crashed, `older_than` is measured back from the time of the crash, because recovery needs
-    /// those records. See [`purge_delay`](Self::purge_delay).
+    /// If a consumer has crashed, records are kept for longer: `older_than` counts back from the crash instead of from
+    /// now. When the consumer restarts, it needs the records to find out which messages it had finished. See
+    /// [`purge_delay`](Self::purge_delay).
     ///
     /// # Errors
     ///
@@ -41,7 +42,8 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// Returns the errors of [`Upkeep::count_old`].
     pub async fn count_old(&self, older_than: Duration) -> Result<u64> {
-        // Ignore errors in reading the checkpoints. A read replica may reject that read, but can still count records.
+        // `purge_delay` reads the checkpoint table, and a read replica may reject that read. The replica can still
+        // count records, so ignore the error and assume no delay.
         let older_than = older_than.saturating_add(self.purge_delay().await.unwrap_or_default());
         self.store.count_old(&self.group, older_than).await
     }
@@ -56,8 +58,9 @@ impl<S: Upkeep> Inbox<S> {
     pub async fn purge_with(&self, purge: Purge, mut progress: impl FnMut(Purged)) -> Result<u64> {
         let mut purge = self.validate_purge(purge)?;
         if purge.everything {
-            // Reset the checkpoints first. Otherwise, a consumer could mistake the deleted records for lost commits and
-            // reprocess their messages.
+            // First reset the checkpoints, which track the offsets that the group has processed. Consumers compare
+            // checkpoints with the records to detect a database restore. If the records vanished first, a consumer
+            // could conclude that their effects were lost, and process the messages again.
             warn_if_denied(
                 self.reset_checkpoints_of(purge.group.as_ref().unwrap_or(&self.group))
                     .await,
@@ -79,14 +82,19 @@ impl<S: Upkeep> Inbox<S> {
     /// Returns the extra time for which purges currently keep the group's records, beyond the requested retention
     /// period. Cancel safe.
     ///
-    /// A consumer needs the records to check messages that its checkpoint does not mark as finished yet: those after an
-    /// [open](crate::Checkpoint::is_open) checkpoint, and [unsurveyed](crate::Checkpoint::unsurveyed) ones. Purges
-    /// therefore measure the retention period back from the oldest such checkpoint until it is released. [You can
-    /// release it](Self::release_checkpoints), and a purge does so once the checkpoint has not advanced for three
-    /// retention periods while the group was active.
+    /// A checkpoint stores the offsets that the group has finished. For any other offset, only the message's record
+    /// shows whether it was processed. A checkpoint therefore delays purges in two cases:
     ///
-    /// Without unsurveyed positions, the delay is a few seconds while consumers are running, and zero after a clean
-    /// shutdown.
+    /// - The checkpoint is [open](crate::Checkpoint::is_open): its consumer is running, or stopped with unfinished
+    ///   messages.
+    /// - The checkpoint has [unsurveyed](crate::Checkpoint::unsurveyed) offsets, whose records no consumer has checked
+    ///   yet.
+    ///
+    /// Purges measure the retention period back from the oldest such checkpoint instead of from now. Without unsurveyed
+    /// offsets, the delay is a few seconds while consumers are running, and zero after a clean shutdown.
+    ///
+    /// To stop a checkpoint from delaying purges, [release it](Self::release_checkpoints). A purge does that itself
+    /// once the checkpoint has not advanced for three retention periods while the group was active.
     ///
     /// # Errors
     ///
@@ -96,8 +104,9 @@ impl<S: Upkeep> Inbox<S> {
         Ok(checkpoint_delay(&tables(&shards, &self.group).await?))
     }
 
-    /// Runs one purge step and advances `purge.cursor`. `delay` computes, from the group's checkpoints, how much to add
-    /// to the retention period for this step.
+    /// Deletes one batch of old records, and advances `purge.cursor`.
+    ///
+    /// `delay` receives the group's checkpoints, and returns how much longer than `purge.older_than` to keep records.
     pub(super) async fn purge_step(
         &self,
         purge: &mut Purge,
@@ -116,14 +125,15 @@ impl<S: Upkeep> Inbox<S> {
         }
         let mut step = self.store.purge(&delayed).await?;
         meter::purged(group, step.removed);
-        // If the step deleted nothing and the cursor did not move, the remaining old records are locked. Leave them to
-        // the next purge.
+        // If the step deleted nothing and the cursor did not move, other transactions must have locked the remaining
+        // old records. Stop instead of spinning, and leave those records to the next purge.
         step.more &= step.removed > 0 || step.cursor.is_some_and(|cursor| Some(cursor) != purge.cursor);
         purge.cursor = step.cursor;
         Ok(step)
     }
 
-    /// Selects this inbox's group if `purge` has no group. Returns an error if `purge` would delete all records.
+    /// Selects this inbox's group if `purge` has no group. Rejects a retention period of zero, unless the caller
+    /// explicitly chose `Purge::everything`.
     pub(super) fn validate_purge(&self, mut purge: Purge) -> Result<Purge> {
         if purge.older_than.is_zero() && !purge.everything {
             return Err(Error::new(
@@ -139,8 +149,8 @@ impl<S: Upkeep> Inbox<S> {
 
 async fn tables<'s>(shards: &'s Shards<'_>, group: &'s ConsumerGroup) -> Result<Vec<CheckpointTable<'s>>> {
     match shards.tables(group).await {
-        // If access to the checkpoints is denied, purge without waiting for them. Consumers detect this, because the
-        // purge also deletes their canaries (marker records).
+        // Without permission to read the checkpoints, we cannot tell which old records consumers still need. Purge
+        // anyway. Consumers periodically write dummy records, and notice the purge when one of those disappears.
         Err(error) if error.kind() == ErrorKind::Denied => Ok(Vec::new()),
         tables => tables,
     }
@@ -157,12 +167,14 @@ pub(super) fn checkpoint_delay(tables: &[CheckpointTable<'_>]) -> Duration {
     delays.max().unwrap_or_default()
 }
 
-/// Releases checkpoints that have been stalled for too long, and logs a warning for each. Otherwise, a single stuck
-/// checkpoint could block purges forever in an active group.
+/// Stops waiting for checkpoints that have not advanced for too long, and logs a warning for each.
+///
+/// Purges keep the records that a checkpoint (a partition's stored progress) has not caught up with. Without this
+/// function, one stuck checkpoint would keep an active group's records from ever being purged.
 async fn release_stalled(table: &mut CheckpointTable<'_>, group: &ConsumerGroup, retention: Duration) -> Result<()> {
     let released = match table.release_stalled(retention).await {
-        // Without write access to the checkpoints, we cannot release any. Purges keep waiting, and warn about the
-        // checkpoint after a day.
+        // Without permission to write to the checkpoint table, we cannot release a stuck checkpoint, so it keeps
+        // delaying purges. After a day, purges log a warning about it.
         Err(error) if error.kind() == ErrorKind::Denied => Vec::new(),
         released => released?,
     };

@@ -1,15 +1,15 @@
 //! [`StepSize`]: adapts the number of records deleted per step while a purge is behind.
 //!
-//! Larger steps are more efficient, because more deletes share a commit and a database page. They can also block claims
-//! for longer.
+//! Larger steps are more efficient, because more deletes share a commit and a database page. However, they hold their
+//! locks for longer, which can block consumers.
 
 use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::store::types::Purge;
 
-/// The step size doubles after a step that is faster than this, and halves after one that takes more than twice as
-/// long.
+/// The number of records per purge step doubles after a step that took less than `FAST_STEP`, and halves after a step
+/// that took more than `2 * FAST_STEP`.
 const FAST_STEP: Duration = Duration::from_millis(100);
 
 const MAX_STEP_SIZE: u32 = 16_000;
