@@ -1,4 +1,5 @@
-//! [`Handler`], the service that the layer wraps, and [`EarlyExit`], the ways a request can end without its response.
+//! [`Handler`], the service that the layer wraps, and [`EarlyExit`], the reasons why a request can end without a
+//! response from that service.
 
 use std::future::poll_fn;
 

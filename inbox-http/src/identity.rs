@@ -9,15 +9,18 @@ use crate::options::Options;
 use crate::uri::path;
 use crate::{content, key, problem};
 
-/// A request's message id and two fingerprints. Requests with the same id are duplicates if either fingerprint matches.
+/// A request's message id, and two fingerprints (hashes) of its content. A request that has the id of an earlier
+/// request is a retry if either fingerprint matches:
 ///
-/// The inbox record must keep the fingerprint of the raw bytes, because older versions of the layer compare only that
-/// fingerprint and may run alongside this version. The fingerprint of the canonical content is stored with the
-/// response.
+/// - The fingerprint in `delivery` is compared first. If it covers the body, it must hash the raw bytes. Older versions
+///   of the layer compute it that way, and may run alongside this version.
+/// - The fingerprint in `content` is the fallback. It also matches if the client serialized the retry differently.
 pub(crate) struct Identity {
-    /// The message id (derived from the caller, key, method and path) and the fingerprint to store in the inbox record.
+    /// The message id and the request hash that are stored in the deduplication record. The id is derived from the
+    /// caller, idempotency key, method and path.
     pub(crate) delivery: Delivery,
-    /// The fingerprint of the [canonical](content) query and body, which is stored with the response.
+    /// A hash of the query and body after [normalization](content), such as sorting their fields. Stored with the
+    /// response.
     pub(crate) content: Fingerprint,
 }
 
@@ -41,11 +44,12 @@ impl Identity {
             .unwrap_or_default();
         let canonical_query = Fingerprint::of(content::form(query.as_bytes()));
         let body = Fingerprint::of(request.body());
-        // Don't canonicalize a truncated body. If two uploads differ only past the size limit, their random multipart
-        // boundaries are the only way to tell them apart.
+        // Don't canonicalize a truncated body. Two different uploads may be identical up to the size limit, except for
+        // their random multipart boundaries. Canonicalizing removes the boundaries, so the second upload would look
+        // like a retry of the first.
         let canonical_body = if is_truncated { None } else { content::body(request) };
-        // If there is no canonical form, hash the body's fingerprint again. Otherwise a raw body that happens to equal
-        // another body's canonical form would get the same fingerprint.
+        // A body without a canonical form is identified by its raw bytes. Those bytes could equal the canonical form of
+        // a different body, so hash them twice to keep the two cases apart.
         let canonical_body = canonical_body.map_or_else(|| combine(body, body), Fingerprint::of);
         let recorded = if options.compares_bodies || key::is_client_generated(request.headers(), options) {
             combine(Fingerprint::of(query), body)

@@ -23,8 +23,9 @@ pub(crate) fn find(request: &Request<Bytes>, options: &Options) -> Result<String
 
 /// Returns whether the key is a client-generated idempotency key, as opposed to a webhook's event id.
 ///
-/// With a custom key function, any header with `idempotency` in its name counts as evidence. We don't compare that
-/// header's value with the key, because the function may have added a tenant or changed the case.
+/// If a custom function extracts the key, we have to guess. We assume a client-generated key if the request has any
+/// header with `idempotency` in its name. That header's value need not equal the key, because the function may have
+/// added a tenant or changed the case.
 pub(crate) fn is_client_generated(headers: &HeaderMap, options: &Options) -> bool {
     matches!(options.key, KeySource::Header(_)) || headers.keys().any(|name| name.as_str().contains("idempotency"))
 }

@@ -98,8 +98,10 @@ impl<S: InboxStore> IdempotencyLayer<S> {
         self
     }
 
-    /// Rejects a request that reuses a key with a different body (status 422), even if the key comes from a
-    /// [function](Self::key).
+    /// Rejects a request that reuses a key with a different body (status 422).
+    ///
+    /// This is already the default for keys from a [header](Self::key_header), so you only need it with a [key
+    /// function](Self::key).
     pub fn compare_bodies(mut self) -> Self {
         self.options.compares_bodies = true;
         self
@@ -116,13 +118,19 @@ impl<S: InboxStore> IdempotencyLayer<S> {
         self
     }
 
-    /// Handles all requests with this method, in addition to `POST` and `PATCH`. For `PUT` and `DELETE`, the key is
-    /// optional.
+    /// Makes the layer deduplicate all requests with this HTTP method, as it does for `POST` and `PATCH`. For `PUT` and
+    /// `DELETE`, the idempotency key is optional.
     ///
-    /// By default, the layer handles `PUT` and `DELETE` only if the handler uses the [`Tx`](crate::Tx) extractor. To
-    /// find out, the layer forwards the request and restarts it when `Tx` is extracted, so any middleware and
-    /// extractors between the layer and `Tx` start twice. Register the method explicitly if any of them reads the body,
-    /// if you use a [lease](Self::leased), or if you use [`Tx::take`](crate::Tx::take).
+    /// By default, the layer deduplicates `PUT` and `DELETE` only if the handler uses the [`Tx`](crate::Tx) extractor.
+    /// To find that out, the layer first forwards the request without a transaction. If the request reaches a `Tx`
+    /// extractor, the layer starts it over with a transaction. Middleware and extractors between the layer and `Tx`
+    /// therefore start twice.
+    ///
+    /// Call this method for `PUT` or `DELETE` in these cases:
+    ///
+    /// - Middleware or an extractor between the layer and `Tx` reads the body.
+    /// - You use a [lease](Self::leased).
+    /// - You get the transaction with [`Tx::take`](crate::Tx::take) instead of the extractor.
     pub fn method(mut self, method: Method) -> Self {
         self.options.methods.push(method);
         self
@@ -147,7 +155,7 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     }
 
     /// Accepts requests without an idempotency key, and treats each as new by assigning it a random key. By default,
-    /// they are rejected with status 400.
+    /// `POST` and `PATCH` requests without a key are rejected with status 400.
     pub fn optional_key(mut self) -> Self {
         self.options.requires_key = false;
         self
@@ -165,8 +173,9 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// Sets how long a duplicate request waits for the original to finish before it gets a 409 response. By default, it
     /// does not wait.
     ///
-    /// If the original is running in another process, the store's own settings apply first. For example, the PostgreSQL
-    /// store waits for the other transaction by default; see [`WaitPolicy`](inbox_core::WaitPolicy).
+    /// If the original is running in another process, the duplicate may first block in the database, as the store's own
+    /// settings dictate. For example, the PostgreSQL store by default waits for the original's transaction to end; see
+    /// [`WaitPolicy`](inbox_core::WaitPolicy).
     pub fn wait(mut self, max_wait: Duration) -> Self {
         self.options.wait = max_wait;
         self
@@ -194,14 +203,20 @@ impl<S: InboxStore> IdempotencyLayer<S> {
 
     /// Lets oversized request and response bodies through instead of rejecting them.
     ///
-    /// - If a request body exceeds [`max_request_body`](Self::max_request_body), only its prefix is compared with other
-    ///   requests, byte for byte. The layer cannot rerun the handler after a transaction conflict, so the client must
-    ///   retry.
-    /// - If a response exceeds [1 MiB](Inbox::MAX_ANSWER_BYTES), or is a stream that does not end within a second (or a
-    ///   tenth of the [timeout](Self::time_limit), if that is less), the layer commits the changes and sends the
-    ///   response without storing it. Retries get a 409 response. Without this option, the layer rolls back an
-    ///   oversized response's changes and responds with 500. Under a [lease](Self::leased), oversized responses are
-    ///   always sent, because the handler's effects cannot be undone.
+    /// A request is oversized if its body exceeds [`max_request_body`](Self::max_request_body). With this option:
+    ///
+    /// - Only the start of the body is compared with other requests, byte for byte.
+    /// - The layer cannot rerun the handler after a transaction conflict, so the client must retry.
+    ///
+    /// A response is oversized if it exceeds [1 MiB](Inbox::MAX_ANSWER_BYTES). By default, the layer then rolls back
+    /// the handler's changes and responds with 500. With this option:
+    ///
+    /// - The layer commits the changes, and sends the response without storing it. Retries get a 409 response.
+    /// - The same applies to a streaming response that does not end in time. The layer waits for one second or a tenth
+    ///   of the [timeout](Self::time_limit), whichever is less. It does not wait for server-sent events.
+    ///
+    /// Under a [lease](Self::leased), oversized responses are always sent, because the handler's effects cannot be
+    /// undone.
     pub fn pass_large_bodies(mut self) -> Self {
         self.options.passes_large_bodies = true;
         self

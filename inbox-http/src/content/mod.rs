@@ -32,8 +32,10 @@ pub(crate) fn body(request: &Request<Bytes>) -> Option<Vec<u8>> {
     }
 }
 
-/// Sorts the fields of a URL-encoded form or query string by name. List elements keep their order, as in `a=2&a=1` or
-/// `a[][y]=1&a[][x]=2`, even if the brackets are percent-encoded.
+/// Sorts the fields of a URL-encoded form or query string by name.
+///
+/// The order of a list's elements matters, so `a=2&a=1` and `a[][y]=1&a[][x]=2` stay as they are. To achieve that, the
+/// sort is stable, and compares only the text before the first `=`, `[` or `%` (which may start an encoded bracket).
 pub(crate) fn form(text: &[u8]) -> Vec<u8> {
     let mut fields: Vec<&[u8]> = text.split(|&byte| byte == b'&').take(MAX_FIELDS + 1).collect();
     if fields.len() > MAX_FIELDS {
@@ -43,8 +45,10 @@ pub(crate) fn form(text: &[u8]) -> Vec<u8> {
     fields.join(&b'&')
 }
 
-/// Canonicalizes a URL-encoded form, or returns `None` if the result could collide with canonical JSON. For example,
-/// the form `10,` is also the canonical form of the JSON body `10`.
+/// Canonicalizes a URL-encoded form, or returns `None` if the result could be mistaken for a canonicalized JSON body.
+///
+/// Our canonical JSON has a comma after every value, so the JSON body `10` becomes `10,`. A form whose text is `10,`
+/// must not compare equal to that body.
 fn unambiguous_form(body: &[u8]) -> Option<Vec<u8>> {
     let form = form(body);
     let resembles_json = match form[..] {
