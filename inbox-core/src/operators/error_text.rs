@@ -20,7 +20,8 @@ mod tests {
     use super::*;
     use crate::{Message, MessageId, PendingState};
 
-    /// A handler can wrap the poison error in its own error, so the marker is not always at the start of the text.
+    /// A handler can wrap `Error::poison` in its own error, so `is_poison` must search the whole error text, not just
+    /// its start.
     #[test]
     fn poison_is_recognized_behind_another_error() {
         let id = MessageId::new("order-17").unwrap();

@@ -35,10 +35,11 @@ pub struct PendingFilter {
     /// Matches messages with exactly this [producer-assigned id](crate::Message::original_id). Several messages can
     /// match, because CloudEvents from different sources can share an id.
     pub original_id: Option<String>,
-    /// Matches messages whose error has exactly this [pattern](PendingMessage::error_pattern), as computed by this or
-    /// an earlier version of the library.
+    /// Matches messages whose error has exactly this [pattern](PendingMessage::error_pattern): the error's first line,
+    /// with values such as ids replaced by `*`. A pattern that an earlier version of the library computed also matches.
     pub error_group: Option<String>,
-    /// Matches messages whose error contains this text, or whose error pattern equals it.
+    /// Matches messages whose error contains this text. The text can also be a whole [error
+    /// pattern](PendingMessage::error_pattern), in which values such as ids are replaced by `*`.
     pub error: Option<String>,
     /// Matches messages with exactly this subject.
     pub subject: Option<String>,
@@ -203,8 +204,9 @@ impl PendingFilter {
     }
 }
 
-/// Returns whether the message's error contains `text`, or its pattern equals `text`. Both sides are compared with
-/// invisible characters escaped, because that is the form operators see and copy.
+/// Returns whether the message's error contains `text`, or equals `text` once values such as ids are replaced by `*`.
+///
+/// Operators copy `text` from output in which invisible characters are escaped, so we compare the escaped forms.
 fn has_error(pending: &PendingMessage, text: &str) -> bool {
     let text = printable(text);
     printable(&pending.error).contains(&text) || patterns(pending).any(|pattern| pattern.trim() == text)
@@ -214,8 +216,10 @@ fn patterns(pending: &PendingMessage) -> impl Iterator<Item = String> {
     pending.error_patterns().map(|pattern| printable(&pattern))
 }
 
-/// Returns the strings to match for an operator's input: the input itself and, if it contains escapes for invisible
-/// characters, its unescaped form.
+/// Returns the one or two strings that an operator's input can mean.
+///
+/// Our tools print invisible characters as escapes, such as `\u001b`. A pasted escape can therefore mean either that
+/// literal text or the invisible character.
 fn interpretations(text: &str) -> impl Iterator<Item = Cow<'_, str>> {
     let plain = Some(unescaped(text)).filter(|plain| plain != text);
     std::iter::once(text.into()).chain(plain)

@@ -8,8 +8,10 @@ use crate::store::Pending;
 use crate::store::types::{PendingChange, PendingMessage, Revision};
 
 impl PendingMessage {
-    /// The reserved header in which a [repaired](Inbox::repair) message keeps its original payload. The value is
-    /// prefixed with the message's UUID, so that a header copied from another message is ignored.
+    /// The reserved header that keeps the original payload after an operator has [replaced](Inbox::repair) it.
+    ///
+    /// The value is the message's UUID followed by the payload. If an application copies the header to another message,
+    /// the UUID no longer matches, and the header is ignored.
     pub const ORIGINAL_PAYLOAD_HEADER: &'static str = "Inbox-Original-Payload";
 
     /// Returns the payload that the broker delivered, if an operator has [replaced](Inbox::repair) it.

@@ -21,8 +21,8 @@ const MIN_PAGE_SIZE: u32 = 50;
 /// errors of unlimited length.
 const TEXT_BYTES_PER_PAGE: usize = 8 << 20;
 
-/// Messages of at least this size are fetched individually instead of with their page, which limits a page's payloads
-/// to 16 MiB.
+/// A message of at least this size is fetched in a separate request instead of with its page. A page of 1,000 messages
+/// therefore holds at most 16 MiB of payloads.
 const LARGE_MESSAGE_BYTES: u32 = 16 * 1024;
 
 /// Iterates over the pending messages that match a filter, in the order in which they became pending. Holds one page in
@@ -81,8 +81,8 @@ impl<S: Pending> Scan<S> {
         Ok(None)
     }
 
-    /// Returns the next message that meets every filter condition except `text`. Includes its headers and payload if
-    /// the scan searches or returns them.
+    /// Returns the next message that meets every filter condition except the text search, which the caller applies. The
+    /// message includes its headers and payload unless `self.content` is `Ignored`.
     async fn next_candidate(&mut self) -> Result<Option<PendingMessage>> {
         loop {
             match self.page.as_slice().first() {
@@ -167,8 +167,8 @@ impl<S: Pending> Inbox<S> {
         after: Option<&PendingMessage>,
         limit: u32,
     ) -> Result<Vec<PendingMessage>> {
-        // Fast path: if the filter matches many messages, the next few rows from `list_pending` fill the page, and we
-        // avoid a full scan.
+        // Fast path: read `limit` rows, and then up to ten times as many. If enough of these rows match the filter to
+        // fill the page, we avoid scanning the whole group.
         if filter.text.is_none() && limit <= MAX_PAGE_SIZE {
             for size in [limit, MAX_PAGE_SIZE.min(10 * limit)] {
                 let listed = self.list_pending(filter.only_state(), after, size).await?;
@@ -183,8 +183,8 @@ impl<S: Pending> Inbox<S> {
                 }
             }
         }
-        // A scan returns messages in a different order than `list_pending`, so we have to scan them all and keep the
-        // first `limit` in list order.
+        // The page must be sorted by creation time and id, but a scan may use another order. We therefore scan every
+        // match, and keep the `limit` matches that sort first after the cursor `after`.
         let position = |pending: &PendingMessage| (pending.created_at, pending.message.id);
         let mut scan = self.scan(filter);
         let mut page = BTreeMap::new();

@@ -40,8 +40,8 @@ impl Selected {
             has_ordering_key: pending.ordering_key.is_some(),
             blocks_key: pending.state == PendingState::Dead && pending.blocks_key,
             was_waiting: match pending.state {
-                // Stores do not keep the state from before the discard. Dead letters always have an error, so assume
-                // that a message without an error was waiting.
+                // A discarded message used to be either waiting or a dead letter, but stores do not record which. Dead
+                // letters always have an error, so assume that a message without an error was waiting.
                 PendingState::Discarded => pending.error.is_empty(),
                 state => state == PendingState::Waiting,
             },
@@ -87,14 +87,16 @@ impl Selection {
         self.0.iter().filter(|selected| selected.allows(change)).count()
     }
 
-    /// Counts the messages that a retry would skip because their [effects may already be
-    /// stored](PendingMessage::may_have_effects).
+    /// Counts the failed messages whose handler's writes [may have been committed
+    /// anyway](PendingMessage::may_have_effects). A retry skips these messages, because it could repeat the writes.
     pub fn may_have_effects(&self) -> usize {
         self.0.iter().filter(|selected| selected.may_have_effects).count()
     }
 
-    /// Confirms that an operator has checked that none of these messages' effects are stored. A retry then includes the
-    /// messages that it would otherwise skip.
+    /// Allows a retry of messages whose handler's writes [may have been committed](PendingMessage::may_have_effects)
+    /// despite the failure. By default, a retry skips these messages, because it could repeat the writes.
+    ///
+    /// Call this only after an operator has checked that none of the messages' effects are stored.
     #[must_use]
     pub fn effects_checked(mut self) -> Self {
         for selected in &mut self.0 {
@@ -103,29 +105,31 @@ impl Selection {
         self
     }
 
-    /// Counts the messages that [`Inbox::restore`](crate::Inbox::restore) would return to the waiting state. The
-    /// remaining messages would become dead letters.
+    /// Counts the messages that would be waiting again if [`Inbox::restore`](crate::Inbox::restore) undid their
+    /// discard. The remaining messages would become dead letters.
     pub fn count_waiting(&self) -> usize {
         self.0.iter().filter(|selected| selected.restores_to_waiting()).count()
     }
 
     /// Counts the dead letters that were blocking their ordering key when they were selected.
     ///
-    /// Discarding these dead letters lets the messages queued behind them run, and
+    /// Discarding such a dead letter lets the messages queued behind it run. Undoing the discard with
     /// [`Inbox::restore`](crate::Inbox::restore) does not block the key again.
     pub fn count_blocking(&self) -> usize {
         self.0.iter().filter(|selected| selected.blocks_key).count()
     }
 
-    /// Splits the selection into the messages that [`Inbox::restore`](crate::Inbox::restore) would return to the
-    /// waiting state, and the messages that it would make dead letters.
+    /// Splits the selection by the state that each message would have if [`Inbox::restore`](crate::Inbox::restore)
+    /// undid its discard. Returns the waiting messages and the dead letters, in that order.
     pub fn split_by_earlier_state(&self) -> (Self, Self) {
         let (waiting, dead) = self.0.iter().copied().partition(Selected::restores_to_waiting);
         (Self(waiting), Self(dead))
     }
 
-    /// Tells [`Inbox::restore`](crate::Inbox::restore) which state the messages had before they were discarded. Any
-    /// state other than [`Waiting`](PendingState::Waiting) is treated as dead.
+    /// Sets the state that the messages had before they were discarded, which stores do not record.
+    /// [`Inbox::restore`](crate::Inbox::restore) uses this state to undo the discard.
+    ///
+    /// Any state other than [`Waiting`](PendingState::Waiting) is treated as dead.
     #[must_use]
     pub fn discarded_from(mut self, state: PendingState) -> Self {
         for selected in &mut self.0 {
@@ -142,7 +146,8 @@ impl Selection {
             .fold(Snapshot::default(), Snapshot::merge)
     }
 
-    /// Removes the messages that were created after the newest message in the `shown` snapshot.
+    /// Removes the messages that are newer than everything the operator saw. `shown` identifies the messages that were
+    /// displayed to the operator.
     #[must_use]
     pub fn up_to(mut self, shown: Snapshot) -> Self {
         self.0.retain(|selected| selected.created_at <= shown.newest);
@@ -173,8 +178,8 @@ impl<'a> FromIterator<&'a PendingMessage> for Selection {
 pub struct Snapshot {
     /// When the newest message was created, in microseconds since the Unix epoch.
     newest: i64,
-    /// The sum of the hashes of each message's id and fencing token. Summing makes the checksum independent of message
-    /// order.
+    /// The sum of one hash per message, so the order of the messages does not matter. Each hash covers the id and,
+    /// unless the message is waiting, the fencing token, which changes whenever the message runs.
     checksum: u64,
 }
 

@@ -50,9 +50,11 @@ impl<S: Pending> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if the message [may have effects](PendingMessage::may_have_effects), and the
-    /// errors of [`Pending::change_batch`]. To retry such a message after you have undone its effects, see
-    /// [`Selection::effects_checked`].
+    /// Returns the errors of [`Pending::change_batch`].
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the failed attempt's effects [may be
+    /// stored](PendingMessage::may_have_effects), because a retry could repeat them. To retry the message after you
+    /// have undone its effects, see [`Selection::effects_checked`].
     pub async fn retry_checked(&self, id: MessageId) -> Result<bool> {
         let change = PendingChange::Retry;
         let Some(pending) = self
@@ -67,8 +69,9 @@ impl<S: Pending> Inbox<S> {
                            complete them by hand, and discard the message";
             return Err(Error::new(ErrorKind::InvalidInput, problem));
         }
-        // Retry only the revision that we just checked. Meanwhile, the message could run again and fail with effects
-        // stored, and retrying it then would repeat those effects.
+        // Since the check above, the message may have run again, stored some effects and failed. A retry would then
+        // repeat those effects. `change_batch` is a compare-and-swap, so it retries the message only if it still
+        // matches what we read.
         let changed = self
             .store
             .change_batch(self.group(), change, &[Revision::from(&pending)])
@@ -76,8 +79,8 @@ impl<S: Pending> Inbox<S> {
         Ok(changed == [true])
     }
 
-    /// Like [`retry_checked`](Self::retry_checked), but also retries a message that
-    /// [may have effects](PendingMessage::may_have_effects).
+    /// Like [`retry_checked`](Self::retry_checked), but retries the message even if a failed attempt [may have stored
+    /// its effects](PendingMessage::may_have_effects).
     ///
     /// # Errors
     ///

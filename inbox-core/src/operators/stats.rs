@@ -21,22 +21,23 @@ const PAGE_SIZE: u32 = 1_000;
 pub struct GroupStats {
     /// The consumer group.
     pub group: ConsumerGroup,
-    /// The record counts, excluding the marker records that checkpoints write.
+    /// The counts of deduplication records. Excludes the few records that consumers write for their own bookkeeping.
     pub records: RecordCounts,
     /// The pending message counts.
     pub pending: PendingCounts,
     /// The number of messages processed in each recent minute, newest first. Unlike [`RecordCounts::per_minute`], this
     /// excludes pending messages. Only [`Inbox::group_stats`] populates this field.
     pub done_per_minute: Vec<u64>,
-    /// The number of messages that became pending in each recent minute, have failed, and are still unprocessed. Newest
-    /// first.
+    /// The number of failed messages that are still unprocessed, for each recent minute, newest first. A message counts
+    /// toward the minute in which it became pending.
     pub failed_per_minute: Vec<u64>,
 }
 
 impl GroupStats {
     /// Returns the number of processed messages.
     pub const fn done(&self) -> u64 {
-        // Pending messages in these states have a record even though they have not been processed.
+        // A message also gets a deduplication record when it is stored for later processing. Subtract these unprocessed
+        // messages from the record count.
         let pending = &self.pending;
         let others = pending.waiting + pending.running + pending.dead + pending.discarded;
         self.records.total.saturating_sub(others)
@@ -113,9 +114,11 @@ impl<S: Upkeep + Pending> Inbox<S> {
             })
             .await?;
         }
-        // The store bucketed its records slightly after `now`, so it may have counted a pending message's record in the
-        // next older minute. If a minute has more pending messages than records, carry the surplus over to that older
-        // minute.
+        // For each minute, processed messages = records - pending messages.
+        //
+        // The two counts were taken at slightly different times, so their minute boundaries differ. A pending message
+        // can land in minute 3 while its record lands in minute 4. If minute 3 then has more pending messages than
+        // records, we subtract the surplus from minute 4.
         let mut surplus = 0;
         for minute in 0..usize::from(minutes.min(60)) {
             let records = stats.records.per_minute[minute];
@@ -128,9 +131,11 @@ impl<S: Upkeep + Pending> Inbox<S> {
         Ok(stats)
     }
 
-    /// Returns the ages of the marker records (the canaries and the seal) that checkpoints write to detect and repair
-    /// restores, so that we can exclude them from the counts. Skips shards whose checkpoints cannot be read, because
-    /// statistics must still work there.
+    /// Returns the ages of the marker records, which belong to no message and so must be left out of the statistics.
+    /// Consumers write these dummy records to detect purges and database restores.
+    ///
+    /// The checkpoint table tells us which markers to look for. We skip a shard if its table cannot be read, because
+    /// statistics must still work without checkpoints.
     async fn marker_record_ages(&self) -> Result<Vec<Duration>> {
         let shards = Shards::of(self.store());
         let mut ages = Vec::new();
@@ -142,9 +147,11 @@ impl<S: Upkeep + Pending> Inbox<S> {
             let canaries = table.notes().unwrap_or_default().canaries;
             let mut ids: Vec<_> = canaries.iter().map(Canary::id).collect();
             ids.push(CheckpointTable::seal_id());
-            // All shards use the same marker ids, and `find` returns a record from any shard, so first check which ids
-            // this shard has. Another shard's timestamp is close enough, since shards write their markers at about the
-            // same time.
+            // Every shard stores its marker (dummy) records under the same ids, and `find` below searches all shards.
+            // Keep only the ids that this shard has, or we would count records that exist only on other shards.
+            //
+            // `find` may still return another shard's copy. Its timestamp is close enough, because the shards write
+            // their markers at about the same time.
             if shards.len() > 1 {
                 ids = shard.may_have_records(self.group(), &ids).await?;
             }
@@ -156,7 +163,8 @@ impl<S: Upkeep + Pending> Inbox<S> {
         Ok(ages)
     }
 
-    /// Calls `visit` for each pending message created since `start`, except leased messages, which have no record.
+    /// Calls `visit` for each pending message that was created since `start` and has a deduplication record. Messages
+    /// in the `Leased` state have no record yet, so they are skipped.
     async fn for_each_pending_since(
         &self,
         start: SystemTime,

@@ -1,5 +1,8 @@
-//! Warns when an enqueue future is dropped midway. With some drivers, the store cannot fail the commit that may follow,
-//! so the transaction could commit without the message.
+//! Logs a warning if an enqueue future is dropped before it completes.
+//!
+//! The caller should then roll back, because the message may not have been written. If the caller commits anyway, most
+//! stores make the commit fail. With some drivers that is impossible, and the transaction could commit without the
+//! message.
 
 use std::mem;
 

@@ -46,9 +46,9 @@ impl<S: InboxStore> Inbox<S> {
     /// This method writes nothing outside `tx`. If you drop the future, roll back `tx`, because it may or may not
     /// contain the message. Dropping the future logs a warning and increments the `inbox.cancelled_enqueues` metric.
     ///
-    /// If you commit anyway, the commit fails for the built-in stores' own transactions, and for most drivers'
-    /// transactions. A transaction that you began with sqlx on MySQL can commit without the message, but it never
-    /// stores the record without the message.
+    /// If you commit anyway, the commit normally fails. That holds for the built-in stores' own transactions, and for
+    /// most drivers' transactions. However, a transaction that you began with sqlx on MySQL can commit without the
+    /// message. The id's deduplication record is then not stored either, so you can enqueue the id again.
     ///
     /// # Errors
     ///
@@ -196,9 +196,10 @@ impl<S: InboxStore> Inbox<S> {
     }
 }
 
-/// Splits a batch into lists of indexes with distinct ids, as the store requires: the first occurrence of each id, then
-/// the second occurrences, and so on. Only first occurrences can be stored, so splitting does not reorder the messages
-/// of an ordering key.
+/// Splits a batch into lists of indexes, one list per store call, because the store accepts each id only once per call.
+///
+/// For example, the ids `[a, b, a]` become the lists `[0, 1]` and `[2]`. The lists after the first hold only
+/// duplicates, which are never stored, so splitting cannot change the order of the stored messages.
 fn split_by_id_occurrence(batch: &[Enqueuing]) -> Vec<Vec<usize>> {
     let mut calls: Vec<Vec<usize>> = Vec::new();
     let mut occurrences = HashMap::with_capacity(batch.len());

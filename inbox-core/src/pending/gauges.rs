@@ -37,12 +37,13 @@ pub async fn keep_recording_shards<S: Transactions>(inboxes: Vec<Inbox<S>>) {
     }
 }
 
-/// Spawns a task that updates the pending-message gauges for a group that may have no consumer to do so, such as an
-/// outbox's group.
+/// Spawns a task that updates a group's pending-message gauges. Use this for a group that may have no consumer to
+/// update them, such as an outbox. Does nothing outside a tokio runtime.
 ///
-/// Inboxes related through `clone` or `for_group` share one task per group. The task ends when the store is dropped, or
-/// when the group has no pending messages and every inbox passed to this function has been dropped along with its
-/// clones. Does nothing outside a tokio runtime.
+/// Inboxes related through `clone` or `for_group` share one task per group. The task ends in either of these cases:
+///
+/// - The store is dropped.
+/// - The group has no pending messages, and every inbox passed to this function has been dropped, including its clones.
 pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
     let Ok(runtime) = Handle::try_current() else { return };
     let group = inbox.group().clone();
@@ -55,8 +56,9 @@ pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
     runtime.spawn(async move {
         let mut delay = INTERVAL;
         loop {
-            // Prune dropped inboxes before sleeping rather than after, so that we count once more after the last inbox
-            // is gone. A transaction can still commit a message after its outbox was dropped.
+            // The task ends once the group is empty and no inbox uses it. But a transaction can still commit a message
+            // after the last inbox was dropped. We therefore look for dropped inboxes before the sleep, not after it,
+            // so that the final count comes late enough to see that message.
             registry.gauge_tasks.forget_dropped_users(&group);
             sleep(delay).await;
             let Some(store) = store.upgrade() else { return };
@@ -72,8 +74,8 @@ pub fn record_in_background<S: Transactions>(inbox: &Inbox<S>) {
 struct GaugeUpdate {
     /// Whether the count succeeded and found no pending messages.
     is_empty: bool,
-    /// The delay until the next update, which grows with the time that this update took. Every instance counts the
-    /// whole backlog, so a fixed interval could keep a slow server permanently busy.
+    /// The delay until the next update. The longer this update took, the longer the delay. Every application instance
+    /// counts all pending messages, so a fixed interval could keep a slow database permanently busy.
     delay: Duration,
 }
 

@@ -28,7 +28,8 @@ pub struct Enqueuing {
 }
 
 impl Enqueuing {
-    /// Prepares a message for the store, including the content fingerprint that the store uses to detect id conflicts.
+    /// Prepares a message for the store, and attaches a hash of its content. If the id already exists, the store
+    /// compares the hashes to tell a true duplicate from a different message with the same id.
     pub fn new(message: NewMessage, group: ConsumerGroup, on_conflict: OnConflict) -> Self {
         let on_conflict = if message.has_derived_id() {
             OnConflict::Fail

@@ -101,8 +101,8 @@ impl<S: Transactions> Inbox<S> {
             }
             Acquired::InFlight(in_flight) => return Ok(Outcome::InFlight(in_flight)),
         };
-        // If the caller drops this future, `done` is dropped without sending, which makes the renewal task release the
-        // lease.
+        // The spawned task renews the lease until we send on `done`. If this future is cancelled, `done` is dropped
+        // without sending, and the task releases the lease.
         let (done, lost) = self.spawn_renewal(&[leased], lease);
         let work = async {
             let _time = meter::time(self.group(), "prepare");
@@ -120,7 +120,8 @@ impl<S: Transactions> Inbox<S> {
         };
         let outcome = match result {
             Ok(result) => {
-                // We no longer need to watch `lost`: the transaction checks the lease's fencing token itself.
+                // From here on, we need not watch for a lost lease. The transaction checks the lease's fencing token
+                // before it runs the handler.
                 let run = async |tx: &mut S::Tx| handler.clone()(tx, &result).await;
                 self.run(delivery.with_lease(leased.token), run).await
             }
@@ -176,8 +177,10 @@ impl<S: Transactions> Inbox<S> {
 
     /// Spawns a task that renews `leases`, so that renewal continues even if the caller blocks its thread.
     ///
-    /// The returned handle completes when all leases are lost. Send on the returned sender to stop renewing, or drop it
-    /// without sending to release the leases.
+    /// Returns:
+    ///
+    /// - A sender. Send on it to stop renewing, or drop it without sending to release the leases.
+    /// - The task's handle, which completes early if all leases are lost.
     fn spawn_renewal(&self, leases: &[Lease], duration: Duration) -> (oneshot::Sender<()>, JoinHandle<()>) {
         let (done, is_done) = oneshot::channel();
         let inbox = self.clone();

@@ -10,8 +10,8 @@ tokio::task_local! {
 
 /// Runs `handler` with `ids` registered as the messages that it is processing.
 ///
-/// If the handler enqueues one of these ids for `group`, we report an id conflict even if the content is identical. A
-/// reminder that enqueues itself expects to run again, and would otherwise be dropped silently as a duplicate.
+/// This lets us detect a handler that enqueues its own message id for `group`, such as a reminder that wants to run
+/// again. The new message is dropped as a duplicate, so we report an id conflict, even if the content is identical.
 pub fn handling<F: Future>(
     group: &ConsumerGroup,
     ids: Vec<MessageId>,

@@ -1,7 +1,7 @@
 //! Message parsing that id extraction, routing, ordering keys, search and the web UI share, so that they all interpret
 //! a message in the same way. Internal to this project's crates.
 //!
-//! Parsing never changes what we store or fingerprint, which is always the message as the broker delivered it.
+//! Parsing never modifies a message. We always store and hash the bytes that the broker delivered.
 
 mod cloud_event;
 pub(crate) mod encoding;

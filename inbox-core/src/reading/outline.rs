@@ -9,10 +9,12 @@ use serde_json::value::RawValue;
 use crate::error::Quoted;
 use crate::message::{Headers, Message};
 
-/// The maximum number of names to list. The producer controls how many there are, and the error is stored and logged.
+/// The maximum number of header or field names to list in an error message. A producer can send any number of names,
+/// and errors are stored and logged, so they must stay short.
 const MAX_NAMES: usize = 30;
 
-/// Headers that this library adds. We leave them out of the list, because the producer did not send them.
+/// Headers that this library adds. Errors that list a message's headers omit these, because the producer did not send
+/// them.
 const INTERNAL_HEADERS: [&str; 3] = [Message::KEY_HEADER, Message::TOMBSTONE_HEADER, Message::REREAD_HEADER];
 
 /// Returns a sentence that lists a message's header names.

@@ -71,7 +71,8 @@ fn without_value(error: &str) -> String {
     error.into()
 }
 
-/// Skips the value at the start of `text`. serde escapes strings and puts them in quotes. Other values are in backticks.
+/// Returns the rest of a serde error message after the value with which `text` starts. serde prints a string value
+/// escaped and in double quotes, and any other value in backticks.
 fn after_value(text: &str) -> Option<&str> {
     let mut chars = text.chars();
     match chars.next()? {

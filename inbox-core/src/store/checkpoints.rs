@@ -10,14 +10,18 @@ use crate::message::{ConsumerGroup, Key, MessageId};
 #[cfg(doc)]
 use crate::{Checkpoint, Inbox, InboxStore, Upkeep};
 
-/// A prefix that matches no row name. Reading this prefix is a way to fetch only the store's current time.
+/// A prefix that matches no row of the checkpoint table. Every read of that table also returns the store's current
+/// time, so reading this prefix fetches only the time.
 pub(crate) const CLOCK_PREFIX: &str = "clock";
 
-/// A store that keeps [checkpoints](Checkpoint). Return it from [`InboxStore::checkpoints`].
+/// A store that keeps [checkpoints](Checkpoint), which track a consumer group's progress through a broker's log. Return
+/// it from [`InboxStore::checkpoints`].
 ///
 /// The store provides a table of opaque text values, keyed by consumer group and row name. A name has at most 64
-/// characters from `a-z`, `0-9`, `-` and `/`. A value is ASCII JSON of less than 64 KiB. The trait also has three
-/// methods that work on message records.
+/// characters from `a-z`, `0-9`, `-` and `/`. A value is ASCII JSON of less than 64 KiB. Every write is a
+/// compare-and-swap, or *swap* for short.
+///
+/// The trait also has three methods that work on the messages' deduplication records.
 ///
 /// # Rules
 ///
@@ -25,8 +29,9 @@ pub(crate) const CLOCK_PREFIX: &str = "clock";
 ///    written. Keep the rows in the same database as the records for this reason. Row writes need not be as durable as
 ///    a commit.
 /// 2. **One winner.** If several swaps expect the same value, at most one succeeds.
-/// 3. **Lost commits change the timeline**, if a client could otherwise miss the loss. See
-///    [`CheckpointRows::timeline`].
+/// 3. **Lost commits change the timeline**, if a client could otherwise miss the loss. The
+///    [timeline](CheckpointRows::timeline) is a value that every read returns, such as the server's identity and start
+///    time.
 /// 4. **Only swaps delete rows.** Rows never expire, and a [purge](Upkeep::purge) leaves them alone.
 #[async_trait]
 pub trait Checkpoints: Send + Sync {
@@ -36,14 +41,18 @@ pub trait Checkpoints: Send + Sync {
     /// # Errors
     ///
     /// Implementations return [`ErrorKind::Schema`] if the table is missing, and [`ErrorKind::Denied`] if the database
-    /// user may not use it. Both errors must say how to fix the problem. Consumers then run without checkpoints, unless
-    /// they use rate limits or ordered ids.
+    /// user may not use it. Both errors must say how to fix the problem. After either error, consumers run without
+    /// checkpoints, unless they use a feature that needs this table: rate limits or time-ordered message ids.
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows>;
 
     /// Creates, replaces or deletes one row with a compare-and-swap, and commits.
     ///
     /// Returns `false` and changes nothing unless both the row and the [timeline](CheckpointRows::timeline) match the
-    /// expected values. Both must be compared **on the connection that writes**.
+    /// expected values. The timeline is a value that changes whenever the database may have lost commits, as in a
+    /// failover.
+    ///
+    /// Both comparisons must run **on the connection that writes**. During a failover, another connection could reach a
+    /// different server.
     ///
     /// If the future is dropped, the swap either takes effect completely or not at all.
     ///
@@ -54,15 +63,20 @@ pub trait Checkpoints: Send + Sync {
 
     /// Sets a record's timestamp to `new` with a compare-and-swap, and commits. Returns the timestamp as stored.
     ///
-    /// Returns `None` and changes nothing unless the record exists and its timestamp is exactly `expected`, as reported
-    /// for a [duplicate](crate::Processed::at).
+    /// Returns `None` and changes nothing unless the record exists and its timestamp is exactly `expected`. Compare
+    /// with the timestamp that a claim would report for a [duplicate](crate::Processed::at).
     ///
-    /// Consumers call this on the group's [seal](Checkpoint::sealed_at), a marker record that detects restores. The
-    /// seal has no fingerprint, stored answer or pending message. `new` is later than `expected`, and is a whole number
-    /// of milliseconds. The record's age then counts from `new`.
+    /// Consumers call this on one dummy record per group, the [seal](Checkpoint::sealed_at), and keep moving its
+    /// timestamp forward. If they later find an older timestamp, they know that the records were restored from a
+    /// backup.
     ///
-    /// Rules 1 and 2 of this trait also apply to this update. If the future is dropped, the update either takes effect
-    /// completely or not at all.
+    /// Implementations can assume that:
+    ///
+    /// - The record has no payload hash, stored answer or pending message.
+    /// - `new` is later than `expected`, and is a whole number of milliseconds.
+    ///
+    /// After the update, the record's age counts from `new`. Rules 1 (one history) and 2 (one winner) of this trait
+    /// also apply to this update. If the future is dropped, the update either takes effect completely or not at all.
     ///
     /// # Errors
     ///
@@ -72,9 +86,11 @@ pub trait Checkpoints: Send + Sync {
     /// Filters up to 500 ids down to those that may have a record. False positives are allowed, but every id with a
     /// committed record must be returned. Cancel safe.
     ///
-    /// Consumers look up old messages by claiming them and rolling back, and do so only for the returned ids. The
-    /// default implementation returns all ids. Override it with a query if a rolled-back claim leaves cleanup work
-    /// behind, such as a dead row.
+    /// To find out whether an old message has a record, a consumer tries to insert the record and then rolls back. This
+    /// method is a prefilter: the consumer makes that test only for the returned ids.
+    ///
+    /// The default implementation returns all ids. Override it with a query if a rolled-back insert leaves cleanup work
+    /// behind, such as a dead row to vacuum.
     ///
     /// # Errors
     ///
@@ -84,11 +100,13 @@ pub trait Checkpoints: Send + Sync {
         Ok(ids.to_vec())
     }
 
-    /// Returns whether the group has a committed record without a pending message. Cancel safe.
+    /// Returns whether the group has processed any message, that is, whether it has a committed record without a
+    /// pending message. Cancel safe.
     ///
-    /// A consumer calls this before a group starts using ordered ids, because a redelivery would get a new id that no
-    /// longer matches its existing record. The call's cost may grow with the group's pending messages, but not with the
-    /// number of other records.
+    /// A consumer calls this before it switches a group from hashed to time-ordered message ids. After the switch, a
+    /// redelivery of a processed message would get a different id, miss its record, and be processed again.
+    ///
+    /// The call's cost may grow with the group's pending messages, but not with the number of other records.
     ///
     /// # Errors
     ///
@@ -105,9 +123,11 @@ pub trait Checkpoints: Send + Sync {
     /// Returns each shard's checkpoints, if this store presents several shards as one to operator tools. The default
     /// implementation returns an empty list, which means that the store is not sharded.
     ///
-    /// An [`Inbox`] then lists, resets and releases checkpoints, pauses the group and forgets messages on every shard.
-    /// Its statistics use [`may_have_records`](Self::may_have_records) to find a shard's canaries and seal (marker
-    /// records for detecting and repairing restores), so that method should return no false positives for a shard.
+    /// If the list is not empty, an [`Inbox`] applies these operations to every shard: listing, resetting and releasing
+    /// checkpoints, pausing the group, and forgetting messages.
+    ///
+    /// A shard's [`may_have_records`](Self::may_have_records) should return no false positives. Consumers write a few
+    /// dummy records to each shard, and the statistics use that method to find and subtract them.
     fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
         Vec::new()
     }
@@ -121,12 +141,12 @@ pub struct CheckpointRows {
     pub rows: BTreeMap<String, String>,
     /// The store's current time, from the same clock that timestamps records.
     pub now: SystemTime,
-    /// An opaque value that stays the same only while the database cannot have lost a commit: for example, the server's
-    /// identity and start time.
+    /// An opaque value that must change whenever the database may have lost a commit, as in a failover. The server's
+    /// identity plus its start time is one example.
     ///
     /// A pool or proxy can hide a failover, so a changed timeline is the only sign that consumers get. An unnecessary
-    /// change makes them recheck the latest messages. An embedded database that cannot be replaced while it is open
-    /// uses a constant.
+    /// change is safe, but makes consumers recheck the latest messages. An embedded database that cannot be replaced
+    /// while it is open uses a constant.
     pub timeline: String,
     /// The simulated clock's time, set only by `MemoryInbox`. Tests move that clock on purpose, so the health check
     /// does not compare it with the system clock.
@@ -159,8 +179,10 @@ impl CheckpointRows {
         }
     }
 
-    /// Builds a compare-and-swap that sets the row `name` to `new`, or deletes it if `new` is `None`. The swap succeeds
-    /// only if the row and the timeline are unchanged since this read.
+    /// Builds a compare-and-swap that sets the row `name` to `new`, or deletes it if `new` is `None`.
+    ///
+    /// The swap fails if the row has changed since this read. It also fails if the [`timeline`](Self::timeline) has
+    /// changed, which means that the database may have lost commits.
     pub fn swap<'s>(&'s self, name: &'s str, new: Option<&'s str>) -> CheckpointSwap<'s> {
         CheckpointSwap {
             name,
@@ -182,6 +204,7 @@ pub struct CheckpointSwap<'s> {
     pub expected: Option<&'s str>,
     /// The new value, or `None` to delete the row.
     pub new: Option<&'s str>,
-    /// The [timeline](CheckpointRows::timeline) that the database must have.
+    /// The [timeline](CheckpointRows::timeline) that the database must still have. A different value means that the
+    /// database may have lost commits, as in a failover.
     pub timeline: &'s str,
 }

@@ -18,8 +18,9 @@ use crate::message::Key;
 /// Implement this trait for the same types as [`ClaimIn`](crate::ClaimIn). Every store can enqueue in its own
 /// [`InboxStore::Tx`] without implementing this trait.
 ///
-/// Once a store has several implementations, Rust no longer dereferences an HTTP request's transaction automatically.
-/// Such a store should therefore also implement `EnqueueIn<inbox_http::Tx<Self>>`, behind a Cargo feature.
+/// A store that implements this trait should also implement `EnqueueIn<inbox_http::Tx<Self>>`, behind a Cargo feature.
+/// `inbox_http::Tx` is the wrapper in which HTTP handlers receive the store's transaction. Rust dereferences the
+/// wrapper automatically only as long as the store has a single `EnqueueIn` implementation.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot enqueue messages on `{T}`",
     label = "not a transaction that this store supports",
@@ -65,8 +66,10 @@ pub trait EnqueueIn<T: Send>: InboxStore {
     }
 }
 
-/// Enqueues in the store's own transaction type. A cancelled call counts as an [unfinished
-/// enqueue](Transactions::unfinished_enqueues), even if it has not written anything yet.
+/// Enqueues in the store's own transaction type.
+///
+/// If a call is cancelled, even before it has written anything, the transaction is flagged as having an [unfinished
+/// enqueue](Transactions::unfinished_enqueues). A store that supports this flag then rejects the commit.
 #[async_trait]
 impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
     async fn enqueue_in(&self, tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {

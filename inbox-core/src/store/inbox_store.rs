@@ -31,9 +31,9 @@ use crate::{Transactions, Upkeep};
 ///    `tx` ends without a commit (a rollback, a drop, a lost connection), the claim is undone, and the next claim is
 ///    `New`.
 /// 4. **The transaction stays usable.** After any result other than an error, the caller can keep using `tx`.
-/// 5. **Exact.** Ids and groups are compared byte for byte. The record contains the delivery's fingerprint and the time
-///    of the claim, taken from the store's clock and never from the consumer's. A claim that returns
-///    [`Claim::Duplicate`] reports the stored fingerprint and time, and changes neither.
+/// 5. **Exact.** Ids and groups are compared byte for byte. The record contains the delivery's fingerprint (a hash of
+///    its payload) and the time of the claim. Take that time from the store's clock, never from the consumer's. A claim
+///    that returns [`Claim::Duplicate`] reports the stored fingerprint and time, and changes neither.
 /// 6. **Commit means stored.** [`Transactions::commit`] returns `Ok` only if the database has stored everything.
 /// 7. **Cancel safe.** The caller may drop any future, and will then roll back `tx`. Work outside `tx` must never be
 ///    left half done.
@@ -59,8 +59,8 @@ use crate::{Transactions, Upkeep};
 /// | `Busy` | waits, and then retries |
 /// | `Unavailable` | treats the error as an outage, and waits for the server |
 /// | `OutcomeUnknown` | also waits for the server; the next claim reveals the outcome |
-/// | `TransactionEnded` | treats the message as failed, unless an `EarlyEnd` or possible effects say otherwise |
-/// | `InvalidInput` | splits the batch, or leaves a message at the broker if it cannot park the message |
+/// | `TransactionEnded` | treats the message as failed, unless the error says that the handler committed (see `EarlyEnd`) or that effects may be stored |
+/// | `InvalidInput` | splits the batch, or leaves a message at the broker if it cannot be stored as a pending message |
 /// | `Schema` | stops, so never use this kind for a failure to connect |
 ///
 /// `Busy` is retried indefinitely, so never return it for an error that a message causes every time. Retries after
@@ -83,8 +83,8 @@ use crate::{Transactions, Upkeep};
 /// | [`checkpoints`](Self::checkpoints) | commits lost in a failover or restore go unnoticed |
 ///
 /// Put `#[deny(clippy::missing_trait_methods)]` on each `impl` block. Clippy then reports every missing method,
-/// including methods added in later versions. The `inbox-conformance` report must show that the same laws (conformance
-/// tests) apply to the wrapper as to the inner store.
+/// including methods added in later versions. The `inbox-conformance` report must show that the same tests apply to the
+/// wrapper as to the inner store.
 ///
 /// # Skeleton
 ///
@@ -131,12 +131,14 @@ pub trait InboxStore: Send + Sync + 'static {
     /// Dropping the transaction must roll it back, immediately or in the background.
     type Tx: Send + 'static;
 
-    /// Claims one message in `tx`.
+    /// Claims one message, by trying to insert its deduplication record in `tx`.
     ///
-    /// `tx` must remain usable after [`Claim::InFlight`]. Some databases, such as MongoDB, abort the transaction
-    /// instead of waiting for the competing one. Return [`ErrorKind::Conflict`] in that case. If the claim is the first
-    /// statement in `tx`, the store may instead restart the transaction itself, and return [`ErrorKind::Busy`] after
-    /// [`longest_wait`](Transactions::longest_wait).
+    /// If another open transaction has claimed the message, wait for that transaction or return [`Claim::InFlight`].
+    /// `tx` must remain usable after `InFlight`.
+    ///
+    /// Some databases, such as MongoDB, abort `tx` instead of waiting. Return [`ErrorKind::Conflict`] in that case.
+    /// Alternatively, if the claim is the first statement in `tx`, the store may restart the transaction and try again.
+    /// It then gives up with [`ErrorKind::Busy`] after [`longest_wait`](Transactions::longest_wait).
     ///
     /// # Errors
     ///
@@ -198,10 +200,12 @@ pub trait InboxStore: Send + Sync + 'static {
         Err(answers_unsupported())
     }
 
-    /// Returns `self` if the store also keeps [checkpoints](Checkpoints).
+    /// Returns `self` if the store also keeps [checkpoints](Checkpoints), which track in the database which broker
+    /// offsets a group has processed.
     ///
-    /// Without checkpoints, consumers cannot detect commits lost in a failover or restore, and records must be kept for
-    /// as long as the broker can replay their messages.
+    /// Without checkpoints, consumers cannot detect commits lost in a failover or restore. Deduplication records are
+    /// then also the only protection against a replay, so they must be kept for as long as the broker can replay their
+    /// messages.
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {
         None
     }

@@ -15,8 +15,8 @@ use crate::message::{ConsumerGroup, Key, Lease};
 
 /// The optional part of a store that keeps messages which still need work: retries, dead letters and leases.
 ///
-/// Each *pending message* is a row in a separate table. Together, the record and this row determine the state of a
-/// message:
+/// Each *pending message* is a row in a separate table from the deduplication records. A message's state depends on
+/// whether it has a record, a pending row, or both:
 ///
 /// | record | pending message | state |
 /// | --- | --- | --- |
@@ -48,9 +48,9 @@ use crate::message::{ConsumerGroup, Key, Lease};
 ///    equals the current time counts as passed, so a lease of zero duration expires immediately.
 /// 6. **Immediate commits.** Methods without a `tx` parameter commit their changes before they return.
 /// 7. **Nothing else changes.** A method changes only what its documentation says. In particular, a message keeps its
-///    content, its error, its attempt count and its position among the messages with its ordering key, and a record
-///    keeps its fingerprint and its stored answer. A store may move a due message to a later due time that has also
-///    passed, so that other ordering keys go first.
+///    content, its error, its attempt count and its position among the messages with its ordering key. A record keeps
+///    its payload hash and its stored answer (the handler's saved result). A store may move a due message to a later
+///    due time that has also passed, so that other ordering keys go first.
 /// 8. **Serializable.** Two concurrent calls on the same message must have the same result as running one after the
 ///    other. Alternatively, one of the calls may change nothing and report that.
 /// 9. **No truncation.** A store must accept at least 1 MiB payloads, 100 KB of headers, 20 KB text fields and delays
@@ -59,18 +59,18 @@ use crate::message::{ConsumerGroup, Key, Lease};
 ///    it may be rounded up to a second.
 #[async_trait]
 pub trait Pending: InboxStore {
-    /// Stores a message as pending in `tx`, which transfers ownership from the broker to the store. The caller has
-    /// already claimed the message in `tx`.
+    /// Stores a message as pending in `tx`, which is called *parking* it. From then on, the store rather than the
+    /// broker is responsible for the message. The caller has already claimed the message in `tx`.
     ///
     /// Stores all fields of `message`, except those that [`PendingMessage`] documents as set by the store. The message
-    /// is due after `delay`. What happens then depends on its state:
+    /// is due after `delay`. What happens then depends on `message.state`:
     ///
     /// - [`Waiting`](PendingState::Waiting): a consumer processes it.
-    /// - [`Running`](PendingState::Running): the message may crash the process, so [`take`](Self::take) returns it
-    ///   alone.
-    /// - [`Dead`](PendingState::Dead): nothing happens, and `delay` is ignored. A store that [can block
-    ///   keys](Self::can_block_keys) persists [`blocks_key`](PendingMessage::blocks_key). That field has no meaning in
-    ///   the other states.
+    /// - [`Running`](PendingState::Running): the message is suspected of crashing the process, so [`take`](Self::take)
+    ///   returns it alone instead of in a batch.
+    /// - [`Dead`](PendingState::Dead): nothing happens, and `delay` is ignored. A store that [can block ordering
+    ///   keys](Self::can_block_keys) also persists [`blocks_key`](PendingMessage::blocks_key), which says whether later
+    ///   messages with the same ordering key must wait. That field has no meaning in the other states.
     ///
     /// Returns `false` and stores nothing if someone holds an unexpired lease on the message. Replaces a lease that has
     /// expired or ended. If the lease ended with [`fail`](Self::fail) and its `retry_after` has not passed yet, the
@@ -96,12 +96,13 @@ pub trait Pending: InboxStore {
     /// If only a few small messages are eligible and no other call is in progress, return all of them, up to `limit`.
     /// Any message left behind would have to wait for the next poll.
     ///
-    /// Among messages with the same ordering key, only the message that was parked first is eligible. Discarded
+    /// Among messages with the same ordering key, only the message that was stored first is eligible. Discarded
     /// messages do not block their key, and dead letters block it only after [`block`](Self::block).
     ///
-    /// A late commit or a retry can put a message ahead of running messages with the same ordering key. Do not return
-    /// that message while any of the running messages has an unexpired lease or is being [settled](Self::settle).
-    /// Returning it invalidates their expired leases.
+    /// A message can appear ahead of running messages with the same ordering key, because its transaction committed
+    /// late or because an operator retried it. Do not return that message while any of the running messages has an
+    /// unexpired lease, or is being [deleted](Self::settle) by an open transaction. When you do return the message,
+    /// invalidate the expired leases of the running messages.
     ///
     /// # Errors
     ///
@@ -110,8 +111,9 @@ pub trait Pending: InboxStore {
 
     /// Leases a message that the broker still has, and counts an attempt.
     ///
-    /// Implementations must check for a record **after** writing the lease, in a statement that sees concurrent
-    /// commits. If a record exists, they must remove the lease.
+    /// Implementations must first write the lease, and only **then** check whether the message has a deduplication
+    /// record. The write may have waited for another consumer that was about to commit that record. The check must
+    /// therefore run in a statement that sees concurrent commits. If a record exists, remove the lease again.
     ///
     /// After [`fail`](Self::fail) or [`release`](Self::release), the message stays [`Leased`](PendingState::Leased), so
     /// that it keeps its attempts. It can be acquired again when it is due.
@@ -121,15 +123,18 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired>;
 
-    /// Deletes a leased message in `tx`, **before** the caller processes it there. Returns its previous state:
+    /// Deletes a leased message in `tx`, which is called *settling* it. Returns the message's previous state:
     /// [`Running`](PendingState::Running) or [`Leased`](PendingState::Leased).
     ///
-    /// Returns `None` if the lease is lost, and the caller then does not process the message. Otherwise, nobody else
-    /// can lease the message until `tx` ends, even if the lease expires first. (A store may allow another lease if that
-    /// prevents `tx` from committing.)
+    /// The caller settles the message **before** processing it in `tx`. If the lease is lost, this method returns
+    /// `None`, and the caller does not process the message.
     ///
-    /// A [`Running`](PendingState::Running) message already has a record, written when it was [parked](Self::park). Set
-    /// that record's timestamp to the current time in `tx`, so that it shows when the message was processed.
+    /// Otherwise, nobody else can lease the message until `tx` ends, even if the lease expires first. Alternatively, a
+    /// store may allow another lease, provided that `tx` then fails to commit.
+    ///
+    /// A [`Running`](PendingState::Running) message already has a deduplication record, written when the message was
+    /// [stored](Self::park). Set that record's timestamp to the current time in `tx`, so that it shows when the message
+    /// was processed.
     ///
     /// # Errors
     ///
@@ -139,10 +144,13 @@ pub trait Pending: InboxStore {
     /// Renews a lease, which then expires after `lease` from now. Returns whether the lease is still valid. A store
     /// need not shorten a lease.
     ///
-    /// Must not wait for other transactions, or for a connection from a pool that those transactions use. A lease stays
-    /// valid while an open transaction has [settled](Self::settle) its message.
+    /// Renewals continue while the handler's transaction is open. That transaction has already called
+    /// [`settle`](Self::settle), which deletes the message's row. Therefore:
     ///
-    /// If the database detects conflicts at commit time, this method must not write anything that `settle` reads.
+    /// - This method must not wait for other transactions, or for a connection from a pool that those transactions use.
+    /// - The lease stays valid while the deletion is uncommitted.
+    /// - If the database detects conflicts at commit time, this method must not write anything that `settle` reads. The
+    ///   handler's commit would otherwise fail.
     ///
     /// # Errors
     ///
@@ -151,9 +159,9 @@ pub trait Pending: InboxStore {
 
     /// Ends a lease after a failed attempt, and stores the error. Returns whether the lease was still valid.
     ///
-    /// The message is due again after `retry_after`. If `retry_after` is `None`, the message becomes a dead letter.
-    /// Only messages that the store has taken over from the broker can become dead letters, not
-    /// [`Leased`](PendingState::Leased) messages.
+    /// The message is due again after `retry_after`. If `retry_after` is `None`, the message becomes a dead letter. A
+    /// message in the [`Leased`](PendingState::Leased) state cannot become a dead letter, because it still belongs to
+    /// the broker.
     ///
     /// # Errors
     ///
@@ -168,10 +176,11 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn release(&self, key: &Key, token: i64) -> Result<bool>;
 
-    /// Returns the ordering keys in `keys` that have a waiting or running message, or a [blocking](Self::block) dead
-    /// letter. Messages parked earlier in `tx` count too.
+    /// Returns the ordering keys in `keys` that have a waiting or running message, or a dead letter that
+    /// [blocks](Self::block) its key. Messages stored earlier in `tx` count too.
     ///
-    /// Later messages with a returned key must wait, so the caller [parks](Self::park) them in `tx`.
+    /// A new message with a returned key must wait its turn, so the caller [stores it as pending](Self::park) in `tx`
+    /// instead of processing it.
     ///
     /// # Errors
     ///
@@ -224,8 +233,8 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts>;
 
-    /// [Parks](Self::park) distinct messages of one group in slice order, each with its own delay. Returns one result
-    /// per message.
+    /// Stores distinct messages of one group as pending, like [`park`](Self::park). Each message has its own delay, and
+    /// the messages are queued in slice order. Returns one result per message.
     ///
     /// The default implementations of this method and of the batch methods below handle one message at a time. A store
     /// that talks to a remote server should override them.
@@ -243,23 +252,26 @@ pub trait Pending: InboxStore {
 
     /// Like [`take`](Self::take), but with the limits given in a [`Take`].
     ///
-    /// Both methods must follow these rules, in which "key" means ordering key:
+    /// Both methods must follow these rules, in which "key" means ordering key. To *settle* a message is to delete it
+    /// in the transaction that processes it.
     ///
     /// 1. **One holder per key.** A key is *free* if none of its messages has an unexpired lease or is being settled.
     ///    Only messages of free keys are returned, and returning a message invalidates the key's other leases.
     /// 2. **Nothing overtakes.** The messages returned for a key start with that key's first message and continue
-    ///    without gaps, in the order in which they were parked. All returned messages are due.
+    ///    without gaps, in the order in which they were stored. All returned messages are due.
     /// 3. **Nothing waits needlessly.** If the first message of a free key is due, the result is not empty, no matter
     ///    how the transactions that enqueued, dequeued or settled the key's messages overlapped. A message without a
     ///    key counts as a key of its own. The store may skip a message that another call has locked.
     /// 4. **Interrupted messages** (running messages whose lease has expired) are returned first and alone if
     ///    [`Take::isolates_interrupted`] is set. Otherwise, a store may, and should, treat them as waiting.
     ///
-    /// For example, a consumer dequeues three messages with the same key and crashes. Their leases expire, so all three
-    /// are interrupted. The call that returns the first one invalidates the other two leases, so that the old holder
-    /// cannot settle those messages. The two stay interrupted, so rule 4 later applies to each of them. They have no
-    /// holder, so they do not keep their key busy. Treat a message that was parked as
-    /// [`Running`](PendingState::Running) with token 0 in the same way.
+    /// For example, a consumer dequeues messages A, B and C with the same key, and crashes. The leases expire, so all
+    /// three messages are interrupted. The next call returns A alone. It also invalidates the leases of B and C, so
+    /// that the old consumer cannot settle them. B and C now have no holder, so they do not prevent the key from being
+    /// free. They still count as interrupted, so rule 4 later applies to each of them.
+    ///
+    /// A message that was [stored](Self::park) as [`Running`](PendingState::Running) with token 0 is like B and C:
+    /// interrupted, but without a holder.
     ///
     /// We recommend choosing the first message of as many keys as fit, in the order in which those messages became due,
     /// then filling the rest of the batch with later messages of the chosen keys. That way, a busy key does not delay
@@ -273,8 +285,8 @@ pub trait Pending: InboxStore {
         self.take(group, take.limit, take.lease).await
     }
 
-    /// [Settles](Self::settle) distinct messages. Returns one result per lease, in the same order. Only the `id` and
-    /// `token` of each lease are used.
+    /// Deletes distinct leased messages in `tx`, like [`settle`](Self::settle). Returns one result per lease, in the
+    /// same order. Only the `id` and `token` of each lease are used.
     ///
     /// # Errors
     ///
@@ -345,17 +357,21 @@ pub trait Pending: InboxStore {
         Ok(postponed)
     }
 
-    /// Makes at most `limit` delayed messages due now, and returns their previous due times. A consumer calls this when
-    /// a rate limit has spare capacity.
+    /// Makes at most `limit` delayed messages due now, and returns their previous due times. Only the due time changes.
     ///
-    /// A message is eligible if it was [postponed](Self::postpone_batch) or [parked](Self::park) with exactly `reason`
-    /// as its error, is waiting, and has a due time that is in the future and not before `from`. The store should start
-    /// with the earliest due time. It may skip messages that are locked, or that are queued behind another message with
-    /// the same ordering key. Only the due time changes.
+    /// A consumer delays the messages that exceed a rate limit, and stores `reason` as their error. It calls this
+    /// method when the rate limit has spare capacity again. A message is eligible if all of the following hold:
+    ///
+    /// - It is waiting.
+    /// - It was [postponed](Self::postpone_batch) or [stored](Self::park) with exactly `reason` as its error.
+    /// - Its due time is in the future, and not before `from`.
+    ///
+    /// The store should start with the earliest due time. It may skip messages that are locked, or that are queued
+    /// behind another message with the same ordering key.
     ///
     /// The default implementation [scans](Self::scan_pending) the group and [retries](Self::change_batch) eligible
-    /// messages. A retry resets the attempt count, so it only picks messages with no attempts. Stores should override
-    /// this method to use their due-time index.
+    /// messages. A retry would reset the attempt count, so the default implementation skips messages that have had an
+    /// attempt. Stores should override this method to use their due-time index.
     ///
     /// # Errors
     ///
@@ -403,17 +419,19 @@ pub trait Pending: InboxStore {
     ///
     /// Returns the previous message as `tx` sees it. The payload may be omitted.
     ///
-    /// 1. **Calls are serialized**, even if the message does not exist yet. Each call either sees what the previous
-    ///    call committed, or its transaction fails. A call is serialized in the same way with an uncommitted
-    ///    [`settle`](Self::settle). Only a call that changes nothing, because it found nothing to delete, may miss a
-    ///    message written by a concurrent transaction.
+    /// 1. **Calls for the same message are serialized**, even if the message does not exist yet. Each call either sees
+    ///    what the previous call committed, or its transaction fails. The same holds between this method and an
+    ///    uncommitted [`settle`](Self::settle), which also deletes the message. There is one exception: a call that
+    ///    finds nothing to delete, and changes nothing, may miss a message written by a concurrent transaction.
     /// 2. **The previous message's lease is lost** when `tx` commits. The next message with the same ordering key can
     ///    then run.
-    /// 3. **Records are not changed.** `new` has no record and no ordering key. It is waiting, and has no attempts.
-    /// 4. A [`Leased`](PendingState::Leased) message belongs to its broker. Leave it unchanged, and treat it as absent.
-    ///    The same applies to a message that `tx` has settled.
+    /// 3. **Deduplication records are not changed.** `new` has no record and no ordering key. It is waiting, and has no
+    ///    attempts.
+    /// 4. A [`Leased`](PendingState::Leased) message still belongs to its broker. Leave it unchanged, and treat it as
+    ///    absent. The same applies to a message that `tx` has already deleted with `settle`.
     ///
-    /// Like [`enqueue`](crate::Transactions::enqueue), this method is called by handlers between their own statements.
+    /// Handlers call this method between their own statements, so it has to work under their session settings, like
+    /// [`enqueue`](crate::Transactions::enqueue).
     ///
     /// # Errors
     ///
@@ -444,12 +462,14 @@ pub trait Pending: InboxStore {
         Ok(())
     }
 
-    /// Returns the next page of a group's messages, in the order in which they were parked. Returns fewer than
+    /// Returns the next page of a group's messages, in the order in which they were stored. Returns fewer than
     /// [`ScanPage::limit`] only if there are no more.
     ///
-    /// Reading all pages should take time linear in the number of messages. The default implementation calls
-    /// [`list_pending`](Self::list_pending), so it uses that method's order and never returns headers or payloads.
-    /// Override it and [`queues`](Self::queues) if your positions are not in `created_at` order or groups are large.
+    /// Reading all pages should take time linear in the number of messages.
+    ///
+    /// The default implementation calls [`list_pending`](Self::list_pending), so it sorts by `created_at` and never
+    /// returns headers or payloads. Override this method and [`queues`](Self::queues) if groups are large, or if your
+    /// store's queue order can differ from `created_at` order.
     ///
     /// # Errors
     ///
@@ -481,11 +501,12 @@ pub trait Pending: InboxStore {
         ))
     }
 
-    /// Applies `change` to each message that still [matches](Revision::matches) its revision, like a compare-and-swap.
-    /// Returns whether each message was changed.
+    /// Applies an operator's `change` to several distinct messages, with a compare-and-swap on each. Returns whether
+    /// each message was changed.
     ///
-    /// The messages are distinct. Does not change their tokens, and does not wait for messages that consumers are
-    /// processing.
+    /// A [`Revision`] holds the state and fencing token that the operator saw. Change a message only if it still
+    /// [matches](Revision::matches) its revision. Do not change the tokens, and do not wait for messages that consumers
+    /// are processing.
     ///
     /// If two concurrent calls could each change a message, at least one of them must do so. A call therefore must not
     /// skip a message that another call has locked, unless that other call is going to change it.
@@ -507,11 +528,11 @@ pub trait Pending: InboxStore {
         defaults::pending::change_batch(self, group, change, messages).await
     }
 
-    /// Atomically replaces a message's headers and payload, increases its token and [retries](Self::retry) it. The
-    /// message keeps its record and its position among the messages with its ordering key.
+    /// Atomically replaces a message's headers and payload, increases its fencing token and [retries](Self::retry) it.
+    /// The message keeps its deduplication record, and its position among the messages with its ordering key.
     ///
-    /// Returns `false` and changes nothing unless the stored message has the state and the token of `repaired`. The
-    /// caller passes only waiting, dead and discarded messages.
+    /// Returns `false` and changes nothing unless the stored message has the same state and fencing token as
+    /// `repaired`. The caller passes only waiting, dead and discarded messages.
     ///
     /// # Errors
     ///
@@ -525,7 +546,8 @@ pub trait Pending: InboxStore {
     /// Returns the `limit` longest ordering-key queues that have at least two messages, longest first. If
     /// `ordering_key` is given, considers only that key's queue.
     ///
-    /// The default implementation [scans](Self::scan_pending) the waiting and running messages.
+    /// The default implementation [scans](Self::scan_pending) the waiting and running messages. If the store [lets dead
+    /// letters block their key](Self::can_block_keys), it scans the dead letters too.
     ///
     /// # Errors
     ///
@@ -571,8 +593,9 @@ impl Take {
         self
     }
 
-    /// Sets whether a message with an expired lease is returned alone, in case it crashed its process. An outbox relay
-    /// runs no handler, so it does not need this isolation.
+    /// Sets whether a message with an expired lease is returned alone instead of in a batch, because its handler may
+    /// have crashed the process. An outbox relay only publishes messages and runs no handler, so it does not need this
+    /// isolation.
     #[must_use]
     pub const fn isolates_interrupted(mut self, is_isolated: bool) -> Self {
         self.isolates_interrupted = is_isolated;

@@ -29,8 +29,10 @@ pub trait Transactions: InboxStore {
 
     /// Begins a transaction and, if the database can do both in one round trip, claims a message in it.
     ///
-    /// Returns the transaction and `true` if the claim is [`Claim::New`]. Otherwise, returns a transaction that holds
-    /// no claim, and `false`. The inbox then calls [`try_claim`](InboxStore::try_claim) to get the actual result.
+    /// Returns the transaction and a flag:
+    ///
+    /// - `true`: the message was claimed, with the result [`Claim::New`].
+    /// - `false`: the transaction holds no claim. The inbox then calls [`try_claim`](InboxStore::try_claim) separately.
     ///
     /// The default implementation calls [`begin`](Self::begin) and returns `false`.
     ///
@@ -81,15 +83,19 @@ pub trait Transactions: InboxStore {
         Ok(())
     }
 
-    /// Commits the transaction. If this method returns `Ok`, the message is acknowledged, so everything must be stored.
-    /// That means stored on disk, which **the conformance suite cannot test**.
+    /// Commits the transaction.
+    ///
+    /// If this method returns `Ok`, the message is acknowledged, so everything must be stored on disk by then. **The
+    /// conformance suite cannot test this.**
     ///
     /// If the future is dropped or the connection breaks, the transaction must either commit or roll back as a whole.
     /// Never split a large transaction into several commits. Later calls must replace a broken connection.
     ///
-    /// Here and in [`rollback`](Self::rollback), report an [`EarlyEnd`](crate::EarlyEnd) only if you have proof,
-    /// because consumers acknowledge messages based on it. Mark any other error after which a retry could repeat an
-    /// effect with [`Error::with_possible_effects`].
+    /// The transaction may have ended before this call, for example because the handler ran its own `COMMIT`. An
+    /// [`EarlyEnd`](crate::EarlyEnd) in the error tells the consumer what was stored in that case. Report one only if
+    /// you have proof, because consumers acknowledge messages based on it. For any other error after which a retry
+    /// could repeat an effect, use [`Error::with_possible_effects`]. Both rules also apply to
+    /// [`rollback`](Self::rollback).
     ///
     /// # Errors
     ///
@@ -115,9 +121,11 @@ pub trait Transactions: InboxStore {
     /// returns `true`.
     ///
     /// The new transaction must behave like a transaction from [`begin_limited`](Self::begin_limited), and be empty,
-    /// with no locks and no snapshot. Return `None` instead every few transactions, and whenever other tasks may be
-    /// waiting for a connection. The default implementation always returns `None`. Cancel safety is the same as for
-    /// `commit`.
+    /// with no locks and no snapshot.
+    ///
+    /// Returning `None` means that no new transaction was begun, so the connection can go back to the pool. Do that
+    /// every few transactions, and whenever other tasks may be waiting for a connection. The default implementation
+    /// always returns `None`. Cancel safety is the same as for `commit`.
     ///
     /// # Errors
     ///
@@ -148,11 +156,14 @@ pub trait Transactions: InboxStore {
     /// - Other driver errors. The database then rolls back when the connection is closed.
     async fn rollback(&self, tx: Self::Tx) -> Result<()>;
 
-    /// Marks messages as processed after a handler [committed](crate::EarlyEnd::Committed) their transaction itself.
-    /// The store cannot decide this alone, because only the caller knows which handlers had succeeded.
+    /// Marks messages as processed after a handler has run [its own `COMMIT`](crate::EarlyEnd::Committed).
     ///
-    /// Until this call, a store may report these messages as [unfinished](crate::Processed::is_unfinished), or keep the
-    /// leased ones as dead letters. The default implementation does nothing.
+    /// That commit stores the deduplication records of all messages in the transaction, whether or not their handlers
+    /// go on to succeed. Only the caller knows which handlers succeeded, and it passes their messages to this method.
+    ///
+    /// Until this call, a store may treat the messages as half processed. It may report their records as
+    /// [unfinished](crate::Processed::is_unfinished), or keep messages that had a lease as dead letters. The default
+    /// implementation does nothing.
     ///
     /// # Errors
     ///
@@ -171,11 +182,16 @@ pub trait Transactions: InboxStore {
     }
 
     /// Checks that the data has the current [schema version](crate::SchemaVersion) and that the database accepts
-    /// writes. A test claim that is rolled back proves neither.
+    /// writes.
     ///
-    /// Consumers test the store with [`Inbox::probe`](crate::Inbox::probe), which rolls back a test claim, and then
-    /// calls this method and [`Pending::find_pending`]. Check whatever the other two calls miss, such as further
-    /// privileges. Otherwise, the consumer starts and fails later. The default implementation returns `Ok`.
+    /// Consumers test the store with [`Inbox::probe`](crate::Inbox::probe), which has three steps:
+    ///
+    /// 1. Claim a test message and roll back. This proves neither the schema version nor that commits work.
+    /// 2. Call this method.
+    /// 3. Call [`Pending::find_pending`].
+    ///
+    /// Also check anything else that consumers need and that steps 1 and 3 miss, such as further privileges. Otherwise,
+    /// a consumer would start and fail later. The default implementation returns `Ok`.
     ///
     /// # Errors
     ///
@@ -198,7 +214,8 @@ pub trait Transactions: InboxStore {
 
     /// Returns whether `cause`, an entry in an error's source chain, means that the database is out of space.
     ///
-    /// A consumer does not count such a failure as an attempt, even if the inbox's own tables are still writable.
+    /// A consumer does not count such a failure against the message's attempts. That holds even if only the
+    /// application's tables are full, and the inbox's own tables are still writable.
     ///
     /// The default implementation recognizes [`std::io::ErrorKind::StorageFull`].
     fn is_out_of_space(&self, cause: &(dyn StdError + 'static)) -> bool {
@@ -211,9 +228,9 @@ pub trait Transactions: InboxStore {
     ///
     /// The store must not reuse a stale connection.
     ///
-    /// The inbox calls this before rolling back. On `true`, it retries the transaction without counting an attempt, up
-    /// to [`pool_size`](Self::pool_size) times, or once if the pool size is unknown. The default implementation returns
-    /// `false`.
+    /// The inbox calls this before rolling back. On `true`, it retries the transaction without counting an attempt.
+    /// Every connection in the pool may be stale, so it retries up to [`pool_size`](Self::pool_size) times, or once if
+    /// the pool size is unknown. The default implementation returns `false`.
     fn close_if_stale(&self, tx: &mut Self::Tx, cause: &(dyn StdError + 'static)) -> bool {
         let _ = (tx, cause);
         false
@@ -227,14 +244,15 @@ pub trait Transactions: InboxStore {
         Duration::from_secs(5)
     }
 
-    /// Deletes pending messages that the caller has [dequeued](Pending::take) and finished outside the store, as an
-    /// outbox relay does after publishing.
+    /// Deletes [dequeued](Pending::take) messages whose work was done outside the store. For example, an outbox relay
+    /// calls this after publishing the messages.
     ///
-    /// The messages are distinct. Skips messages whose lease is lost, keeps all records, and commits before returning.
+    /// The messages are distinct. Skips messages whose lease is lost, keeps all deduplication records, and commits
+    /// before returning.
     ///
-    /// The default implementation [settles](Pending::settle_batch) the messages in transactions. An override may give
-    /// weaker guarantees: it may leave the records' timestamps unchanged, and the messages may reappear after a server
-    /// crash.
+    /// The default implementation calls [`Pending::settle_batch`], which also sets each record's timestamp to the
+    /// current time. An override may give weaker guarantees: it may leave the timestamps unchanged, and the deleted
+    /// messages may reappear after a server crash.
     ///
     /// # Errors
     ///
@@ -271,9 +289,12 @@ pub trait Transactions: InboxStore {
 
     /// Returns how many messages fit into one transaction, if the database limits its size. The default is `None`.
     ///
-    /// Leave room to claim, park, settle and replace each message, and for a few writes by its handler. Batches, timers
-    /// and schedules stay within this limit, and [`Pending::take`] need not return more messages. Methods without a
-    /// `tx` parameter must still accept any number of messages, and may split them across several commits.
+    /// For each message, leave room for a claim, a [`park`](Pending::park) (an insert), a [`settle`](Pending::settle)
+    /// (a delete), a [`replace`](Pending::replace), and a few writes by its handler.
+    ///
+    /// The library keeps its transactions for batches, timers and schedules within this limit, and [`Pending::take`]
+    /// need not return more messages. Methods without a `tx` parameter must still accept any number of messages, and
+    /// may split them across several commits.
     ///
     /// A transaction that is too large must fail with [`ErrorKind::InvalidInput`], at its commit or earlier.
     fn largest_batch(&self) -> Option<NonZeroUsize> {
@@ -294,21 +315,23 @@ pub trait Transactions: InboxStore {
         None
     }
 
-    /// Enqueues a message in the `Waiting` state: claims it in `tx` and, if it is new, [parks](Pending::park) it
-    /// (stores it as a pending message).
+    /// Enqueues a message in the `Waiting` state. Claims the message in `tx`, which inserts its deduplication record.
+    /// If the message is new, [stores it as pending](Pending::park).
     ///
-    /// The default implementation makes these two calls. Override it to save round trips, or if a handler's session
-    /// settings can hide the store's tables: handlers call this method between their own statements. An override must
-    /// claim the message's [`delivery`](PendingMessage::delivery), and return [`Enqueued::duplicate_of`] for a
-    /// duplicate.
+    /// A caller may ignore an error, or drop the future, and then commit anyway. A record without its pending message
+    /// would make the lost message look processed. The commit should therefore either fail or store no such record. The
+    /// default implementation makes the commit fail through [`unfinished_enqueues`](Self::unfinished_enqueues).
     ///
-    /// A caller may ignore an error, or drop the future, and then commit anyway. That commit should either fail or
-    /// store no record without its pending message. The default implementation relies on
-    /// [`unfinished_enqueues`](Self::unfinished_enqueues) for this.
+    /// The default implementation makes two separate calls. Override it to save round trips. Also override it if
+    /// session settings that a handler has changed can hide the store's tables, because handlers call this method
+    /// between their own statements. An override must:
     ///
-    /// An override must write the record and the message atomically, or undo the claim on failure. It still needs
-    /// `unfinished_enqueues`, where the inbox tracks each cancelled call so that the caller's changes are not committed
-    /// without their message.
+    /// - Claim the message's [`delivery`](PendingMessage::delivery), and return [`Enqueued::duplicate_of`] for a
+    ///   duplicate.
+    /// - Write the record and the message atomically, or undo the claim on failure.
+    ///
+    /// A store with an override still needs `unfinished_enqueues`. Otherwise, after a cancelled call, the caller could
+    /// commit its other changes without the message.
     ///
     /// # Errors
     ///
@@ -318,11 +341,11 @@ pub trait Transactions: InboxStore {
         defaults::enqueue::claim_and_park(self, tx, message, delay).await
     }
 
-    /// Returns the counter of unfinished enqueues in `tx`, which [`commit`](Self::commit) must
-    /// [check](UnfinishedEnqueues::check).
+    /// Returns the counter of enqueues that were started in `tx` but not finished. [`commit`](Self::commit) must
+    /// [check](UnfinishedEnqueues::check) the counter, and fail unless it is zero.
     ///
-    /// The inbox uses the counter to track cancelled enqueues. The default [`enqueue`](Self::enqueue) also uses it to
-    /// track that `tx` may contain a record without its pending message.
+    /// An enqueue stays unfinished if its future is dropped. The default [`enqueue`](Self::enqueue) also stays
+    /// unfinished if it fails when it may have written the deduplication record but not the message.
     ///
     /// The default implementation returns `None`. An unfinished enqueue then only logs a warning, and committing `tx`
     /// can lose the message.

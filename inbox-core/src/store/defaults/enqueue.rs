@@ -24,8 +24,9 @@ pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
         Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
         Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
         Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
-        // The claim wrote a record, but `park` stored no message, and a claim cannot be undone. Return early, leaving
-        // the enqueue unfinished, so that the commit fails (or we warn, if the store cannot check).
+        // The claim inserted a deduplication record, but `park` did not store the message. Committing now would lose
+        // the message, and we cannot undo the claim alone. Return without marking the enqueue as finished, so that the
+        // store rejects the commit. If the store has no such check, `warning` logs the problem.
         Claim::New => return Err(Error::not_enqueued(&message.key())),
     };
     mem::forget(warning);
@@ -48,15 +49,17 @@ pub(crate) async fn one_by_one<S: EnqueueIn<T> + ?Sized, T: Send>(
     Ok(results)
 }
 
-/// Applies `step` (`begin` or `finish`) to the unfinished-enqueue counter of `tx`, if the store keeps such a counter.
+/// Increments (`begin`) or decrements (`finish`) the count of enqueues that are in progress in `tx`. A nonzero count
+/// makes the commit fail. Does nothing if the store keeps no such count.
 pub(crate) fn track_enqueue<S: Transactions + ?Sized>(store: &S, tx: &mut S::Tx, step: fn(&mut UnfinishedEnqueues)) {
     if let Some(enqueues) = store.unfinished_enqueues(tx) {
         step(enqueues);
     }
 }
 
-/// A drop guard that logs a warning about an unfinished enqueue. Used for stores without an `UnfinishedEnqueues`
-/// counter, which cannot reject the commit.
+/// A drop guard that logs a warning if an enqueue fails or is cancelled halfway. Committing the transaction could then
+/// lose the message. Used only for stores that cannot reject that commit, because they do not implement
+/// `unfinished_enqueues`.
 struct WarnOnDrop<'m>(Option<&'m PendingMessage>);
 
 impl Drop for WarnOnDrop<'_> {

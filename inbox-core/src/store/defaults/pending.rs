@@ -62,8 +62,8 @@ pub(crate) async fn bring_forward(
     from: SystemTime,
     limit: u32,
 ) -> Result<Vec<SystemTime>> {
-    // Reading checkpoints is the only way to get the store's time. A store without checkpoints cannot have rate limits,
-    // so it has no messages to bring forward.
+    // We need the store's current time, which only a read of the checkpoint table returns. Without that table, there is
+    // nothing to do: this function wakes messages that a rate limit delayed, and rate limits need the table too.
     let Some(checkpoints) = store.checkpoints() else {
         return Ok(Vec::new());
     };
@@ -105,7 +105,8 @@ pub(crate) async fn queues(
 ) -> Result<Vec<KeyQueue>> {
     let only = only.map(stored_ordering_key);
     let is_requested = |key: &String| only.as_ref().is_none_or(|only| *only == stored_ordering_key(key));
-    // Maps each ordering key to the sort key of its first message and the length of its queue.
+    // Maps each ordering key to `(first, length)`: the first message in the key's queue, and the number of queued
+    // messages. `first` is a `(position, created_at, id)` tuple, so that the minimum is the head of the queue.
     let mut keys = HashMap::new();
     let dead = store.can_block_keys().then_some(PendingState::Dead);
     for state in [PendingState::Running, PendingState::Waiting].into_iter().chain(dead) {

@@ -1,25 +1,25 @@
-//! [`Blocker`], the stored form of a dead letter that blocks its ordering key, for tables in which only waiting and
-//! running rows count toward a key's queue.
+//! [`Blocker`]: how to store a dead letter that must hold up the later messages with its ordering key.
 
 use crate::store::types::{PendingMessage, PendingState};
 
-/// The state and token to store for a dead letter that [blocks its ordering key](crate::Pending::block), in a table
-/// that version 0.1.2 also uses.
+/// The state and token to store for a dead letter that [blocks its ordering key](crate::Pending::block). Only for
+/// stores that share their table with version 0.1.2 of this library; a new store does not need this type.
 ///
-/// The row is stored as waiting or running, which keeps it in its key's queue, but it is never due. A new store does
-/// not need this type.
+/// In such a table, only waiting and running rows hold up the later messages with their ordering key. The dead letter
+/// is therefore stored as a waiting or running row that never becomes due.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Blocker {
     /// See [`state_for`](Self::state_for).
     pub state: PendingState,
-    /// The fencing token to store. It differs from the last lease's token, so that the lease cannot be renewed.
+    /// The fencing token to store. It differs from the token of the message's last lease, so that the consumer which
+    /// held that lease can no longer renew it.
     pub token: i64,
 }
 
 impl Blocker {
-    /// Returns the state and token with which to [park](crate::Pending::park) `pending`, or `None` unless it is a dead
-    /// letter that blocks an ordering key.
+    /// Returns the state and token to write when [storing](crate::Pending::park) `pending`, if it is a dead letter that
+    /// blocks its ordering key. Returns `None` for any other message.
     pub fn of(pending: &PendingMessage) -> Option<Self> {
         let blocks = pending.state == PendingState::Dead && pending.blocks_key && pending.ordering_key.is_some();
         blocks.then(|| Self {
@@ -28,11 +28,11 @@ impl Blocker {
         })
     }
 
-    /// Returns the state to store: `Running` if `error` says that the message's effects [may already be
-    /// stored](PendingMessage::may_have_effects), and `Waiting` otherwise.
+    /// Returns the state in which to store a blocking dead letter with this `error`. That is normally `Waiting`.
     ///
-    /// The operator tools of version 0.1.2 retry a waiting message without asking for confirmation, but never retry a
-    /// running message.
+    /// If `error` says that the message's effects [may already be stored](PendingMessage::may_have_effects), a retry
+    /// could repeat them, so the state is `Running` instead. The operator tools of library version 0.1.2 would retry a
+    /// waiting message without asking for confirmation, but they never retry a running message.
     pub fn state_for(error: &str) -> PendingState {
         if PendingMessage::mentions_effects(error) {
             PendingState::Running

@@ -29,7 +29,7 @@ pub async fn try_rollback<S: Transactions>(store: &S, group: &ConsumerGroup) -> 
     try_rollback_of(store, group, MessageId::random().into()).await
 }
 
-/// Like [`try_rollback`], but also verifies that the store accepts a record with a fingerprint.
+/// Like [`try_rollback`], but also verifies that the store accepts a record with a fingerprint (a hash of the payload).
 ///
 /// # Errors
 ///
@@ -52,7 +52,8 @@ async fn try_rollback_of<S: Transactions>(store: &S, group: &ConsumerGroup, deli
 ///
 /// Returns the same errors as [`try_rollback`].
 pub async fn require_rolled_back<S: Transactions>(store: &S, key: &Key) -> Result<()> {
-    // Only `Duplicate` proves that the rollback failed. `InFlight` is acceptable, because it cannot lose a message.
+    // Claim the id again. `Duplicate` means that the record survived the rollback. `InFlight` proves nothing, and we
+    // accept it: a consumer does not acknowledge an in-flight message, so nothing would be lost.
     if claim_with_retries(store, key.group(), key.id().into())
         .await?
         .is_duplicate()

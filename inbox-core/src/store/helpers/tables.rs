@@ -7,16 +7,19 @@ use crate::message::{ConsumerGroup, Key, Message, MessageId};
 use crate::store::Pending;
 use crate::store::types::{PendingMessage, PendingState};
 
-/// Claims a test message twice in `tx`, then [parks](Pending::park) and [settles](Pending::settle) it, to check that
-/// the store's tables can be used.
+/// Checks that the store's tables are usable, by writing a test message in `tx`.
+///
+/// Claims the message twice, [inserts](Pending::park) it as a pending message, and then tries to
+/// [delete](Pending::settle) that pending message.
 ///
 /// This is a building block for [`Upkeep::setup`](crate::Upkeep::setup) and [`Upkeep::check`](crate::Upkeep::check).
 /// Roll back `tx` afterwards.
 ///
 /// # Errors
 ///
-/// Returns the errors of [`InboxStore::try_claim`](crate::InboxStore::try_claim) and [`Pending::park`], and
-/// [`ErrorKind::Schema`] if the first claim is not new, or if the second one is.
+/// Returns the errors of [`InboxStore::try_claim`](crate::InboxStore::try_claim) and [`Pending::park`]. Returns
+/// [`ErrorKind::Schema`] if the first claim is not new, if the second claim is new, or if the pending message is not
+/// stored.
 pub async fn try_tables<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<()> {
     write_test_message(store, tx).await.map(drop)
 }

@@ -19,8 +19,8 @@ pub enum Consequence {
 }
 
 impl Consequence {
-    /// Adds a finding with this consequence to `health` if `result` is an error. Returns whether the test operation
-    /// passed.
+    /// Evaluates the `result` of a health check's test operation, and returns whether the operation passed. If it
+    /// failed, adds the error to the `health` report, with `self` describing what will not work.
     ///
     /// # Errors
     ///
@@ -41,9 +41,11 @@ impl Consequence {
     }
 }
 
-/// Converts an error response from the server into `Denied`, so that a health check reports it as a finding.
+/// Changes the kind of an error response from the server to `Denied`, so that a health check lists the error as a
+/// problem.
 ///
-/// For example, consumers treat a read-only server as an outage and wait, but the check should report the problem.
+/// A retryable error would abort the health check instead. For example, the error from a read-only server is normally
+/// retryable, because consumers wait for that state to end.
 ///
 /// # Errors
 ///
@@ -55,8 +57,8 @@ pub fn answered(result: Result<()>, is_from_server: fn(&Error) -> bool) -> Resul
     }
 }
 
-/// Appends advice for managed services to the remedy for a disk durability setting, which their customers may be unable
-/// to change.
+/// Appends a hint for users of managed databases to `remedy`, a health check's advice to change a durability setting
+/// such as `fsync`. These users may be unable to change the setting.
 pub fn unless_provided(remedy: &str) -> String {
     format!("{remedy}; on a managed service, ask whether the provider keeps commits safe in another way")
 }

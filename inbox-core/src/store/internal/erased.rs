@@ -38,9 +38,13 @@ pub struct AnyUpkeep(pub(crate) Box<dyn Upkeep<Tx = AnyTx>>);
 
 /// Implements a trait for [`Erased`] and each `$wrapper` by forwarding every method to the inner store.
 ///
-/// The first block lists the async methods. In the `Erased` impl, an argument written as `tx.get` is passed as
-/// `tx.get()`, and a function after `=>` is mapped over the result. The items in the second block are copied verbatim
-/// into every impl.
+/// - `$methods` lists the signatures of the async methods to forward.
+/// - `$items` holds any other items, which are copied verbatim into every impl.
+///
+/// A signature can have two annotations, which convert the transaction type in the `Erased` impl:
+///
+/// - An argument named `tx.get` is passed to the inner store as `tx.get()`.
+/// - A trailing `=> f` applies the function `f` to the inner store's result.
 macro_rules! forward {
     (impl $trait:ident for Erased<S: $bound:ident> $(, $wrapper:ident)*; |$this:ident| $inner:expr; $methods:tt $items:tt) => {
         forward!(@erased $trait, $bound, $this, $inner, $methods $items);

@@ -5,14 +5,14 @@ use std::time::Duration;
 use crate::error::Result;
 use crate::store::Transactions;
 
-/// Added to the server's idle timeout, so that a healthy client hits its own timeout this long before the server aborts
-/// the transaction.
+/// The margin by which the server's idle-transaction timeout exceeds the client's own timeout. A healthy client thus
+/// times out first, before the server aborts its transaction.
 pub const IDLE_MARGIN: Duration = Duration::from_secs(10);
 
 /// Returns the idle timeout for a transaction whose handler may run for up to `handler_time`.
 pub fn idle_limit(store: &(impl Transactions + ?Sized), handler_time: Duration) -> Duration {
-    // The transaction can also sit idle while a store call waits on another connection, so allow for `longest_wait`
-    // too.
+    // A transaction is idle while its handler runs. It is also idle while we wait for a store call that uses another
+    // connection, which can take `longest_wait`.
     handler_time.max(store.longest_wait()).saturating_add(IDLE_MARGIN)
 }
 

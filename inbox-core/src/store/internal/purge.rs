@@ -1,5 +1,7 @@
-//! Implements all variants of [`Upkeep::purge`] on top of the variant that [`Inbox`](crate::Inbox) uses: a single
-//! group, paged with a cursor.
+//! Implements [`Upkeep::purge`] on top of a store's function that purges one page of one group's records.
+//!
+//! That is all that [`Inbox`](crate::Inbox) needs. This module adds support for callers that purge all groups at once,
+//! or that pass no cursor between calls.
 
 use crate::error::Result;
 use crate::message::ConsumerGroup;
@@ -20,8 +22,9 @@ pub async fn purge_in_steps<F: Future<Output = Result<Purged>>>(
         Some(group) if purge.follows_cursors => step(group.clone(), purge.cursor).await,
         Some(group) => until_deleted(group, purge.cursor, &step).await,
         None => {
-            // A cursor cannot identify a group, so each call starts again from the first group and returns as soon as
-            // it has deleted something.
+            // Purge all groups. The cursor has no field for the group, so we cannot resume where the last call stopped.
+            // Each call starts at the first group, and returns as soon as it has deleted something. The caller then
+            // calls again.
             for group in store.groups().await?.iter().chain([&ConsumerGroup::internal()]) {
                 let removed = until_deleted(group, None, &step).await?.removed;
                 if removed > 0 {
