@@ -59,7 +59,7 @@ impl Builder {
     /// Transactions that you begin yourself use the connection's `innodb_lock_wait_timeout` instead, which defaults to
     /// 50 seconds.
     ///
-    /// Detecting a lost connection takes this timeout plus ten seconds.
+    /// If the server has not responded ten seconds after this timeout, the inbox assumes that the connection is lost.
     pub const fn longest_wait(mut self, longest: Duration) -> Self {
         self.longest_wait = longest;
         self

@@ -31,12 +31,15 @@ const NO_TABLE: &[u16] = &[1146, 1046];
 /// the wrong type, or a view that does not allow inserts.
 const UNSUITABLE_TABLE: &[u16] = &[UNKNOWN_COLUMN, 1176, 1364, 1406, 1366, 1471];
 
-/// Violations of a unique key, a foreign key or a `CHECK` constraint (MySQL, MariaDB). The constraints that `setup`
-/// creates never make a claim fail, so these errors point to a constraint that someone else added.
+/// Violations of a unique key, a foreign key or a `CHECK` constraint. Duplicate messages are handled before errors are
+/// converted, so these errors point to a constraint that someone else added to the inbox's tables.
 const VIOLATED_CONSTRAINT: &[u16] = &[DUPLICATE_KEY, 1452, 3819, 4025];
 
-/// Errors from beginning an XA transaction on a server where we can no longer use XA. 1231: `Session::begin`
-/// deliberately sets `autocommit` to an invalid value if the binary log is on. 1235: Galera does not support XA.
+/// Errors from beginning an XA transaction after the server's configuration has changed:
+///
+/// - 1231 (invalid value): the binary log is now on, which makes XA unsafe. `Session::begin` provokes this error on
+///   purpose, by setting `autocommit` to 2 if the binary log is on.
+/// - 1235 (not supported): the server now runs Galera, which does not support XA.
 const NO_XA: &[u16] = &[1231, 1235];
 
 /// Errors after which the whole transaction may have been rolled back: a missing savepoint, a lock wait timeout (with
@@ -61,8 +64,8 @@ const OUT_OF_SPACE: &[u16] = &[1021, 1114];
 /// resource limits.
 const CONNECTION_LIMIT: &[u16] = &[1040, 1203, 1226];
 
-/// The server is out of memory, or has too many threads, transactions or prepared statements. Closing a connection
-/// frees its prepared statements.
+/// The server is out of memory, or has too many threads, transactions or prepared statements. These errors count as an
+/// outage, so the store closes its connection, which also frees that connection's prepared statements.
 const OVERLOADED: &[u16] = &[1135, 1637, 1461, 1037, 1041];
 
 /// The server is shutting down, starting up or in `offline_mode`, has left its Galera cluster or replication group, has
@@ -141,8 +144,8 @@ pub(crate) fn classify(error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
     error.downcast_ref().map(kind_of)
 }
 
-/// Returns whether `cause` is the server's error for a full disk or table. We only need to match `DatabaseError`,
-/// because it is the source of the `sqlx::Error`.
+/// Returns whether `cause`, one entry in an error's source chain, is the server's error for a full disk or table. We
+/// need not match `sqlx::Error` too, because the `DatabaseError` that it wraps is the next entry in the chain.
 pub(crate) fn is_out_of_space(cause: &(dyn StdError + 'static)) -> bool {
     let server_error = cause.downcast_ref::<Box<dyn DatabaseError>>();
     let server_error = server_error.and_then(|error| error.try_downcast_ref::<MySqlDatabaseError>());
@@ -235,7 +238,7 @@ pub(crate) fn of_checkpoints(error: sqlx::Error, table: &str) -> Error {
     of_statement(error)
 }
 
-/// Converts the error of a statement that writes or reads a handler's stored answer.
+/// Converts the error of a statement on the `answer` column, which stores a handler's response.
 pub(crate) fn of_answer(error: sqlx::Error, table: &str) -> Error {
     if number(&error) == UNKNOWN_COLUMN {
         let message =
@@ -247,8 +250,8 @@ pub(crate) fn of_answer(error: sqlx::Error, table: &str) -> Error {
 
 /// Converts an error from connecting or from beginning a transaction.
 ///
-/// No message can have caused the error, so we treat unknown errors as an outage. Proxies use their own error numbers,
-/// and some report a failure only on the first statement.
+/// We treat unknown errors as an outage, because no handler has run yet, so the message cannot be at fault. For
+/// example, a proxy reports a lost backend with its own error numbers, sometimes only when the first statement arrives.
 pub(crate) fn of_begin(error: sqlx::Error) -> Error {
     if is_xa_unsupported(&error) {
         let message = "the server's replication has changed; run the transaction again";
@@ -272,8 +275,9 @@ const fn unknown_as_outage(kind: ErrorKind) -> ErrorKind {
 /// Converts the error of a commit.
 pub(crate) fn of_commit(error: sqlx::Error) -> Error {
     match kind_of(&error) {
-        // The server may have committed before the connection broke or the statement was interrupted. Unknown errors
-        // count too: a proxy that loses its backend, or a node that loses its cluster, uses its own error numbers.
+        // The server may have committed before the connection broke or the statement was interrupted. The same goes for
+        // unrecognized errors (`Store`): a proxy that loses its backend, or a node that loses its cluster, uses error
+        // numbers that we do not know.
         ErrorKind::Unavailable | ErrorKind::Busy | ErrorKind::Store => outcome_unknown(error),
         kind => Error::new(kind, format!("the commit failed: {error}")).with_source(error),
     }
@@ -315,8 +319,8 @@ pub(crate) fn ended_early(end: EarlyEnd) -> Error {
         .with_traces()
 }
 
-/// Returns the error text of the dead letter that remains if a handler commits early while processing a pending
-/// message.
+/// Returns the error text for a pending message whose handler committed the store's transaction itself. Such a message
+/// becomes a dead letter.
 pub(crate) fn committed_while_running() -> String {
     let message = "a handler has committed the transaction before its end";
     Error::new(ErrorKind::TransactionEnded, message)
@@ -330,7 +334,8 @@ pub(crate) fn early_end_rejected() -> Error {
     Error::new(ErrorKind::TransactionEnded, message).with_early_end(EarlyEnd::RolledBack)
 }
 
-/// Returns the error for a message or stored answer whose request of `size` bytes exceeds `max_allowed_packet`.
+/// Returns the error for a value that is too large to store, because its request of `size` bytes exceeds
+/// `max_allowed_packet`. `what` names the value in the error message.
 pub(crate) fn too_large(what: &str, size: usize, max_allowed_packet: usize) -> Error {
     let message = format!(
         "{what} is too large to store: it needs {size} bytes, and the server's max_allowed_packet is \

@@ -1,7 +1,8 @@
 //! Lets `Inbox::enqueue`, `Outbox::send` and timers accept the transaction of an HTTP request.
 //!
-//! Deref coercion does not apply here, because this store implements `EnqueueIn` for more than one transaction type.
-//! The orphan rule requires the forwarding impl to live in this crate.
+//! An `inbox_http::Tx` dereferences to a `MySqlTx`, but the compiler does not apply that coercion, because this store
+//! implements `EnqueueIn` for several transaction types. This module therefore forwards the calls explicitly. The
+//! orphan rule requires the impl to live in this crate.
 
 use std::time::Duration;
 

@@ -76,14 +76,15 @@ impl Checkpoints for MySqlInbox {
 
 impl MySqlInbox {
     /// Runs statements in a transaction and rolls it back. Returns the server's [timeline](sql::timeline) and the
-    /// statements' rows.
+    /// statements' rows. The timeline is an identifier that changes when the database may have lost commits.
     pub(crate) async fn with_timeline(&self, statements: &[String]) -> Result<(String, Vec<MySqlRow>)> {
         let mut tx = self.sessions.begin_internal().await?;
         let first = sql::timeline(&self.sessions.schema, tx.session.features.replication);
         let replies = script::try_run(&mut tx.conn, [&[first], statements].concat()).await;
         let replies = replies.map_err(|error| error::of_checkpoints(error, &self.sessions.schema.checkpoints));
-        // Roll back explicitly if the table is missing or inaccessible, because dropping `tx` closes the connection.
-        // Every purge step reads the checkpoints, so a database without them would lose a connection per step.
+        // Dropping `tx` without a rollback closes its connection, so roll back even if the checkpoints table is missing
+        // or inaccessible. A purge of old records reads that table for every batch, and would otherwise lose a
+        // connection each time.
         let kind = replies.as_ref().err().map(inbox_core::Error::kind);
         if matches!(kind, None | Some(ErrorKind::Schema | ErrorKind::Denied)) {
             tx.roll_back().await?;

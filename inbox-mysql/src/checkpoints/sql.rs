@@ -28,8 +28,9 @@ pub(crate) fn timeline(schema: &Schema, replication: Replication) -> String {
         let [cluster, members] = ["wsrep_cluster_state_uuid", "wsrep_cluster_conf_id"].map(status);
         return format!("SELECT {cluster}, {members}");
     }
-    // `Uptime` is measured at the start of the statement, so `UNIX_TIMESTAMP() - Uptime` is exactly the second in which
-    // the server started. The records table's `create_time` changes when a dump is restored.
+    // The server's start time reveals a restart. `UNIX_TIMESTAMP() - Uptime` gives exactly the same second every time,
+    // because both values are measured at the start of the statement. The records table's `create_time` reveals that a
+    // dump was restored.
     format!(
         "SELECT @@hostname, @@port, @@server_id, /*!80000 @@server_uuid, */ UNIX_TIMESTAMP() - {}, \
                      (SELECT UNIX_TIMESTAMP(create_time) FROM information_schema.tables WHERE {})",
@@ -97,7 +98,8 @@ pub(crate) fn redate(schema: &Schema, key: &Key, expected: i64, new: i64) -> [St
     ]
 }
 
-/// Selects a row if the group has a record without a pending message.
+/// Selects a row if the group has processed any message, that is, if it has a record whose message is not in the
+/// pending table.
 pub(crate) fn any_processed(schema: &Schema, group: &ConsumerGroup) -> String {
     let table = &schema.table;
     let not_pending = schema.not_pending();

@@ -22,11 +22,12 @@ pub(crate) struct Claimer<'t> {
     conn: &'t mut MySqlConnection,
     sql: &'t RecordSql,
     group: &'t ConsumerGroup,
-    /// The ids of the group's records that this transaction is known to have written. Duplicates of these records need
-    /// no durability wait.
+    /// The ids of the group's records that this transaction is known to have written. Before reporting a duplicate, we
+    /// normally wait until its record is durable. We skip that wait for these records, which are not committed yet.
     written: &'t [Uuid],
     clock: Clock,
-    /// Whether the transaction may belong to the application, in which case autocommit may be on.
+    /// Whether the transaction may belong to the application. Its connection may then have autocommit on, which makes
+    /// it unsafe on Galera to send several writes in one request.
     is_caller_tx: bool,
     /// Whether a batch is inserted with a prepared statement or with literals.
     protocol: Protocol,
@@ -103,9 +104,11 @@ impl<'t> Claimer<'t> {
             Err(error) if error::is_duplicate(&error) => error,
             Err(error) => return Err(error::of_statement(error)),
         };
-        // At least one message is a duplicate, so the INSERT wrote nothing. For a large batch, look up the existing
-        // records and retry without them. A small batch skips the lookup's round trips and uses one INSERT IGNORE per
-        // message.
+        // At least one message is a duplicate, so the INSERT wrote nothing. We now have to find out which:
+        //
+        // - For a large batch, look up the existing records, and retry the INSERT without those messages.
+        // - For a small batch, or if that does not help, run one INSERT IGNORE per message. This saves a small batch
+        //   the lookup's round trips.
         let mut duplicates = HashMap::new();
         if deliveries.len() > MAX_IN_LIST {
             duplicates = self.lock_visible_records(deliveries).await?;
@@ -118,7 +121,7 @@ impl<'t> Claimer<'t> {
             let ignored: Vec<Uuid> = ignored.map(|(delivery, _)| delivery.id().as_uuid()).collect();
             let found = self.find_duplicates(&ignored, ReadLock::Shared).await?;
             if found.len() < ignored.len() {
-                // INSERT IGNORE skipped a row for some reason other than an existing record.
+                // INSERT IGNORE skipped a message that has no record, so it must have hidden some other error.
                 return Err(error::of_statement(error));
             }
             duplicates.extend(found);
@@ -128,10 +131,10 @@ impl<'t> Claimer<'t> {
         Ok(deliveries.iter().map(claim).collect())
     }
 
-    /// Returns the existing records that this transaction can see, and takes shared locks on them with `INSERT IGNORE`.
+    /// Returns the existing records that this transaction can see, and takes shared locks on them.
     ///
-    /// A locking read would need one statement per record, because with an `IN` list the server may also lock other
-    /// rows and gaps.
+    /// We lock the records with `INSERT IGNORE`, which takes a shared lock on each row that already exists. A locking
+    /// `SELECT` would need one statement per record, because with an `IN` list it may also lock other rows and gaps.
     async fn lock_visible_records(&mut self, deliveries: &[Delivery]) -> Result<HashMap<Uuid, Processed>> {
         let mut ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
         let seen = find_records(self.conn, self.sql, self.group, &ids, ReadLock::None).await?;
@@ -139,8 +142,8 @@ impl<'t> Claimer<'t> {
         let mut visible = deliveries.to_vec();
         visible.retain(|delivery| seen.records.contains_key(&delivery.id().as_uuid()));
         let inserted = self.insert_or_ignore(&visible, RECORDS_PER_STATEMENT).await?;
-        // Read the records again. Only now that we hold their locks are they certain to be committed, at any isolation
-        // level.
+        // At READ UNCOMMITTED, the first read may have returned uncommitted records. Taking the locks waited for their
+        // writers to finish, so this second read returns only committed records.
         let locked = self.find_duplicates(&ids, ReadLock::None).await?;
         if inserted.iter().any(|&rows| rows > 0) || locked.len() < ids.len() {
             let message = "a record was deleted while its message was being claimed; run the transaction again";
@@ -162,7 +165,8 @@ impl<'t> Claimer<'t> {
         Ok(send_mode.run(self.conn, inserts).await?.changed)
     }
 
-    /// Reads the existing records of duplicate messages, and waits until those records are durable.
+    /// Reads the existing records of duplicate messages, and waits until those records are durable. A record can become
+    /// visible before it has reached the disk or a replica.
     async fn find_duplicates(&mut self, ids: &[Uuid], lock: ReadLock) -> Result<HashMap<Uuid, Processed>> {
         let found = find_records(self.conn, self.sql, self.group, ids, lock).await?;
         if !ids.iter().all(|id| self.written.contains(id)) {

@@ -22,7 +22,7 @@ use crate::transaction::{MySqlTx, Replicas, ServerId, Sessions};
 /// The number of records per statement in a non-locking read, or in an `INSERT IGNORE` that locks existing records.
 const RECORDS_PER_STATEMENT: usize = 500;
 
-/// An upper bound on the request size, in bytes, beyond the stored answer itself.
+/// An upper bound on the bytes that a request needs to store a handler's response, not counting the response itself.
 const ANSWER_OVERHEAD: usize = 512;
 
 /// The records that a lookup found, and the id of the server that returned them.
@@ -48,8 +48,9 @@ impl Claims {
         })
     }
 
-    /// Begins a transaction and, if `claim` is given, claims that message in the same request. The flag is `true` if
-    /// the claim succeeded. Otherwise the caller must still claim the message.
+    /// Begins a transaction and, if `claim` is given, claims that message in the same request.
+    ///
+    /// Returns the transaction and whether the message was claimed. If it was not, the caller must claim it separately.
     pub(crate) async fn begin_with(
         &self,
         idle_limit: Option<Duration>,
@@ -67,8 +68,8 @@ impl Claims {
                 Ok((tx, is_new))
             };
             match begin.await {
-                // The error may have come from the claim. Fall back to a plain begin, so that the inbox gets the error
-                // when it claims the message separately.
+                // We cannot tell whether the begin or the claim failed, so begin again without the claim. The caller
+                // then claims the message separately, and gets the error if the claim caused it.
                 Err(error) if error::is_from_server(&error) => {}
                 result => return result,
             }
@@ -103,8 +104,10 @@ impl Claims {
         }
     }
 
-    /// Returns the SQL that inserts a record and, unless the transaction uses XA, its witness (a marker row that
-    /// detects an early commit). Call [`track_new_claim`] if the SQL succeeds.
+    /// Returns the SQL that inserts the message's record. Call [`track_new_claim`] if the SQL succeeds.
+    ///
+    /// If `tx.markers` is set, the SQL also inserts a marker row, the *witness*. The store deletes that row just before
+    /// its own commit, so a surviving witness shows that a handler committed the transaction itself.
     fn script(&self, tx: &MySqlTx, group: &ConsumerGroup, delivery: Delivery) -> Result<String> {
         let claim = self.sql.claim_in_script(group, &[delivery], tx.clock());
         let Some(markers) = &tx.markers else { return Ok(claim) };
@@ -155,8 +158,9 @@ impl Claims {
         Ok(found.records)
     }
 
-    /// Removes the early-commit markers of messages whose handlers succeeded even though the transaction was committed
-    /// early, so that the messages no longer count as unfinished or dead.
+    /// Marks messages as processed after a handler has committed the store's transaction itself. Such a commit leaves
+    /// all of the transaction's messages flagged as unfinished, or stored as dead letters. This undoes that for
+    /// `deliveries`, whose handlers succeeded.
     pub(crate) async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
         let mut tx = self.sessions.begin_internal().await?;
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
@@ -217,8 +221,11 @@ fn track_new_claim(tx: &mut MySqlTx, group: &ConsumerGroup, delivery: Delivery) 
     tx.track_written(group, [delivery.id().as_uuid()]);
 }
 
-/// Records the timestamps of the unfinished duplicates in `claims`. If `tx` later parks those messages, it uses the
-/// timestamps to find and prune their witnesses (early-commit marker rows).
+/// Remembers in `tx` the record timestamps of the unfinished duplicates in `claims`.
+///
+/// A message is unfinished if a handler committed the store's transaction itself. That commit leaves behind a marker
+/// row with the same timestamp as the message's record. If `tx` goes on to store the message as a dead letter, it uses
+/// the timestamp to find and clean up the marker row.
 fn track_unfinished(tx: &mut MySqlTx, claims: &[Claim]) {
     let records = claims.iter().filter_map(|claim| match claim {
         Claim::Duplicate(processed) => Some(processed),

@@ -68,8 +68,8 @@ impl RecordSql {
         format!("INSERT {} VALUES {}", self.into, rows(group, batch, clock))
     }
 
-    /// Returns two statements that claim the message unless the `obstacle` query finds a row. The query runs separately
-    /// because it would take locks as a subquery of the `INSERT`.
+    /// Returns two statements that claim the message unless the `obstacle` query finds a row. `obstacle` runs in its
+    /// own statement so that it takes no locks, as it would inside the `INSERT`.
     pub(crate) fn claim_unless(&self, obstacle: &str, group: &ConsumerGroup, delivery: Delivery) -> String {
         format!(
             "SELECT EXISTS ({obstacle}) INTO @inbox_found; INSERT {} SELECT {} FROM DUAL WHERE @inbox_found = 0",
@@ -84,12 +84,14 @@ impl RecordSql {
         format!("INSERT IGNORE {} VALUES {}", self.into, rows(group, batch, clock))
     }
 
-    /// The index of the "has a witness" column in the result of [`find`](Self::find), after the id, time, fingerprint
-    /// and server id.
+    /// The index of the last column in the result of [`find`](Self::find), a flag that is set if the message may be
+    /// unfinished.
     pub(super) const HAS_WITNESS: usize = 4;
 
-    /// Selects records, each with a flag for whether a committed witness (an early-commit marker row) has the same
-    /// timestamp. `lock` applies to the records only.
+    /// Selects the records for `ids`. `lock` applies to the records only.
+    ///
+    /// When a handler commits the store's transaction itself, it leaves behind a marker row (a *witness*) with the same
+    /// timestamp as that transaction's records. The last column tells whether such a row exists for the record.
     pub(crate) fn find(&self, group: &ConsumerGroup, ids: &[Uuid], lock: ReadLock) -> String {
         let (index, condition) = match ids {
             [id] => ("", is_message(group, *id)),
@@ -113,8 +115,10 @@ impl RecordSql {
         )
     }
 
-    /// Advances a record's timestamp by one millisecond. The record then no longer matches its witness (early-commit
-    /// marker row), so the message stops counting as unfinished.
+    /// Advances a record's timestamp by one millisecond, so that its message stops counting as unfinished.
+    ///
+    /// When a handler commits the store's transaction itself, it leaves behind a marker row. The messages listed in
+    /// that row count as unfinished only while their records have the same timestamp as the row.
     pub(crate) fn advance_time(&self, group: &ConsumerGroup, id: Uuid) -> String {
         format!(
             "UPDATE {} FORCE INDEX (PRIMARY) SET processed_at = processed_at + INTERVAL 1000 MICROSECOND WHERE {}",

@@ -16,8 +16,8 @@ pub(crate) const VARIABLES: [&str; 4] = [
 pub(crate) struct IdleVariables(pub(crate) [bool; VARIABLES.len()]);
 
 impl IdleVariables {
-    /// Returns assignments to append to a `SET` statement. They save each timeout in a user variable, then lower it to
-    /// at most `limit`, rounded up to whole seconds.
+    /// Returns assignments, to append to a `SET` statement, that cap each idle timeout at `limit`, rounded up to whole
+    /// seconds. The old values are saved in user variables.
     pub(crate) fn lower_to(self, limit: Duration) -> String {
         let seconds = u32::try_from(limit.as_millis().div_ceil(1_000))
             .unwrap_or(u32::MAX)

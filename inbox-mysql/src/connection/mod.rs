@@ -1,4 +1,5 @@
-//! The application's connection pool, plus a few spare connections for urgent work that cannot wait for that pool.
+//! The application's connection pool, plus a small pool of spare connections. The spares are for urgent work, such as
+//! renewing a lease, which must go ahead even if handlers hold every connection of the main pool.
 
 mod idle;
 pub(crate) mod script;
@@ -20,8 +21,8 @@ const MAX_SPARES: u32 = 3;
 
 const SPARE_IDLE_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// How long urgent work waits for the main pool before it also tries the spare pool. Applies only if the main pool has
-/// an idle connection or can still grow.
+/// How long `acquire_urgently` waits for the application's pool before it also tries our pool of spare connections.
+/// There is no such wait if the application's pool is exhausted.
 const POOL_HEAD_START: Duration = Duration::from_millis(100);
 
 /// How often to poll for a spare connection to become idle. We poll because `Pool::acquire` would try to open another
@@ -31,7 +32,7 @@ const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Registry of the pools in use, so that stores on the same pool can share spare connections.
 static IN_USE: Mutex<Vec<Weak<Connections>>> = Mutex::new(Vec::new());
 
-/// What urgent work does if no spare connection exists and the server's connection limit prevents opening one.
+/// What `acquire_urgently` does if it needs to open an extra connection, but the server is at its connection limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AtLimit {
     WaitForPool,

@@ -79,11 +79,12 @@ pub(crate) async fn rows_of_each<const N: usize>(
     Ok(results)
 }
 
-/// Whether several write statements may be sent in one request. This is unsafe on Galera while autocommit is on.
+/// Whether several write statements may be sent in one request. Doing so is unsafe on Galera while autocommit is on.
 ///
-/// If another Galera node aborts a transaction between two statements of a request, the server still runs the remaining
-/// statements, and reports the abort in place of the last reply. With autocommit on, however, each remaining statement
-/// commits by itself and makes the server forget the abort. Only a `SELECT` is harmless.
+/// Another Galera node can abort our transaction between two statements of a request. The server still runs the
+/// remaining statements. With autocommit off, it then reports the abort in place of the last reply. With autocommit on,
+/// each remaining write commits by itself, and the abort is never reported. Any statement other than a `SELECT` hides
+/// the abort in this way.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SendMode {
     Pipelined,
@@ -113,9 +114,9 @@ async fn send(conn: &mut MySqlConnection, requests: Vec<String>) -> sqlx::Result
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Prepared,
-    /// Values are inlined as literals. Used for calls that an application may cancel and then keep using the
-    /// connection: if sqlx is cancelled while preparing a statement, it later misreads the reply and the connection
-    /// hangs.
+    /// Values are inlined as literals, so no statement is prepared. We use this in calls that the application may
+    /// cancel. If sqlx is cancelled while preparing a statement, the next query on that connection misreads the
+    /// leftover reply and hangs.
     Text,
 }
 

@@ -97,12 +97,14 @@ pub(crate) struct Features {
     pub(crate) replication: Replication,
     /// Whether `GET_LOCK` works. Some Galera versions reject it.
     pub(crate) has_named_locks: bool,
-    /// Whether transactions begin with `XA START`, which makes the server reject any statement that would end them
-    /// early.
+    /// Whether transactions begin with `XA START`. In an XA transaction, the server rejects a handler's own `COMMIT`,
+    /// `ROLLBACK` or implicit commit.
     ///
-    /// XA is only safe on MariaDB without a binary log. With a binary log, a crash leaves XA transactions prepared and
-    /// holding their locks until an administrator resolves them. MySQL rejects temporary tables in XA transactions, and
-    /// Galera does not support XA.
+    /// We use XA only on a standalone MariaDB server without a binary log:
+    ///
+    /// - With a binary log, a crash can leave XA transactions holding their locks until an administrator resolves them.
+    /// - MySQL rejects temporary tables in XA transactions.
+    /// - Galera does not support XA.
     pub(crate) uses_xa: bool,
     /// Whether `innodb_lock_wait_timeout` can be 0. MySQL waits for at least a second.
     pub(crate) can_write_without_waiting: bool,

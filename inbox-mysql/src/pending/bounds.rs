@@ -19,17 +19,17 @@ use super::row::Entry;
 /// A search from the start of the index counts as slow if it takes at least this much longer than a round trip.
 const SLOW_DELAY: Duration = Duration::from_millis(3);
 
-/// The number of consecutive slow searches after which we start using bounds. One is not enough, because a busy machine
-/// also causes occasional slow searches.
+/// After this many consecutive slow searches for due messages, later searches skip the start of the index. One slow
+/// search is not enough, because a busy machine also causes occasional slow searches.
 const SLOW_SEARCHES: usize = 8;
 
-/// While bounds are in use, the interval between full index searches is this multiple of the last one's delay, up to
-/// `MAX_INTERVAL`. This limits the share of time spent on them.
+/// Limits the share of time spent on slow searches from the start of the index. If such a search took 10 ms longer than
+/// a round trip, the next one runs 30 × 10 ms later, but at most `MAX_INTERVAL` later.
 const INTERVAL_PER_DELAY: u32 = 30;
 const MAX_INTERVAL: Duration = Duration::from_secs(4);
 
-/// How far a bound must stay behind the current time, in microseconds. Most transactions commit within this long after
-/// enqueuing a message, so their messages do not land before the bound.
+/// A search for due messages always covers at least this much of the recent past, in microseconds. A message becomes
+/// visible only when its transaction commits, which is usually within this long after it was enqueued.
 const COMMIT_MARGIN: i64 = 1_000_000;
 
 /// The due time at which a search starts for each message state, in microseconds since 1970.
@@ -40,8 +40,9 @@ pub(crate) struct Bounds {
 }
 
 impl Bounds {
-    /// Computes the next bounds from a search that ran at `now`. `due` holds the first due message that the search
-    /// found in each state.
+    /// Returns where in the index the next search starts: at the first due message that the last search found in each
+    /// state, but no later than `COMMIT_MARGIN` before `now`. `due` holds those messages, and `now` is when the last
+    /// search ran.
     pub(crate) fn after(due: &[Entry], now: i64) -> Self {
         let first = |state| {
             let firsts = due.iter().filter(|entry| entry.state == state && !entry.is_behind);
@@ -61,14 +62,14 @@ pub(crate) struct BoundsTracker(Mutex<HashMap<ConsumerGroup, GroupState>>);
 
 #[derive(Default)]
 struct GroupState {
-    /// How much longer than a round trip each recent full search took, newest first.
+    /// For each recent search from the start of the index, how much longer it took than a round trip. Newest first.
     delays: VecDeque<Duration>,
-    /// The current bounds, and the time at which they expire and the next full search is due.
+    /// Where in the index searches currently start, and when they must start from the beginning again.
     bounds: Option<(Bounds, Instant)>,
 }
 
 impl BoundsTracker {
-    /// Returns the bounds for the group's next search, or `None` if it must search from the start of the index.
+    /// Returns where in the index the group's next search for due messages starts, or `None` to start at the beginning.
     pub(crate) fn bounds(&self, group: &ConsumerGroup, now: Instant) -> Option<Bounds> {
         let (bounds, until) = self.0.lock().get(group)?.bounds?;
         (now < until).then_some(bounds)
@@ -81,8 +82,10 @@ impl BoundsTracker {
         }
     }
 
-    /// Records the result of a full search, which took `delay` longer than a round trip. Enables bounds if enough
-    /// consecutive searches were slow, and disables them otherwise.
+    /// Records a search from the start of the index, which took `delay` longer than a round trip.
+    ///
+    /// If the last `SLOW_SEARCHES` such searches were all slow, the following searches start at `found` for a while.
+    /// Otherwise they start at the beginning of the index.
     pub(crate) fn restart(&self, group: &ConsumerGroup, found: Bounds, delay: Duration, now: Instant) {
         let mut groups = self.0.lock();
         let GroupState { delays, bounds } = groups.entry(group.clone()).or_default();

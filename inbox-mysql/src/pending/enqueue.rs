@@ -1,11 +1,13 @@
 //! Enqueues messages in the application's transaction. The application may have sent `USE`, so all table names are
 //! qualified.
 //!
-//! A handler that is processing a pending message holds a lock on its record, and claiming the same id would block on
-//! that lock. We therefore find running messages with a non-locking read, and treat them as duplicates without claiming
-//! them. This is correct even at READ UNCOMMITTED, because only a committed message can be dequeued.
+//! The enqueued id may belong to a pending message that a handler is processing right now. That handler's transaction
+//! has locked the message's record, so claiming the id would block. We therefore first look for running messages with a
+//! non-locking read, and report them as duplicates without claiming them. Even at READ UNCOMMITTED, a running message
+//! is a real duplicate, because it had to be committed before it could start running.
 //!
-//! An application may cancel an enqueue, so this module prepares no statements (see `Protocol::Text`).
+//! This module prepares no statements, because an application may cancel an enqueue. If sqlx is cancelled while
+//! preparing a statement, the connection hangs later.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -36,8 +38,10 @@ pub(super) struct QualifiedSql {
 }
 
 impl PendingMessages {
-    /// Claims the messages and inserts a pending row for each new one. `enqueues` tracks the window in which a record
-    /// exists without its row, so that the transaction cannot commit after an interruption.
+    /// Claims the messages and inserts a pending row for each new one.
+    ///
+    /// If the call is interrupted between those two writes, committing would store a record without its message.
+    /// `enqueues` counts the calls that have not finished, so that the commit can be refused.
     pub(crate) async fn enqueue(
         &self,
         conn: &mut MySqlConnection,
@@ -69,8 +73,9 @@ impl PendingMessages {
         rows.retain(|row| record_of(row.pending).is_none());
         let inserted = inserts.insert_new(conn, &mut rows).await?;
         for row in &rows[inserted..] {
-            // The message had no record but may have a pending row. Such a row is a lease, possibly expired. Leases
-            // belong to no ordering-key queue, so replacing one needs no queue update.
+            // The bulk insert stopped at a duplicate key, so insert the rest one by one. These messages had no record,
+            // so an existing row can only be a lease on a message that the broker still has. Such a row is not queued
+            // under an ordering key, so replacing it affects no other message.
             if !inserts.replace(conn, row).await? {
                 return Err(Error::not_enqueued(&row.pending.key()));
             }
@@ -104,8 +109,8 @@ impl PendingMessages {
         }
     }
 
-    /// Claims the messages and returns the duplicates. Running messages count as duplicates without a claim, which
-    /// would block on their handlers' locks.
+    /// Claims the messages and returns the duplicates. A message that a handler is processing right now is reported as
+    /// a duplicate without being claimed, because the claim would block until that handler finishes.
     async fn claim_many(
         &self,
         conn: &mut MySqlConnection,
@@ -129,11 +134,11 @@ impl PendingMessages {
         Ok(found.records)
     }
 
-    /// Returns the statements with database-qualified table names, and detects the pool's database on first use.
+    /// Returns the statements with table names qualified by the pool's database.
     ///
-    /// Detection needs a second connection only if the store has not begun a transaction yet and `conn` is not in the
-    /// database named by the URL. In that case, we cannot tell whether the `USE` came from the application or from a
-    /// pool hook.
+    /// If the store has not begun a transaction yet, that database is still unknown. We use the database of `conn` if
+    /// it is the one named in the pool's URL. Otherwise either a pool hook or the application has sent `USE`. We cannot
+    /// tell which, so we ask a second connection.
     pub(super) async fn qualified_statements(&self, conn: &mut MySqlConnection) -> Result<&QualifiedSql> {
         if self.sessions.database().is_err()
             && let Some(expected) = self.sessions.connections.pool.connect_options().get_database()

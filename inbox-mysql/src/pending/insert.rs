@@ -59,7 +59,8 @@ impl<'s> Inserts<'s> {
     /// Inserts rows in order, and stops at the first request that hits a duplicate key. Returns the number of rows
     /// inserted.
     ///
-    /// Sets `is_behind` on each waiting row that follows another waiting row with the same ordering key in `rows`.
+    /// If several waiting rows share an ordering key, all but the first get the `is_behind` flag, which makes the
+    /// search for due messages skip them.
     pub(super) async fn insert_new(&self, conn: &mut MySqlConnection, rows: &mut [NewRow<'_>]) -> Result<usize> {
         let mut seen_keys = HashSet::new();
         for row in rows.iter_mut().filter(|row| row.state == PendingState::Waiting) {
@@ -73,7 +74,8 @@ impl<'s> Inserts<'s> {
             }
             inserted += request.len();
         }
-        // Clear `is_behind` on the rows that were not inserted, because the rows ahead of them may never be stored.
+        // `is_behind` hides a row from consumers until the row ahead of it is dequeued. For the rows that were not
+        // inserted, the row ahead may never be stored, so clear the flag.
         for row in &mut rows[inserted..] {
             row.is_behind = false;
         }
@@ -120,7 +122,8 @@ impl<'s> Inserts<'s> {
         }
     }
 
-    /// Inserts a row whose hex literals do not fit in one request, by first assembling its values in user variables.
+    /// Inserts a row that is too large for one request once its values are written as hex literals. We first send the
+    /// values in pieces into user variables, then insert from those variables.
     async fn insert_in_parts(&self, conn: &mut MySqlConnection, row: &NewRow<'_>) -> Result<bool> {
         let variables: [String; 6] = std::array::from_fn(|column| format!("@inbox_content_{column}"));
         let clear = variables.each_ref().map(|variable| format!("{variable} = x''"));
@@ -141,7 +144,8 @@ impl<'s> Inserts<'s> {
 
 pub(super) struct NewRow<'m> {
     pub(super) pending: &'m PendingMessage,
-    /// The value for the `state` column. A dead letter that blocks its ordering key is stored as waiting or running.
+    /// The value for the `state` column. A dead letter that must hold up later messages with its ordering key is stored
+    /// as waiting or running, because only rows in those states count as queued.
     state: PendingState,
     token: i64,
     /// `None` for a dead letter.

@@ -1,8 +1,11 @@
 //! Prevents two consumers from holding messages with the same ordering key at the same time.
 //!
-//! A late commit or a retry can put a message ahead of one that is being dequeued, so two consumers can each lease what
-//! they see as the head of the queue. Each consumer checks for competing leases only after committing its own, so at
-//! least one of them sees the other. Unlike a lock, this also works across cluster nodes.
+//! Suppose that one consumer is dequeuing message B, the first in its key's queue. Meanwhile an earlier message A
+//! appears, because its transaction commits late or it is retried. A second consumer now sees A as first, so both
+//! consumers lease a message.
+//!
+//! Each consumer therefore commits its own lease first, and then checks for other leases on the key. At least one of
+//! the two sees the other's lease and backs off. Unlike a lock, this also works across cluster nodes.
 
 use std::collections::HashSet;
 

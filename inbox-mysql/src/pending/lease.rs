@@ -53,7 +53,8 @@ impl PendingMessages {
         };
         let mut queues = Queues::new(&mut tx, &self.sql, group);
         let leased = grant(&mut queues, is_ours.then_some(id).as_slice(), duration).await?;
-        // Check for a record last, so that we see one that was committed while the statements above were blocked.
+        // A record means that the message is a duplicate. Check for one last, because another consumer may have
+        // finished the message while the statements above were waiting for its locks.
         let found = find_records(&mut tx.conn, &self.claims.sql, group, &[id], ReadLock::None).await?;
         if let Some(processed) = found.records.get(&id) {
             self.claims.replicas.confirm(&mut tx.conn, found.server_id).await?;
@@ -66,7 +67,8 @@ impl PendingMessages {
             (None, Some(micros @ 1..)) => {
                 Acquired::InFlight(InFlight::new().retry_after(Duration::from_micros(micros.unsigned_abs())))
             }
-            // We did not get the lease and know no expiry: for example, it has expired but its holder is committing.
+            // Another consumer has the message, and we do not know for how long. For example, its lease has expired,
+            // but it is already committing.
             (None, _) => Acquired::InFlight(InFlight::new()),
         })
     }
@@ -77,7 +79,9 @@ impl PendingMessages {
         group: &ConsumerGroup,
         leases: &[Lease],
     ) -> Result<Vec<Option<PendingState>>> {
-        // MySQL cannot return a row's previous state from the write, so try `running` first and then `leased`.
+        // A lease's row is `running` if the message came from the store, and `leased` if the broker still has the
+        // message. We must return which, but MySQL has no `RETURNING`. So try the write for `running` first, and for
+        // `leased` if that changed nothing.
         let error = tx.markers.is_some().then(error::committed_while_running);
         let as_running = |lease| match &error {
             Some(error) => self.sql.settle_as_dead(group, lease, error),
@@ -119,8 +123,8 @@ impl PendingMessages {
             statements.push(if valid.contains(&lease.id.as_uuid()) {
                 self.sql.renew(group, lease, duration)
             } else {
-                // We could not lock the row. The lease is still valid if the row is visible, because an open
-                // transaction has locked it to complete the message.
+                // We could not lock the row, so either the lease is gone, or an open transaction has locked the row to
+                // complete the message. In the second case the lease is still valid, and a plain read finds it.
                 self.sql.find_lease(group, lease)
             });
         }

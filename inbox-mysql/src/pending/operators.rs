@@ -15,7 +15,8 @@ use crate::error;
 use crate::schema::fragments::{MICROSECOND, bind_key, for_ids, grouped, keyed, query, ticks};
 use crate::transaction::MySqlTx;
 
-/// An upper bound on the size of a repair request beyond the headers and payload, in bytes.
+/// An upper bound on the bytes that a request needs to replace a message's headers and payload, not counting those two
+/// values.
 const REPAIR_OVERHEAD: usize = 512;
 
 impl PendingMessages {
@@ -120,8 +121,8 @@ impl PendingMessages {
     }
 }
 
-/// Locks the messages and applies `change` to those that still match the revision that the operator saw. Returns
-/// whether each message was changed.
+/// Locks the messages and applies `change` to those that have not changed since the operator looked at them. Returns
+/// whether `change` was applied to each message.
 async fn change_in(mut queues: Queues<'_>, change: PendingChange, messages: &[Revision]) -> Result<Vec<bool>> {
     let matching = lock_matching(&mut queues, messages).await?;
     let ids: Vec<Uuid> = matching.iter().map(|message| message.id).collect();
@@ -136,7 +137,7 @@ async fn change_in(mut queues: Queues<'_>, change: PendingChange, messages: &[Re
     Ok(results.collect())
 }
 
-/// Locks and returns the messages whose state and token still match the revision that the operator saw.
+/// Locks and returns the messages that still have the state and fencing token that the operator saw.
 async fn lock_matching(queues: &mut Queues<'_>, messages: &[Revision]) -> Result<Vec<StoredRevision>> {
     let Queues { tx, sql, group } = queues;
 
@@ -149,8 +150,9 @@ async fn lock_matching(queues: &mut Queues<'_>, messages: &[Revision]) -> Result
     let locked_ids: HashSet<Uuid> = locked.iter().map(|message| message.id).collect();
     ids.retain(|id| !locked_ids.contains(id));
 
-    // Wait for the skipped rows that still match, because the transaction holding the lock may not change them. We
-    // never wait for a handler here, because a message that is being processed does not match.
+    // SKIP LOCKED left out the rows that other transactions have locked. Those transactions might leave the rows
+    // unchanged, so wait for each row that is still as the operator saw it. This never waits for a handler, because
+    // starting to process a message changes its state and token.
     let mut busy = StoredRevision::select(tx, for_ids(&ids, |ids| sql.read(group, ids))).await?;
     busy.retain(matches);
     let locks = busy.iter().map(|message| sql.lock_one(group, message.id));

@@ -1,9 +1,9 @@
 //! Maintains the *queue* of each ordering key: the key's waiting and running messages, in insertion order.
 //!
-//! A message may be *marked* by setting `is_behind`, so that the search for due messages skips it. Marks are only an
-//! optimization: each message is checked against its queue before it is dequeued, and a missing mark is set at that
-//! point. A mark on the head of a queue, however, would stall the key. The invariant is that every marked message has a
-//! *predecessor*: an earlier **waiting** message in the same queue.
+//! A message that has to wait for an earlier one may be *marked* by setting `is_behind`, so that the search for due
+//! messages skips it. A missing mark is harmless: every message is checked against its queue before it is dequeued, and
+//! is marked then. But a mark on the first message of a queue would stall the key, because no search would find that
+//! message. Every marked message must therefore have a *predecessor*: an earlier **waiting** message in the same queue.
 //!
 //! # Why every marked message has a predecessor
 //!
@@ -11,25 +11,26 @@
 //!    call.
 //! 2. A transaction that moves a message out of `waiting` (by dequeuing, discarding or replacing it) first locks that
 //!    message. **Then** it reads the first remaining waiting message, locks it, and unmarks it.
-//! 3. A message that returns to `waiting` is unmarked.
+//! 3. A message that returns to `waiting` has no mark.
 //!
-//! By rule 1, a predecessor cannot leave `waiting` until the marks that depend on it are committed. By rule 2, the
-//! transaction that removes the predecessor reads the queue afterwards, so it sees the marked messages. The message
-//! that it locks and unmarks is either the marked message itself or that message's new predecessor, to which the same
-//! argument applies. Each rule is applied within one transaction, so a crash cannot leave it half done.
+//! For example, one transaction marks B while holding the lock on its predecessor A (rule 1). Another transaction wants
+//! to dequeue A. It gets the lock on A only after the mark is committed, so it sees B when it reads the queue (rule 2).
+//! If B is now the first waiting message, B is unmarked. Otherwise B still has a predecessor, and the same argument
+//! applies when that one leaves. Each rule is applied within one transaction, so a crash cannot leave it half done.
 //!
-//! Rule 2 needs a fresh read, which the store's transactions get from READ COMMITTED. Only `replace` also applies the
-//! rule in an application's transaction. If that transaction's snapshot hides the next message, the sweep unmarks the
-//! message later.
+//! # Special cases
 //!
-//! An enqueue in an application's transaction only inserts, and never marks a message based on another transaction's
-//! rows. Its REPEATABLE READ snapshot and its commit time therefore do not matter, and it holds no lock that a dequeue
-//! needs. A handler's transaction deletes a running message, which is never a predecessor, so the delete locks no other
-//! message.
-//!
-//! Galera nodes do not see each other's locks, but of two transactions that write the same row, only one commits. On
-//! Galera, we therefore also write each predecessor that we lock. Older versions of this library do not follow these
-//! rules, so a [sweep](super::sweep) removes the stale marks that they leave.
+//! - Rule 2 must see the latest commits, which the store's transactions do at READ COMMITTED. Only `replace` also
+//!   applies the rule in an application's transaction, whose snapshot may hide the next message. A periodic
+//!   [sweep](super::sweep) clears the mark that this leaves behind.
+//! - Older versions of this library do not follow the rules. The sweep clears their stale marks too.
+//! - An enqueue in an application's transaction only inserts, and marks a message only if it also inserted the
+//!   predecessor. It therefore does not matter what its snapshot shows or when it commits, and it holds no lock that a
+//!   dequeue needs.
+//! - A handler's transaction deletes a running message. That is never a predecessor, so the delete locks no other
+//!   message.
+//! - Galera nodes do not see each other's locks, but of two transactions that write the same row, only one commits. On
+//!   Galera, we therefore also write each predecessor that we lock.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -104,11 +105,15 @@ impl<'t> Queues<'t> {
         Ok(unchanged.collect())
     }
 
-    /// Locks the first waiting message of each ordering key in `keys`, and clears its `is_behind` mark.
+    /// Locks the first waiting message of each ordering key, and clears its `is_behind` flag so that the search for due
+    /// messages can find it.
     ///
-    /// `leaving` holds locked messages that the caller is about to dequeue. For their keys, this locks and unmarks the
-    /// first waiting message that will remain. If a key is reported as [missed](Predecessors::missed), the caller must
-    /// not move any of its messages out of `waiting`.
+    /// - `keys`: the ordering keys to do this for.
+    /// - `leaving`: locked messages that the caller is about to dequeue. For each one that is waiting, its key is
+    ///   handled too, as if the message were already gone.
+    ///
+    /// If the lock fails for a key, the key is reported as [missed](Predecessors::missed). The caller must then leave
+    /// all of that key's messages waiting, or the key could stall.
     pub(super) async fn lock_predecessors(
         &mut self,
         keys: &[&[u8]],
@@ -137,8 +142,8 @@ impl<'t> Queues<'t> {
         Ok(Predecessors { locked, missed })
     }
 
-    /// Clears `is_behind` on the first waiting message of each key, waiting for locks if necessary. Call this after
-    /// removing a message from those keys' queues.
+    /// Clears `is_behind` on the first waiting message of each ordering key, so that the search for due messages can
+    /// find it. Waits for locks if necessary. Call this after removing a message with one of these keys.
     pub(super) async fn unmark_next(&mut self, mut keys: HashSet<Vec<u8>>) -> Result<()> {
         while !keys.is_empty() {
             let remaining: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
@@ -147,8 +152,9 @@ impl<'t> Queues<'t> {
         Ok(())
     }
 
-    /// Sets `is_behind` on the `followers` that come after a locked predecessor with the same ordering key. Skips rows
-    /// that another transaction has locked.
+    /// Sets `is_behind` on `followers`, so that the search for due messages skips them. A message gets the flag only if
+    /// `predecessors` holds the lock on an earlier message with the same ordering key. Skips rows that another
+    /// transaction has locked.
     pub(super) async fn mark(&mut self, followers: &[Entry], predecessors: &Predecessors) -> Result<()> {
         let has_predecessor = |entry: &&Entry| {
             let predecessor = entry.key().and_then(|key| predecessors.locked.get(key));

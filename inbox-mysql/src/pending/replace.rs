@@ -14,8 +14,10 @@ use crate::connection::script::{self, get};
 use crate::schema::fragments::MICROSECOND;
 
 impl PendingMessages {
-    /// Deletes the pending message for `key`, inserts `new` if given, and returns the previous message. `enqueues`
-    /// tracks the window in which the change is half done.
+    /// Deletes the pending message for `key`, inserts `new` if given, and returns the previous message.
+    ///
+    /// `enqueues` counts the calls that have not finished, so that the commit can be refused if this call is
+    /// interrupted halfway.
     pub(crate) async fn replace(
         &self,
         conn: &mut MySqlConnection,
@@ -35,8 +37,9 @@ impl PendingMessages {
         let previous = Some(row::message(found, group)?).filter(|previous| previous.state != PendingState::Leased);
 
         if let Some(ordering_key) = previous.as_ref().and_then(|previous| previous.ordering_key.as_deref()) {
-            // Clear `is_behind` on the next message with this ordering key, or the key would stall (see `ordering`). If
-            // the caller's snapshot hides that message, the periodic sweep clears the mark later.
+            // The next message with this ordering key may have the `is_behind` flag, which hides it from consumers.
+            // Clear the flag, because the message ahead is gone. If the application's snapshot is too old to show the
+            // next message, a periodic cleanup (`sweep`) clears the flag later.
             let position = get(found, row::POSITION)?;
             let next = sql.pending.next_waiting(group, ordering_key.as_bytes(), position);
             let next: Vec<_> = script::run(conn, vec![next]).await?.ids()?;

@@ -42,8 +42,8 @@ type EntryColumns<'r> = (Uuid, Option<Vec<u8>>, &'r str, bool, Option<i64>, i64,
 pub(crate) struct Entry {
     pub(crate) id: Uuid,
     pub(crate) ordering_key: Option<Vec<u8>>,
-    /// The raw `state` column. A dead letter that blocks its ordering key is stored as waiting or running, and is never
-    /// due.
+    /// The raw `state` column. A dead letter that holds up later messages with its ordering key appears here as waiting
+    /// or running. It has no due time, so it is never dequeued.
     pub(crate) state: PendingState,
     pub(crate) is_behind: bool,
     pub(crate) cursor: Cursor,

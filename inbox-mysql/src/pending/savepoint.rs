@@ -1,5 +1,8 @@
-//! Uses a savepoint to undo a failed or cancelled enqueue in the application's transaction. The server rolls back only
-//! the failed statement, so an application that commits anyway would store records without their messages.
+//! Uses a savepoint to undo a failed or cancelled enqueue in the application's transaction.
+//!
+//! An enqueue first inserts a deduplication record, then the message. If the second insert fails, the server rolls back
+//! only that statement. Without the savepoint, an application that commits anyway would store the record but lose the
+//! message.
 //!
 //! We use sqlx's savepoint type because dropping it queues a rollback ahead of the connection's next statement.
 
@@ -44,8 +47,8 @@ pub(crate) async fn all_or_nothing<T>(
 }
 
 async fn begin(conn: &mut MySqlConnection) -> sqlx::Result<Transaction<'_, MySql>> {
-    // Deliberately leak this small future on cancellation. Dropping it would make sqlx silently roll back the whole
-    // transaction.
+    // If the future of `conn.begin()` is dropped before it completes, sqlx silently rolls back the whole transaction.
+    // `ManuallyDrop` makes a cancellation leak this small future instead.
     let mut begin = ManuallyDrop::new(Box::pin(conn.begin()));
     let savepoint = begin.as_mut().await;
     drop(ManuallyDrop::into_inner(begin));

@@ -1,8 +1,8 @@
 //! Finds and locks due messages that are at the head of their ordering key's queue.
 //!
-//! The search pages through *candidates*: due messages that are not [marked](super::ordering) with `is_behind`. It
-//! checks each candidate against its key's queue, and collects those that should be marked. Later searches skip marked
-//! messages, so a backlog is read only once.
+//! The search pages through due messages, the *candidates*, and checks whether each is first in its key's queue. It
+//! collects the candidates that are stuck behind another waiting message, and the caller [marks](super::ordering) those
+//! with `is_behind`. Later searches skip marked messages, so a long queue is read only once.
 
 use std::collections::{HashMap, HashSet};
 
@@ -19,8 +19,9 @@ const MAX_PAGE: usize = 1_000;
 /// The factor by which each page is larger than the one before it.
 const GROWTH: usize = 10;
 
-/// The number of messages to mark with `is_behind` after which the search stops and commits. This preserves progress on
-/// a large backlog if the caller times out.
+/// A search stops after finding this many messages that are stuck behind another one with the same ordering key. The
+/// caller then flags them with `is_behind`, so that later searches skip them, and commits. A timeout in the middle of a
+/// long queue therefore does not lose all progress.
 const MAX_MARKS: usize = 1_000;
 
 /// The progress of a search, with one cursor for running messages whose lease has expired and one for waiting messages.
@@ -31,12 +32,13 @@ pub(super) struct Search {
 /// What a search has found in one transaction.
 #[derive(Default)]
 pub(super) struct SearchResult {
-    /// Locked messages that are next in their queues, in the order in which they became due.
+    /// The messages that the search has locked for dequeuing, in the order in which they became due. Each is first in
+    /// line for its ordering key, or has no key.
     pub(super) heads: Vec<Entry>,
-    /// Waiting messages that follow another waiting message with the same ordering key, but are not yet marked with
-    /// `is_behind`.
+    /// Waiting messages that are stuck behind another waiting message with the same ordering key. They still need the
+    /// `is_behind` flag, which makes later searches skip them.
     pub(super) followers: Vec<Entry>,
-    /// For each ordering key, the lowest position of any waiting message read so far.
+    /// For each ordering key, the lowest `position` (insertion order) of any waiting message read so far.
     first_waiting: HashMap<Vec<u8>, i64>,
 }
 
@@ -47,7 +49,11 @@ impl Search {
         }
     }
 
-    /// Continues the search from the saved cursors. Skips a state if `due` has no unmarked message in that state.
+    /// Continues the search from the saved cursors.
+    ///
+    /// - `due`: the first due message of each kind, which the caller has already read. We search a state (running or
+    ///   waiting) only if `due` shows that there is something to dequeue in it.
+    /// - `busy`: the ordering keys to skip, because other consumers are using them.
     pub(super) async fn run(
         &mut self,
         queues: &mut Queues<'_>,
@@ -72,8 +78,8 @@ impl Search {
                 let mut candidates = Entry::select(queues.tx, vec![read]).await?;
                 *after = candidates.last().map_or(*after, |last| last.cursor);
                 let is_last_page = candidates.len() < page;
-                // Skip keys that another consumer holds, because reading a key's queue costs a statement. On a slow
-                // server, consumers that keep rereading busy keys would starve the consumer that holds them.
+                // Skip the ordering keys that another consumer is using, because checking a key costs one statement.
+                // Repeating those checks could keep a slow server so busy that the other consumer makes no progress.
                 candidates.retain(|entry| entry.key().is_none_or(|key| !busy.contains(key)));
                 let mut keys: Vec<&[u8]> = candidates.iter().filter_map(Entry::key).collect();
                 keys.retain(|key| !heads.contains_key(*key));
@@ -94,7 +100,7 @@ impl Search {
 }
 
 impl SearchResult {
-    /// Returns whether the search has collected so many followers that it must stop and mark them with `is_behind`.
+    /// Returns whether the search must stop, so that the caller can flag the messages in `followers` and commit.
     pub(super) const fn has_many_followers(&self) -> bool {
         self.followers.len() >= MAX_MARKS
     }
@@ -107,7 +113,8 @@ impl SearchResult {
         heads: &ByKey,
         limit: usize,
     ) -> Result<()> {
-        // Never pick two messages with one key. A late commit can change the head of a queue between two reads.
+        // Never pick two messages with the same ordering key. Both could look first in line if the earlier message was
+        // committed between two of our reads.
         let chosen: HashSet<&[u8]> = self.heads.iter().filter_map(Entry::key).collect();
         let is_next = |entry: &&Entry| {
             entry
