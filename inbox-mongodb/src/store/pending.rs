@@ -60,9 +60,9 @@ with_single_forms!(
             }
             let mut renewed = Vec::with_capacity(leases.len());
             for lease in leases {
-                // The batch had a write conflict, so renew each lease separately. We only write rows whose lease is
-                // valid, so a conflict (`None`) means that an open transaction has settled the message, which keeps the
-                // lease valid.
+                // The batch had a write conflict, so renew each lease separately. If a single renewal conflicts
+                // (`None`), the lease is still valid: we write a row only after reading that its lease is valid, and
+                // the conflict means that the handler's open transaction has deleted the row to complete the message.
                 let result = self.0.try_renew(group, slice::from_ref(lease), duration).await?;
                 renewed.push(result.is_none_or(|valid| valid == [true]));
             }

@@ -28,12 +28,15 @@ impl ClaimIn<ClientSession> for MongoInbox {
     }
 }
 
-/// If a call fails with a driver error, the transaction is aborted on the server, so a later commit fails.
+/// Enqueues and replaces messages in a transaction that you started on your own session.
 ///
-/// If a call is cancelled, or if the server does not confirm the abort, the server rejects all further commands on the
-/// session, and you must start a new session. If the cancelled call was the transaction's only operation, the driver
-/// may report a successful commit without contacting the server. Nothing is stored in that case, and the store logs a
-/// warning.
+/// If a call fails with a driver error, the store aborts the transaction on the server, so a later commit fails.
+///
+/// If a call is cancelled, or if the server does not confirm the abort, the store makes the server reject all further
+/// commands on the session. You must then start a new session.
+///
+/// If the cancelled call was the transaction's only operation, the driver may report a successful commit without
+/// contacting the server. Nothing is stored in that case, and the store logs a warning.
 #[async_trait]
 impl EnqueueIn<ClientSession> for MongoInbox {
     async fn enqueue_in(

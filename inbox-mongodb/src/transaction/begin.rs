@@ -21,8 +21,10 @@ impl Connection {
             .build()
     }
 
-    /// Begins a transaction for the store's own use, which no handler sees. With the `local` read concern, each shard
-    /// takes its snapshot when the transaction first reaches that shard.
+    /// Begins a transaction for the store's own use, which no handler sees.
+    ///
+    /// Its reads on different shards may see different points in time, because it uses the `local` read concern: each
+    /// shard takes its snapshot when the transaction first reaches that shard.
     pub(crate) async fn begin_internal(&self) -> Result<MongoTx> {
         self.require_setup().await?;
         MongoTx::begin(self, self.transaction_options()).await

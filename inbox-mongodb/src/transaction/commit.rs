@@ -52,8 +52,9 @@ impl MongoTx {
             (Some(failure), _) if matches!(failure.kind(), ErrorKind::Conflict | ErrorKind::Unavailable) => {
                 Err(self.explain(failure).await)
             }
-            // `require_intact` found the transaction aborted, which happens after any failed write. The handler's own
-            // error is more informative, so we only report an exceeded transaction lifetime.
+            // The failure only came to light during this rollback. Usually a write by the handler failed, which aborts
+            // the transaction, and the handler's own error says more than ours. Report an error only if the transaction
+            // exceeded the server's lifetime limit.
             (None, Some(failure)) => self.lifetime_error(&failure).await.map_or(Ok(()), Err),
             _ => Ok(()),
         }
@@ -73,9 +74,12 @@ impl MongoTx {
 
     async fn abort(&mut self) -> Result<()> {
         self.session.abort().await?;
-        // The abort may not have reached the transaction: the driver sends none if the first operation was cancelled,
-        // and after an outage it may pick a different `mongos`. In those cases we skip `close`, so that dropping the
-        // `Session` kills it on the server.
+        // Dropping a `Session` that we have not closed kills it on the server. We rely on that if the abort above may
+        // have missed the transaction:
+        //
+        // - If the transaction's first operation was cancelled, the driver sends no abort. A handler that has the
+        //   session can cancel an operation without our knowledge.
+        // - After an outage, the driver may send the abort to a different `mongos`.
         let is_unsure = self.markers.sentinel.is_none() || is_blocked(self.session.get());
         let may_be_cancelled = self.is_in_operation || (self.usage == Usage::SessionExposed && is_unsure);
         if !may_be_cancelled && self.failure.as_ref().map(Error::kind) != Some(ErrorKind::Unavailable) {
@@ -128,12 +132,12 @@ fn unknown_outcome(error: &DriverError) -> Error {
 
 /// A driver session that aborts its transaction in the background when dropped, unless we know that it has ended.
 ///
-/// The driver's own abort on drop is not enough: it does nothing during the first operation or during a commit.
+/// The driver also aborts on drop, but not if the transaction's first operation or its commit is still in flight.
 pub(crate) struct Session {
     /// Only `None` during `drop`.
     driver: Option<ClientSession>,
-    /// The records collection, which `drop` needs for its cleanup. `None` once the transaction is known to hold no
-    /// locks.
+    /// A collection on which `drop` can run a dummy read before it aborts the transaction. `None` once the transaction
+    /// is known to hold no locks, in which case `drop` does nothing.
     open_on: Option<Collection<Document>>,
 }
 
@@ -158,8 +162,8 @@ impl Session {
             return Ok(());
         }
         match kill(&session.client(), session.id()).await {
-            // The strict Stable API has no `killSessions`. The server still aborts the transaction when the session
-            // starts its next one.
+            // A client that uses MongoDB's strict Stable API may not call `killSessions`. We can ignore that, because
+            // the server aborts the transaction anyway when the session starts its next one.
             Err(error) if code_of(&error) == Some(OUTSIDE_STABLE_API) => Ok(()),
             killed => killed.during("roll back"),
         }
@@ -179,9 +183,9 @@ impl Drop for Session {
         };
         runtime.spawn(async move {
             let abort = async {
-                // The transaction's first operation may still be in flight. This dummy read makes the driver really
-                // send the abort, and registers the transaction on the server, so that the late operation cannot start
-                // it again.
+                // Until the transaction's first operation has completed, the driver sends no abort, so run a dummy read
+                // first. The read also makes the transaction known to the server. If the original first operation
+                // arrives after the abort, it then cannot start the transaction again.
                 let _ = records.find_one(doc! { "_id": 0 }).session(&mut session).await;
                 let _ = session.abort_transaction().await;
             };

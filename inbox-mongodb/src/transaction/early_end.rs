@@ -12,8 +12,10 @@ use crate::schema::record::{self, Stamp, StoredRecord};
 
 const ACTION: &str = "check that the handler has not ended the transaction";
 
-/// The first record that a transaction wrote, stamped with the transaction's id. While the transaction is open, the
-/// stamp is visible inside it but not outside, so reading the record reveals an early commit or abort.
+/// The first record that a transaction wrote, which we read back to detect that a handler has ended the transaction.
+///
+/// The record holds the transaction's random id, its *stamp*. If the stamp is visible outside the transaction, the
+/// handler has committed. If the stamp is not even visible through the session, the handler has aborted.
 pub(crate) struct Sentinel {
     records: Collection<Document>,
     /// Matches the record only if it has the transaction's stamp.
@@ -37,8 +39,8 @@ impl Sentinel {
     /// Returns whether the ended transaction was committed or rolled back, or `None` if it is committed on the primary
     /// but not yet on a majority.
     async fn outcome(&self) -> Result<Option<EarlyEnd>> {
-        // Both outcomes are "partly", because we cannot tell what happened to writes that the handler made after ending
-        // the transaction.
+        // We return the `Partly` variants because the handler may have written more after ending the transaction, and
+        // we cannot tell whether those writes were stored.
         if !self.is_committed(ReadConcern::local()).await? {
             return Ok(Some(EarlyEnd::PartlyRolledBack));
         }

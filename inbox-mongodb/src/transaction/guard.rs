@@ -1,8 +1,9 @@
-//! [`CommitGuard`], which prevents the application from committing its own transaction after a partial enqueue.
+//! [`CommitGuard`], which stops the application from committing its own transaction after an enqueue was left half
+//! done.
 //!
-//! We cannot simply call the driver's `abort_transaction`. The driver would then run later writes outside any
-//! transaction, and its `and_run2` would return `Ok` without committing. The driver has to keep treating the
-//! transaction as open, so the rejection must come from the server.
+//! We cannot simply call the driver's `abort_transaction`. The driver would then run the application's later writes
+//! outside any transaction, and its retry helper `and_run2` would return `Ok` without committing. Instead, we let the
+//! driver believe that the transaction is still open, and make the server reject the commit.
 
 use std::time::Duration;
 
@@ -19,12 +20,14 @@ use crate::connection::Connection;
 use crate::error::{NO_SUCH_TRANSACTION, code_of, is_driver_error};
 use crate::schema::Topology;
 
-/// An abort can take three attempts: the server rejects it if it is the transaction's first command, and the second
-/// attempt may reach a former primary.
+/// How many times to send `abortTransaction`. Two attempts can fail for harmless reasons: the server rejects an abort
+/// that is the transaction's first command, and after a failover an attempt may reach the former primary.
 const ABORT_TRIES: u32 = 3;
 
-/// Guards an enqueue in the application's session. Dropping the guard [blocks](block) the session, unless the enqueue
-/// finished or the server confirmed that the transaction is aborted.
+/// Stops the application from committing a half-done enqueue in its own session.
+///
+/// If the guard is dropped before the enqueue has finished, it [makes the server reject](block) all further commands on
+/// the session. That is skipped if the server has confirmed that the transaction is aborted.
 pub(crate) struct CommitGuard<'g> {
     pub(crate) session: &'g mut ClientSession,
     conn: &'g Connection,
@@ -67,8 +70,9 @@ impl<'g> CommitGuard<'g> {
         }
         let message = format!("{error}; the transaction cannot be committed, so run it again in a new session");
         let blocked = Error::new(error.kind(), message);
-        // Keep only the error kind. The `TransientTransactionError` label would make the driver retry on this session,
-        // which is about to be blocked.
+        // Dropping `self` makes this session unusable, so the driver must not retry on it. Keep only the driver error's
+        // kind as the source, because the full error may have the `TransientTransactionError` label, which triggers a
+        // retry.
         match error.downcast_ref::<Cause>() {
             Some(cause) => blocked.with_source(cause.clone()),
             None => blocked,
@@ -106,8 +110,8 @@ impl Drop for CommitGuard<'_> {
             return;
         }
         block(self.session, self.conn.longest_wait);
-        // This warning may be the only sign of the failure: if none of the transaction's operations completed, the
-        // driver reports a successful commit without contacting the server.
+        // The application's commit normally fails now. But if none of the transaction's operations completed, the
+        // driver reports success without contacting the server, and this warning is the only sign of the failure.
         tracing::warn!(
             group = %self.group,
             "an enqueue was cancelled or has failed, so nothing of its transaction is stored, and the server refuses \
@@ -116,8 +120,8 @@ impl Drop for CommitGuard<'_> {
     }
 }
 
-/// Returns a cluster time that the server rejects because its signature is empty. The timestamp is the maximum, so that
-/// no real cluster time ever replaces it in the session.
+/// Returns a cluster time with an empty signature, which makes the server reject any command that carries it. A session
+/// keeps the highest cluster time that it has seen, so we use the maximum timestamp to make this one permanent.
 fn invalid_cluster_time() -> Option<ClusterTime> {
     let end = Timestamp {
         time: u32::MAX,
@@ -130,9 +134,10 @@ fn invalid_cluster_time() -> Option<ClusterTime> {
 
 /// Makes the server reject all further commands on `session`, and releases its transaction's locks in the background.
 ///
-/// `Drop` cannot await an abort, so the application's commit could arrive first. Instead, we poison the session's
-/// cluster time, which is sent with every command and is the only session state that we can change synchronously. The
-/// driver never copies it to the client, so other sessions are unaffected.
+/// This runs in `Drop`, which cannot await an abort, and a background abort could arrive after the application's
+/// commit. Instead, we give the session an invalid cluster time. The driver sends that value with every command, and it
+/// is the only session state that we can change synchronously. Other sessions are unaffected, because the driver never
+/// copies the value to the client.
 fn block(session: &mut ClientSession, longest_wait: Duration) {
     if let Some(time) = invalid_cluster_time() {
         session.advance_cluster_time(&time);
@@ -140,8 +145,8 @@ fn block(session: &mut ClientSession, longest_wait: Duration) {
     let client = session.client();
     let id = session.id().clone();
     if let Ok(runtime) = Handle::try_current() {
-        // The server now rejects the driver's abort too, so kill the session. The timeout matters because session ids
-        // are reused, and a late kill could hit the next user of this id.
+        // The invalid cluster time also makes the server reject an abort, so kill the session to release its locks.
+        // Give up after a timeout, because session ids are reused, and a late kill could hit the next user of this id.
         runtime.spawn(async move { timeout(longest_wait, kill(&client, &id)).await });
     }
 }

@@ -16,7 +16,8 @@ use crate::schema::time::age;
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(60);
 const MIN_LIFETIME: Duration = Duration::from_secs(1);
 
-/// The lookup can run as part of a rollback, so it must fit within the core's five-second rollback timeout.
+/// The timeout for asking the server for its transaction lifetime limit. The query can be part of a rollback, for which
+/// `inbox-core` allows five seconds in total.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Connection {
@@ -29,7 +30,8 @@ impl Connection {
             return None;
         }
         let mut limit = self.transaction_lifetime;
-        // Query the server only if it reported the abort itself. After other errors, it may be unreachable.
+        // If we do not know the limit, ask the server, but only if `failure` is the server's own report that it aborted
+        // the transaction. After other errors, the server may be unreachable.
         let is_aborted = |cause: &Cause| ErrorClass::of(&cause.clone().into()) == ErrorClass::Aborted;
         if limit.is_none() && failure.downcast_ref().is_some_and(is_aborted) {
             let lookup = timeout(LOOKUP_TIMEOUT, Box::pin(self.query_lifetime()));

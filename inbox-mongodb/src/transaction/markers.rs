@@ -1,11 +1,13 @@
 //! [`EarlyCommitMarkers`]: temporary writes that persist only if a handler commits the store's transaction itself.
 //!
-//! A handler can only commit through the session. The store therefore writes the markers whenever it hands out the
-//! session, and removes them just before its own commit. A committed marker is evidence of an early commit, even if the
-//! process crashed afterward. There are two kinds:
+//! A handler can commit only through the driver's session. The store therefore writes the markers whenever it hands out
+//! the session, and removes them just before its own commit. A committed marker proves that a handler committed early,
+//! even if the process crashed afterward. There are two kinds:
 //!
-//! - The record of a claimed message gets the `unfinished` flag, which stays until the message is parked.
-//! - A message that was dequeued from the store is reinserted as a dead letter, because no broker will redeliver it.
+//! - For a message from a broker, the marker is the `unfinished` flag on its record. Once committed, the flag stays
+//!   until the message is stored as pending, for example as a dead letter.
+//! - For a message that was dequeued from the store, the marker is a dead letter that replaces its deleted row, because
+//!   no broker would redeliver that message.
 
 use std::collections::{HashMap, HashSet};
 use std::mem;
@@ -23,7 +25,8 @@ use crate::schema::row::{Row, Stage};
 
 const ACTION: &str = "guard the messages against a handler's commit";
 
-/// Tracks the messages that a commit would count as processed, and which of them already have an early-commit marker.
+/// Tracks the messages that a transaction is processing, and which of them have a marker. A marker is a write that the
+/// store undoes just before it commits, so it persists only if a handler commits the transaction itself.
 #[derive(Default)]
 pub(crate) struct EarlyCommitMarkers {
     pub(crate) stamp: Stamp,
@@ -67,7 +70,8 @@ impl TxOps<'_, '_> {
             .map_or_else(Stamp::default, |markers| markers.stamp)
     }
 
-    /// Notes that this transaction has stamped a message's record. The first such record becomes the [`Sentinel`].
+    /// Notes that this transaction has written its id into a message's record. We keep the first such record as the
+    /// [`Sentinel`], and read it back later to check whether a handler has ended the transaction.
     pub(crate) fn track_written(&mut self, group: &ConsumerGroup, id: MessageId) {
         if let Some(EarlyCommitMarkers { stamp, sentinel, .. }) = self.markers {
             sentinel.get_or_insert_with(|| Sentinel::new(&self.conn.records, &Key::new(group.clone(), id), *stamp));
@@ -86,17 +90,19 @@ impl TxOps<'_, '_> {
         }
     }
 
-    /// Returns whether a message's pending row is only an early-commit marker, written in place of the row that this
-    /// transaction deleted.
+    /// Returns whether the message's pending row is just a temporary dead letter. This transaction writes one in place
+    /// of each running message that it deletes, in case a handler commits early, and removes it before its own commit.
     pub(crate) fn is_marker(&self, key: &Key) -> bool {
         matches!(&self.markers, Some(markers) if markers.dead_letters.contains(key))
     }
 
-    /// Stops tracking messages that this transaction has parked, because their pending rows keep them from being lost.
-    /// Also clears the `unfinished` flag on their records, whichever transaction set it.
+    /// Notes that this transaction has stored the messages as pending. A handler's early commit can no longer lose
+    /// them, so we stop tracking them. Also clears the `unfinished` flag on their records, whichever transaction set
+    /// it.
     pub(crate) async fn track_parked(&mut self, group: &ConsumerGroup, mut ids: Vec<MessageId>) -> Result<()> {
         if let Some(markers) = &mut self.markers {
-            // Skip the update in the common case: this transaction just wrote the record and has not flagged it.
+            // Leave out the records that have no `unfinished` flag to clear. That is the common case: this transaction
+            // has just written the record, and has not flagged it.
             ids.retain(|id| {
                 let key = Key::new(group.clone(), *id);
                 markers.dead_letters.remove(&key);
@@ -108,8 +114,8 @@ impl TxOps<'_, '_> {
         Ok(())
     }
 
-    /// Writes markers for the tracked messages that have none yet. If this fails, the transaction must not be
-    /// committed.
+    /// Flags this transaction's messages, so that we can tell later if a handler commits the transaction itself. Skips
+    /// messages that are already flagged. If this fails, the transaction must not be committed.
     pub(crate) async fn write_markers(&mut self) -> Result<()> {
         let Some(markers) = &mut self.markers else {
             return Ok(());
@@ -144,8 +150,9 @@ impl TxOps<'_, '_> {
                 filter.insert("state", Stage::Dead);
                 let delete = self.conn.pending.delete_many(filter).hint(BY_ID.hint());
                 let deleted = delete.session(&mut *self.session).await.during(ACTION)?;
-                // A missing marker means that the handler aborted our transaction and started another. If there is no
-                // sentinel record, this is the only way to detect that.
+                // We inserted these dead letters earlier in the transaction. If one is missing, the handler has aborted
+                // our transaction and started another. If our transaction wrote no record that `require_intact` could
+                // check, this is the only place where we notice.
                 if deleted.deleted_count < ids.len() as u64 {
                     return Err(lost_message());
                 }
@@ -169,8 +176,11 @@ impl TxOps<'_, '_> {
         Ok(())
     }
 
-    /// Reinserts the rows that this transaction deleted, as dead letters. We read their contents outside the
-    /// transaction, where they still exist and where our uncommitted delete keeps anyone else from changing them.
+    /// Reinserts the pending rows that this transaction deleted, as temporary dead letters. They persist only if a
+    /// handler commits the transaction itself.
+    ///
+    /// We read the rows outside the transaction, where they still exist. Nobody can change them meanwhile, because our
+    /// uncommitted delete has locked them.
     async fn restore_as_dead_letters(
         &mut self,
         group: &ConsumerGroup,

@@ -18,8 +18,11 @@ use crate::schema::Index;
 pub(crate) struct TxOps<'t, 'a> {
     pub(crate) conn: &'t Connection,
     pub(crate) session: &'t mut ClientSession,
-    /// `None` in a transaction that the application started. The application owns that commit, so it is never early. We
-    /// could not track state there anyway, because the driver cannot distinguish successive transactions on a session.
+    /// The state for detecting that a handler has committed the store's transaction itself.
+    ///
+    /// `None` if the application started the transaction, because the application may then commit whenever it likes. We
+    /// could not keep per-transaction state there anyway, because the driver does not tell us when the session starts a
+    /// new transaction.
     pub(crate) markers: Option<&'t mut EarlyCommitMarkers>,
     pub(crate) borrows: PhantomData<&'t &'a ()>,
 }

@@ -91,8 +91,8 @@ impl MongoInbox {
         health.note("transactions that you begin yourself commit with the write concern `majority`");
     }
 
-    /// Reads a server setting through an admin command. Returns `None` if the user may not read the setting, or if
-    /// `mongos` does not know it.
+    /// Reads a server setting through an admin command. Returns `None` on any failure, for example if the user may not
+    /// read the setting, or if `mongos` does not know it.
     async fn setting(&self, command: Document, section: &str, name: &str) -> Option<Bson> {
         let response = self.database().client().database("admin").run_command(command).await;
         response.ok()?.get_document(section).ok()?.get(name).cloned()

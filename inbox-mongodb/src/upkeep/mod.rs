@@ -21,8 +21,8 @@ use crate::schema::{BY_AGE, BY_POSITION, CollectionKind};
 use crate::store::MongoInbox;
 
 const COUNT: &str = "count the records";
-/// The maximum number of records to include in the per-minute counts. The server scans this many index entries in under
-/// a second.
+/// The maximum number of records that `count_records` scans to count the records written in each minute. The server
+/// scans this many index entries in under a second.
 const MAX_COUNTED: u32 = 200_000;
 
 #[derive(Deserialize)]

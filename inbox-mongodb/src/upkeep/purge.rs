@@ -1,8 +1,11 @@
 //! Deletes records, except those of messages that are still pending.
 //!
-//! A purge transaction reads the records before the pending rows. Even if the two are on different shards, it therefore
-//! sees every row that was committed together with one of those records. If a consumer settles such a message
-//! concurrently, both transactions write the record, and one of them fails with a write conflict.
+//! A purge transaction reads old records first, then checks which of them have a pending row. The order matters if the
+//! two collections are on different shards, because each shard takes its snapshot when it is first read. Reading the
+//! rows second ensures that we see every row that was committed together with one of the records.
+//!
+//! A consumer may complete a pending message during the purge, which deletes its row and updates its record. If the
+//! purge deletes that record too, one of the two transactions fails with a write conflict.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -24,8 +27,8 @@ use crate::transaction::TxOps;
 
 const ACTION: &str = "delete records";
 
-/// Returns whether a pending row can be purged: the message was discarded, or its `Leased` row expired, before
-/// `cutoff`.
+/// Returns whether a pending row can be purged. That is the case if an operator discarded the message before `cutoff`,
+/// or if the row is only a lease on a broker's message and expired before `cutoff`.
 fn is_purgeable(row: &RowMetadata, cutoff: DateTime) -> bool {
     matches!(row.state, Stage::Discarded | Stage::Leased) && row.available_at.is_some_and(|at| at < cutoff)
 }
@@ -77,7 +80,8 @@ impl TxOps<'_, '_> {
     }
 }
 
-/// Builds the result of a purge step. A full page means that more records may follow, so the result gets a cursor.
+/// Builds the result of purging one page of records. A full page means that more records may follow, so the result gets
+/// a cursor.
 fn page_result(page: &[Entry], limit: usize, removed: u64) -> Purged {
     match page.get(limit - 1) {
         Some(last) => Purged::new(removed, true).continued_at(last.cursor()),
@@ -122,8 +126,9 @@ impl MongoInbox {
             .0
             .transact(|ops| Box::pin(ops.purge_page(group, cutoff, after, limit)));
         match step.await {
-            // The page stayed locked, either by a concurrent purge or by the open transaction of a crashed one. Like
-            // the other stores, we skip locked records and leave them to the lock holder or the next purge.
+            // Another transaction has kept some of these records locked, for example a concurrent purge or one that
+            // crashed. Skip the whole page, and leave its records to the lock holder or the next purge. We still read
+            // the page to find out where the next one starts.
             Err(error) if error.kind() == ErrorKind::Busy => {
                 tracing::debug!(%group, %error, "passing over old records");
                 let old = read(&self.0.records, BY_AGE, page(group, cutoff, after, limit));

@@ -47,7 +47,8 @@ impl MongoInbox {
         }
         self.0.verify().await?;
         match try_rollback(self, &ConsumerGroup::internal()).await {
-            // The user running setup may be allowed to create indexes but not to write documents.
+            // `try_rollback` tests the store with a write. Skip the test if it is denied, because the user running
+            // setup may be allowed to create indexes but not to write documents.
             Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
             tried => tried,
         }
