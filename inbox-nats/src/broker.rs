@@ -25,11 +25,11 @@ pub struct JetStream {
     puller: Puller,
     /// Restores stream order after lost deliveries. Set only if the consumer uses ordering keys.
     sequencer: OnceLock<Mutex<Sequencer>>,
-    /// A receipt from the last failed ack. Each fetch uses it to probe the ack subject, and clears it once the server
-    /// responds.
+    /// The receipt of the last ack that failed. While this is set, each fetch first tests whether the server responds
+    /// on the receipt's ack subject. A response clears it.
     unconfirmed: Mutex<Option<Receipt>>,
-    /// Initialized when the consumer asks for the checkpoint log. Holds `None` if the JetStream consumer's settings
-    /// rule out checkpoints.
+    /// Access to the stream for checkpoints, which reread messages after the database has lost commits. Created on
+    /// first use. Holds `None` if the JetStream consumer's settings rule out checkpoints.
     log: OnceLock<Option<Arc<StreamLog>>>,
 }
 
@@ -112,8 +112,8 @@ impl JetStream {
             }
             let pull_started = Instant::now();
             let pulled = if sequencer.lock().is_full(limit) {
-                // The buffer is full, but the server redelivers lost messages only if we keep pulling. Redeliveries
-                // come before new messages, so pulling one message is enough.
+                // We hold as many messages as we may, but are still missing an earlier one. The server redelivers it
+                // only in response to a pull. Redeliveries come before new messages, so pulling one message is enough.
                 sleep(2 * PULL_WAIT).await;
                 self.puller.pull(FetchLimit::new(1, limit.bytes)).await?
             } else {
@@ -124,8 +124,9 @@ impl JetStream {
                 let info = self.puller.info().await?;
                 let recovery = sequencer.lock().recover(&info, pull_started.elapsed());
                 match recovery {
-                    // Do not nack while we suspect a message with non-UTF-8 headers. Its immediate redelivery would
-                    // make async-nats drop the connection again.
+                    // async-nats drops the connection when it receives a non-UTF-8 header. `is_one_by_one` means that
+                    // we suspect such a message. Do not nack then, because the immediate redelivery would drop the
+                    // connection again.
                     Recovery::Nack(lost) if !self.puller.is_one_by_one() => {
                         Receipt::send_all(&lost.iter().collect::<Vec<_>>(), AckKind::Nak(None)).await?;
                     }

@@ -37,8 +37,9 @@ impl<'a> Connection<'a> {
 /// Forces a reconnect when the JetStream API stops responding, or the server has [lost its
 /// cluster](is_cluster_unavailable).
 ///
-/// By default, async-nats takes minutes to notice a dead connection. And if the server has rejected or removed the
-/// client's reply subscription, the client resubscribes only after reconnecting.
+/// Waiting would not help. By default, async-nats takes minutes to notice a dead connection. The server may also have
+/// rejected or removed the subscription on which the client receives responses, and the client subscribes again only
+/// after a reconnect.
 #[derive(Debug, Default)]
 pub(crate) struct Reconnector {
     last: Mutex<Option<Instant>>,

@@ -12,7 +12,8 @@ const HEADER: &str = "Nats-Msg-Id";
 /// Derives the same message ids as the earlier `JetStreamConsumer`. Pass it to
 /// [`JetStream::ids`](crate::JetStream::ids).
 ///
-/// **A group whose records have these ids must keep them.** With other ids, redelivered messages are processed again.
+/// **A consumer group that has already processed messages with these ids must keep using them.** With other ids,
+/// redelivered messages are processed again.
 #[deprecated(note = "for new consumer groups, use `IdSource`")]
 #[derive(Debug, Clone, Default)]
 pub struct MessageIds {
@@ -101,8 +102,8 @@ fn position(message: &Message) -> Result<MessageId> {
         .unwrap_or_default()
         .as_nanos();
     let own = format!("{}/{nanos}", message.origin);
-    // In earlier versions, `put_back` republished a message with the original's stream position in the `Inbox-Origin`
-    // header. Use that position, so that both get the same id.
+    // Earlier versions retried a message by publishing a copy (`put_back`), with the original's stream position in the
+    // `Inbox-Origin` header. Use that position, so that the copy gets the same id as the original.
     let position = header(message, "Inbox-Origin").unwrap_or(own.as_bytes());
     MessageId::from_parts([b"jetstream".as_slice(), position])
 }

@@ -1,8 +1,13 @@
-//! Clears stale `is_behind` marks from messages that are actually at the head of their ordering key's queue.
+//! The *sweep*, a periodic scan that clears stale `is_behind` marks.
 //!
-//! Older versions of this library leave such marks: those for schema version 2 do not know the column, and later ones
-//! set it without locking a predecessor. `replace` can also leave one if the application's snapshot hides the next
-//! message. Each sweep reads a bounded number of rows, and resumes where the previous sweep stopped.
+//! The mark says that a message is queued behind another with the same ordering key, so dequeues skip it. If the first
+//! message of a key has the mark, the key stalls. Stale marks have these sources:
+//!
+//! - Library versions for schema version 2 do not know the column, so they never clear it.
+//! - Some later versions set the mark without locking the message ahead.
+//! - `replace` removes a message, but the application's snapshot hides the next one, which keeps its mark.
+//!
+//! Each sweep reads a bounded number of rows, and resumes where the previous sweep stopped.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -18,12 +23,12 @@ use crate::transaction::MySqlTx;
 const ROWS_PER_STEP: usize = 50;
 const STEPS: usize = 10;
 
-/// The interval between sweeps. If a sweep stopped before the last ordering key and there is nothing to dequeue, the
-/// next sweep starts without waiting.
+/// The interval between sweeps (scans for ordering keys whose first message is wrongly marked as not first). If a sweep
+/// has keys left to scan and there is nothing to dequeue, the next sweep starts without waiting.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// A sweep starts no further step after running for this long, because the dequeue that triggered it is waiting and
-/// holds locks.
+/// After this long, a scan for stale `is_behind` marks reads no further page. The scan runs inside a dequeue's
+/// transaction, so it delays that dequeue and keeps its rows locked.
 const TIME_BUDGET: Duration = Duration::from_millis(500);
 
 /// Replaces `INTERVAL` after a sweep that used up its `TIME_BUDGET`.
@@ -44,7 +49,8 @@ impl Sweeps {
         self.0.lock().get(group).is_none_or(is_due)
     }
 
-    /// Clears `is_behind` on due messages that are at the head of their queues. Returns whether any were found.
+    /// Finds due messages that are first in their ordering key's queue but still marked as queued behind another
+    /// (`is_behind`), and clears the mark. Returns whether any were found.
     pub(crate) async fn run(&self, tx: &mut MySqlTx, sql: &Statements, group: &ConsumerGroup) -> Result<bool> {
         let mut key = self.0.lock().get(group).and_then(|last| last.key.clone());
         let mut locks = Vec::new();

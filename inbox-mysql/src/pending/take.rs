@@ -1,8 +1,12 @@
 //! Dequeues due messages under a lease, at a cost that does not depend on the number of pending messages.
 //!
-//! A dequeue [finds](super::search) the heads of as many ordering-key queues as fit in the batch, and fills the
-//! remaining space with the messages that follow them. It then [unmarks the next message](super::ordering) in each
-//! queue and leases the batch. After committing, it checks for [competing leases](key_conflicts).
+//! Messages with the same ordering key form a queue. A dequeue has these steps:
+//!
+//! 1. [Find](super::search) the heads of as many queues as fit in the batch.
+//! 2. Fill the remaining space with the messages that follow those heads.
+//! 3. [Clear `is_behind`](super::ordering) on the message that is now next in each queue, so that searches find it.
+//! 4. Lease the batch and commit.
+//! 5. Check whether [another consumer](key_conflicts) has leased a message with one of the same keys.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -21,7 +25,7 @@ use crate::connection::script::{get, parse};
 use crate::schema::fragments::MAX_IN_LIST;
 use crate::transaction::{MySqlTx, retry_on_conflict};
 
-/// The number of payload sizes to query in the first step, before we have an average size to estimate from.
+/// How many payload sizes [`count_fitting`] reads in its first query. It sizes later queries from their average.
 const INITIAL_SAMPLE_SIZE: usize = 8;
 
 impl PendingMessages {
@@ -72,8 +76,9 @@ impl PendingMessages {
             if !taken.is_empty() {
                 return Ok(taken);
             }
-            // Restart the search if the sweep unmarked messages, or if we found queue heads but leased nothing, which
-            // means that their keys have become busy.
+            // Search again from the start in two cases. The sweep may have cleared stale `is_behind` marks that hid due
+            // messages. Or we found messages but leased none, because other transactions were using their ordering
+            // keys; the next search skips those keys.
             if has_unmarked || !found.heads.is_empty() {
                 search = None;
             } else if !found.has_many_followers() {
@@ -82,8 +87,8 @@ impl PendingMessages {
         }
     }
 
-    /// Begins a transaction, and returns the first due message of each kind: expired lease, waiting, and marked with
-    /// `is_behind`.
+    /// Begins a transaction, and returns at most one due message of each kind: running with an expired lease, waiting,
+    /// and marked as queued behind another message (`is_behind`).
     async fn begin_with_due(&self, group: &ConsumerGroup) -> Result<(MySqlTx, Vec<Entry>)> {
         let requested_at = Instant::now();
         let mut tx = self.sessions.begin_internal().await?;
@@ -103,8 +108,11 @@ impl PendingMessages {
     }
 }
 
-/// Leases the queue heads in `found` and as many of the messages behind them as fit, and marks `found.followers` with
-/// `is_behind`. If a key's next waiting message cannot be locked, skips that key and adds it to `busy`.
+/// Leases `found.heads`, the first messages of their ordering keys, and as many of the messages after them as fit. Also
+/// sets `is_behind` on `found.followers`, so that later searches skip them.
+///
+/// For each key, we must also lock the waiting message that will be first afterwards, to clear its `is_behind`. If that
+/// fails, we lease nothing for the key and add it to `busy`.
 async fn lease_found(
     queues: &mut Queues<'_>,
     take: Take,
@@ -131,8 +139,8 @@ async fn lease_found(
     Ok(leased)
 }
 
-/// Returns whether a message may be dequeued in a batch with others. It must be due, and must not need isolation
-/// because its lease expired.
+/// Returns whether a message is due and may share a batch with others. With `take.isolates_interrupted`, a message
+/// whose lease has expired must run alone, because it may have crashed its process.
 fn can_batch(entry: &Entry, take: Take) -> bool {
     entry.is_due() && (entry.is_waiting() || !take.isolates_interrupted)
 }
@@ -143,8 +151,8 @@ fn can_batch(entry: &Entry, take: Take) -> bool {
 async fn add_followers(queues: &mut Queues<'_>, take: Take, chosen: &mut Vec<Entry>) -> Result<()> {
     let limit = take.limit as usize;
     let per_key = take.per_key as usize;
-    // The last chosen message of each key that may have more messages. Each of these keys has `length` messages in the
-    // batch so far.
+    // For each ordering key that may have more messages, `ends` holds the last message chosen so far. `length` is how
+    // many messages each of those keys has in the batch.
     let mut ends: Vec<Entry> = chosen.iter().filter(|head| head.key().is_some()).cloned().collect();
     let mut length = 1;
     while !ends.is_empty() && length < per_key && chosen.len() < limit {

@@ -1,8 +1,11 @@
-//! Releases leases whose commit no semi-synchronous replica acknowledged, so that the messages do not lose an attempt.
+//! Releases leases that were committed on the server but never reached the consumer.
 //!
-//! The server completes such a commit when a replica reconnects, even if the caller has timed out, and keeps the rows
-//! locked until then. The group's next dequeue or `acquire` therefore releases those leases first, and leases nothing
-//! new until that succeeds.
+//! With semi-synchronous replication, the commit of a lease waits while no replica is connected, and the caller may
+//! time out. The server keeps the rows locked, and completes the commit when a replica reconnects. Nobody would then
+//! process the messages, and each would use up an attempt when its lease expires.
+//!
+//! We therefore remember such leases. The group's next dequeue or `acquire` releases them first, and leases nothing new
+//! until that succeeds.
 
 use std::collections::{HashMap, HashSet};
 
@@ -70,7 +73,8 @@ impl PendingMessages {
         self.unconfirmed.guard(group, with_states.collect()).commit(tx).await
     }
 
-    /// Releases the group's leases whose commit was never confirmed. Takes no round trip if there are none.
+    /// Releases the group's leases whose commit failed or was cancelled, because the server may have completed that
+    /// commit anyway. Takes no round trip if there are none.
     pub(super) async fn release_unconfirmed(&self, group: &ConsumerGroup) -> Result<()> {
         let Some(leases) = self.unconfirmed.0.lock().remove(group) else {
             return Ok(());

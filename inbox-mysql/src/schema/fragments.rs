@@ -18,8 +18,8 @@ pub(crate) type MySqlQuery = Query<'static, MySql, MySqlArguments>;
 
 pub(crate) const NOW: &str = "UTC_TIMESTAMP(6)";
 
-/// The timestamp for a new record. It has millisecond precision because some older versions use the microsecond digits
-/// to recognize their own records.
+/// The timestamp for a new record. Its microsecond digits must be zero, because some older versions of this library use
+/// those digits as a tag to recognize their own records.
 pub(crate) const TIME: &str = "UTC_TIMESTAMP(3)";
 
 pub(crate) const EPOCH: &str = "TIMESTAMP'1970-01-01 00:00:00'";
@@ -84,11 +84,11 @@ pub(crate) fn bind_key(query: MySqlQuery, key: &Key) -> MySqlQuery {
 /// The maximum number of values after `IN`. Servers stop using the index for very long lists.
 pub(crate) const MAX_IN_LIST: usize = 100;
 
-/// Calls `build` to create locking or modifying statements for `ids`: one per id for a few ids, otherwise one per `IN`
-/// list.
+/// Calls `build` to create locking or modifying statements for `ids`. With fewer than [`MAX_IN_LIST`] ids, each id gets
+/// its own statement. Otherwise each statement gets an `IN` list of up to that many.
 ///
 /// `IN` lists are much faster, but on a small table the server may execute them as a full scan and block on a row that
-/// a handler has locked.
+/// a handler has locked. We accept that risk only for many ids.
 pub(crate) fn for_ids(ids: &[Uuid], build: impl Fn(&[Uuid]) -> String) -> Vec<String> {
     let size = if ids.len() < MAX_IN_LIST { 1 } else { MAX_IN_LIST };
     ids.chunks(size).map(build).collect()

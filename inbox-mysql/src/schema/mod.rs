@@ -11,8 +11,9 @@ use self::fragments::{is_message, literal};
 /// comment changes atomically with the `ALTER TABLE`, and reading it needs no extra privilege.
 pub(crate) const VERSION_COMMENT: &str = "inbox schema version ";
 
-// The column and index added in schema version 3. Older versions of this library keep working, because the column has a
-// default and is only a hint.
+// The column and index added in schema version 3. `is_behind` lets the search for due messages skip those that are
+// queued behind another with the same ordering key. Older versions of this library keep working, because the column has
+// a default and ordering does not depend on it.
 const IS_BEHIND: &str = "is_behind      BOOLEAN NOT NULL DEFAULT FALSE";
 const BY_TURN: &str = "KEY by_turn (consumer_group, state, is_behind, available_at, position)";
 
@@ -74,12 +75,12 @@ impl Schema {
     pub(crate) fn create(&self) -> String {
         let Self { table, pending, .. } = self;
         let version = SchemaVersion::CURRENT;
-        // VARBINARY compares groups byte for byte, including trailing spaces. Times are DATETIME in UTC, regardless of
-        // the session's time zone, because TIMESTAMP ends in 2038. Empty defaults use SPACE(0) because MariaDB's
-        // EMPTY_STRING_IS_NULL mode treats '' as NULL.
-        //
-        // `position` is the order in which messages were stored. `blocked_key` equals the ordering key for as long as
-        // the message blocks later messages with that key.
+        // - Groups are VARBINARY, so that they compare byte for byte, including trailing spaces.
+        // - Times are DATETIME, because TIMESTAMP ends in 2038. They are in UTC, regardless of the session's time zone.
+        // - Empty defaults use SPACE(0), because MariaDB's EMPTY_STRING_IS_NULL mode treats '' as NULL.
+        // - `position` is the order in which messages were stored.
+        // - `blocked_key` equals the ordering key while the message is waiting or running, and so blocks later messages
+        //   with that key.
         format!(
             "\
 CREATE TABLE IF NOT EXISTS {table} (

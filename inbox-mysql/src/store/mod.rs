@@ -76,8 +76,10 @@ impl InboxStore for MySqlInbox {
     }
 
     /// Takes one round trip if all messages are new. A batch with duplicates takes three, or about five if it has more
-    /// than 100 messages. Preparing the statement takes one more, unless the batch size is a multiple of ten or a power
-    /// of two.
+    /// than 100 messages.
+    ///
+    /// Preparing the `INSERT` takes one more round trip. The prepared statement is cached only if the batch size is a
+    /// multiple of ten or a power of two.
     async fn try_claim_batch(
         &self,
         tx: &mut MySqlTx,

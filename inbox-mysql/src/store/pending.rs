@@ -17,8 +17,8 @@ use crate::transaction::{MySqlTx, retry_on_conflict};
 with_single_forms!(
     MySqlTx,
     impl Pending for MySqlInbox {
-        /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput), and parks nothing, if a message is larger
-        /// than the server's `max_allowed_packet`.
+        /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput), and stores none of the messages,
+        /// if one of them is larger than the server's `max_allowed_packet`.
         async fn park_batch(&self, tx: &mut MySqlTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
             self.pending.park(tx, messages).await
         }
@@ -129,9 +129,11 @@ impl MySqlInbox {
 ///
 /// Enqueuing reads a table. At REPEATABLE READ, this establishes the transaction's snapshot if it is the first read.
 ///
-/// Each call runs in a savepoint, which costs two round trips and undoes the call if it fails or is cancelled. If the
-/// savepoint itself fails, the store kills the connection. sqlx offers no way to prevent your commit after a
-/// cancellation, so the inbox logs a warning instead.
+/// Each call runs in a savepoint, which costs two round trips and undoes the call if it fails or is cancelled. If a
+/// savepoint statement itself fails, the store kills the connection, so that you cannot commit a broken transaction.
+///
+/// If you cancel a call and then commit, the transaction may commit without the messages. sqlx offers no way to prevent
+/// that commit, so the inbox logs a warning when the call is cancelled.
 #[async_trait]
 impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
     async fn enqueue_in(

@@ -20,7 +20,8 @@ pub(crate) async fn check_ready(store: &MySqlInbox) -> Result<()> {
     let ids = [key.id().as_uuid()];
     let found = find_records(&mut tx.conn, &store.claims.sql, key.group(), &ids, ReadLock::None).await?;
     tx.script(probe_consumer_privileges(&tx)).await?;
-    // Without replication there is no replica to check, and `confirm` would only cause a pointless disk write.
+    // `confirm` commits a dummy write, which tests that a replica acknowledges commits. Skip it on a server without
+    // replication, where it would only cause a pointless disk write.
     if tx.session.features.replication != Replication::None {
         store.claims.replicas.confirm(&mut tx.conn, found.server_id).await?;
     }
@@ -57,7 +58,8 @@ pub(crate) fn version_of(table: &MySqlRow) -> Result<SchemaVersion> {
 
 /// Returns statements that fail unless the user has the privileges that consumers need. They lock and change nothing.
 pub(crate) fn probe_consumer_privileges(tx: &MySqlTx) -> Vec<String> {
-    // With XA there are no early-commit marker rows to delete, so only a purge needs DELETE on the records table.
+    // To detect a handler's own `COMMIT`, consumers insert marker rows into the records table and delete them again. An
+    // XA transaction rejects such a `COMMIT` and needs no markers, so only a purge then needs DELETE on that table.
     let deletes_records = !tx.session.features.uses_xa;
     tx.session.shared.schema.probe_privileges(deletes_records)
 }

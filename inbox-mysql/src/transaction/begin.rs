@@ -128,8 +128,8 @@ impl Sessions {
             .ok_or_else(|| Error::new(ErrorKind::Schema, message))
     }
 
-    /// Detects and caches the current database of `conn`, unless the database is already known. If `expected` is given,
-    /// any other database is ignored.
+    /// Caches the current database of `conn` as the pool's database, unless one is already cached. If `expected` is
+    /// given and `conn` is in a different database, caches nothing.
     pub(crate) async fn find_database(&self, conn: &mut MySqlConnection, expected: Option<&str>) -> sqlx::Result<()> {
         if self.database.get().is_none()
             && let Some(row) = script::try_run(conn, vec![self.schema.database()]).await?.rows.pop()
@@ -148,8 +148,10 @@ impl Sessions {
         Ok(())
     }
 
-    /// Returns how to send writes in a transaction that may belong to the application. Unlike the store, an application
-    /// usually leaves autocommit on, which makes pipelining unsafe on Galera.
+    /// Returns whether several writes may share a request, in a transaction that may belong to the application.
+    ///
+    /// They may, except on Galera. An application usually leaves autocommit on. If Galera then aborts the transaction
+    /// in the middle of a request, each remaining write would commit by itself.
     pub(crate) async fn send_mode_for_caller(&self, conn: &mut MySqlConnection) -> Result<SendMode> {
         let known = *self.features.lock();
         let features = match known {
@@ -231,8 +233,10 @@ impl MySqlTx {
         if guard.as_ref().is_err_and(error::is_xa_unsupported) {
             *self.session.shared.features.lock() = None;
         }
-        // `begin_with` raises sqlx's transaction depth, so that a handler's `begin` creates a savepoint. We forget
-        // sqlx's guard because it would return the connection to the pool in any state. `MySqlTx` does the cleanup.
+        // `begin_with` has told sqlx that a transaction is open, so a handler's `begin` will create a savepoint.
+        //
+        // Forget sqlx's guard, because dropping it would roll back. `MySqlTx` does the cleanup instead: unlike a sqlx
+        // transaction, it never returns a connection to the pool in an unknown state.
         std::mem::forget(guard.map_err(error::of_begin)?);
         Ok(is_new)
     }

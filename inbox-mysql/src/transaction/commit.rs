@@ -26,26 +26,32 @@ const KILL_AFTER: Duration = Duration::from_millis(200);
 /// The timeout for restoring a connection's session settings after a commit. If it expires, we close the connection.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The timeout for a lookup on a second connection, and for erasing markers after an early commit. The inbox allows
-/// five seconds for the whole rollback.
+/// The timeout for each of two steps that follow a handler's own `COMMIT`: checking on a second connection what was
+/// stored, and deleting the marker rows that flag the messages as interrupted.
+///
+/// The check also runs during a rollback, for which the inbox allows five seconds in total.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The timeout for deleting witnesses (early-commit marker rows) that no longer list an unfinished message. Leftover
-/// rows are harmless.
+/// The timeout for [`prune_witnesses`], which deletes obsolete marker rows after a handler's own `COMMIT`. Timing out
+/// is harmless, because it only leaves those rows behind.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The index of the error code column in the result of `SHOW ERRORS`.
 const ERROR_CODE: usize = 1;
 
-/// Commits with semi-synchronous replication, and reads the counter of unacknowledged commits before and after. If a
-/// commit is killed while waiting for a replica, MariaDB reports success, and only this counter reveals the problem.
+/// The commit request for semi-synchronous replication. It reads the server's count of commits that no replica
+/// acknowledged, both before and after the `COMMIT`.
+///
+/// If a commit is killed while it waits for a replica, MariaDB still reports success. Only the increased count reveals
+/// that no replica may have the commit.
 const COMMIT_WITH_REPLICA: &str = "\
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; COMMIT; \
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_status'";
 
 pub(super) async fn commit(mut tx: MySqlTx) -> Result<()> {
     let was_used = tx.state == State::UsedByHandler;
-    // Make sure that dropping `tx` does not send KILL: a killed commit would stop waiting for the replicas.
+    // Dropping `tx` in the `UsedByHandler` state sends KILL. Leave that state, because a killed commit would stop
+    // waiting for the replicas.
     tx.state = State::Open;
     let mut replies = Replies::default();
     let mut statements = vec!["RELEASE SAVEPOINT inbox".to_owned()];
@@ -58,7 +64,8 @@ pub(super) async fn commit(mut tx: MySqlTx) -> Result<()> {
         _ => tx.session.commit(),
     });
     let awaited = match replication {
-        // Return as soon as COMMIT has succeeded. A background task reads the remaining replies.
+        // Return as soon as COMMIT has succeeded. The same request goes on to restore the session settings, and a
+        // background task reads the replies to that part.
         Replication::None | Replication::Async => statements.len(),
         Replication::SemiSync | Replication::Galera => usize::MAX,
     };
@@ -86,8 +93,9 @@ pub(super) async fn commit(mut tx: MySqlTx) -> Result<()> {
         Err(error) => return Err(error::outcome_unknown(error)),
     };
     if end == EarlyEnd::Committed {
-        // All handlers succeeded and their effects are stored, so remove the early-commit markers. If the removal
-        // fails, operators will be asked to check effects that are in fact complete.
+        // A handler sent its own COMMIT, but all handlers succeeded and their effects are stored. Delete the marker
+        // rows that flag the messages as interrupted. If that fails, operators will be asked to check effects that are
+        // in fact complete.
         let _ = timeout(LOOKUP_TIMEOUT, erase_markers(&mut tx)).await;
     } else if end == EarlyEnd::PartlyCommitted {
         let _ = timeout(CLEANUP_TIMEOUT, prune_witnesses(&mut tx)).await;
@@ -102,8 +110,11 @@ async fn erase_markers(tx: &mut MySqlTx) -> Result<()> {
     tx.script(statements).await.map(drop)
 }
 
-/// Deletes this transaction's witnesses (early-commit marker rows), except those that list an unfinished message. Those
-/// must stay because the process may die before it has stored the messages as dead letters.
+/// Deletes the witness rows that a handler's own `COMMIT` has left behind. Each row lists messages that the transaction
+/// claimed.
+///
+/// Keeps a row if it lists a message that may be only partly processed. If the process dies before it has stored that
+/// message as a dead letter, the row is the only evidence of the problem.
 async fn prune_witnesses(tx: &mut MySqlTx) -> Result<()> {
     let Some(markers) = &tx.markers else { return Ok(()) };
     let sql = &tx.session.shared.database()?.witnesses;
@@ -163,7 +174,8 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
         Err(error) => return Err(error::of_rollback(error)),
     };
     if !was_used {
-        // No handler has used the connection, so nothing can have been committed early.
+        // The transaction had already ended. No handler has used the connection, so none can have committed it: the
+        // server must have rolled it back.
         return Ok(());
     }
     let was_stopped = number(&error) != DOES_NOT_EXIST || last_errors.iter().copied().any(may_have_rolled_back);
@@ -171,9 +183,10 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
     if end.stores_claims() {
         let _ = timeout(CLEANUP_TIMEOUT, prune_witnesses(&mut tx)).await;
     }
-    // Detect conflicts from the server's last errors, because the handler's error may not reveal them. Its type can
-    // hide the driver's error, and after a deadlock, rolling back to a savepoint fails with the same error number as
-    // calling a missing procedure.
+    // Use the server's last errors to detect a conflict, because the handler's error type may hide the driver's error.
+    //
+    // `DOES_NOT_EXIST` counts too. A deadlock destroys the handler's savepoints, so rolling back to one fails with that
+    // number. The handler's error alone would be ambiguous, because a missing procedure has the same number.
     let has_conflicted = last_errors
         .iter()
         .any(|last| *last == DOES_NOT_EXIST || is_conflict(*last));
@@ -187,13 +200,14 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
     }
 }
 
-/// Determines what was stored by a transaction that ended early, and ends the new transaction that the server has
-/// implicitly started since.
+/// Determines what was stored by a transaction that a handler or the server ended before the store did. Autocommit is
+/// off, so any later statements have started a new transaction. This function ends that one too.
 ///
-/// `may_have_continued` says whether a handler may have run more statements after the early end. It is `false` if the
-/// last thing that happened was a rollback by the server.
+/// `may_have_continued` says whether a handler may have run such later statements. It is `false` if the last thing that
+/// happened was a rollback by the server.
 async fn classify_early_end(tx: &mut MySqlTx, may_have_continued: bool) -> Result<EarlyEnd> {
-    // There are no markers in an XA transaction, where the server rejects a handler's COMMIT.
+    // `markers` is `None` if no handler can commit: none runs, or the transaction uses XA, where the server rejects a
+    // handler's COMMIT. The transaction can then only have been rolled back.
     let Some(markers) = &tx.markers else {
         return Ok(EarlyEnd::RolledBack);
     };
@@ -203,14 +217,15 @@ async fn classify_early_end(tx: &mut MySqlTx, may_have_continued: bool) -> Resul
         return Ok(EarlyEnd::RolledBack);
     };
     drain(&mut tx.conn).await.map_err(error::of_statement)?;
-    // If a handler committed early and nothing was rolled back, commit the remaining work too. That work may belong to
-    // other handlers in the batch, which succeeded and whose records are already stored.
+    // If one handler in a batch sent COMMIT, it stored the records of the whole batch. The effects of the handlers that
+    // ran after it are still uncommitted. Commit those effects too, provided that nothing was rolled back.
     let is_complete = matches!(has_undone_nothing(tx, rollbacks).await, Ok(true))
         && matches!(is_visible_to_others(&sessions, proof.clone()).await, Ok(true))
         && tx.script(vec!["COMMIT".into()]).await.is_ok();
     let find = vec!["ROLLBACK".into(), "UNLOCK TABLES".into(), proof];
     if tx.script(find).await?.rows.is_empty() && !is_complete {
-        // The records were rolled back. If a handler committed after that, its effects are stored without records.
+        // The claims were rolled back. If a handler kept going and then sent COMMIT, its effects are stored although
+        // nothing records the message as processed.
         let is_undone = !may_have_continued || has_committed_nothing(tx).await;
         return Ok(if is_undone {
             EarlyEnd::RolledBack
@@ -231,7 +246,8 @@ async fn has_committed_nothing(tx: &mut MySqlTx) -> bool {
     replies.and_then(|replies| parse(&replies.rows[0], 0)).unwrap_or(false)
 }
 
-/// Returns `true` if it is certain that neither a handler nor the server has rolled anything back.
+/// Returns `true` if it is certain that neither a handler nor the server has rolled anything back. `before` is the
+/// connection's rollback count from before the handlers ran, if it was read.
 async fn has_undone_nothing(tx: &mut MySqlTx, before: Option<u64>) -> Result<bool> {
     let counter = tx.select(ROLLBACKS.into()).await?.pop();
     let rollbacks = counter.map(|row| parse(&row, VALUE)).transpose()?;

@@ -1,13 +1,15 @@
-//! Marker rows that detect a handler committing the store's transaction early.
+//! Marker rows that detect an *early commit*: a handler sending its own `COMMIT` in the store's transaction.
 //!
-//! The store deletes the markers just before its own commit, so they persist only if a handler committed first. They
-//! then show what happened, even if the process dies immediately afterwards. There are two kinds:
+//! The store writes the markers before the handler runs, and deletes them just before its own commit. A marker
+//! therefore persists only if a handler committed first, and it does so even if the process dies right afterwards.
+//! There are two kinds:
 //!
-//! - Each claim also inserts a *witness*: a record in the internal consumer group that lists the claimed messages. A
-//!   witness proves that this particular transaction committed. A message's own record does not, because another
-//!   consumer may have written it after a rollback. Later claims read the list (see [`super::unfinished`]).
-//! - *Settling* a pending message normally deletes its row before the handler runs. Here the row becomes a dead letter
-//!   instead, because no broker would redeliver the message after an early commit.
+//! - A *witness* is an extra row in the records table that lists the messages that the transaction claimed. If the
+//!   witness exists, this particular transaction committed. A message's own record does not prove that, because another
+//!   consumer may have written it after our rollback. Later claims read the list (see [`super::unfinished`]).
+//! - A *temporary dead letter* marks a message that came from the pending table. If we deleted the message's row before
+//!   its handler ran, an early commit would lose the message, because no broker redelivers it. We turn the row into a
+//!   dead letter instead.
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Key, Lease};
@@ -19,14 +21,16 @@ use crate::schema::fragments::ReadLock;
 /// Reads the number of transactions and statements that the server has rolled back on this connection.
 pub(crate) const ROLLBACKS: &str = "SHOW SESSION STATUS LIKE 'Handler_rollback'";
 
-/// Tracks the marker rows that one transaction has written and must delete before it commits.
+/// Tracks the marker rows that one transaction has written. The store deletes them just before it commits, so a marker
+/// that persists shows that a handler sent its own `COMMIT` first.
 pub(crate) struct EarlyCommitMarkers {
     transaction: Uuid,
     witnesses: Vec<Uuid>,
-    /// The pending messages that this transaction has turned into temporary dead letters, with their fencing tokens.
+    /// The pending messages that this transaction is processing, with their fencing tokens. Their rows are set to
+    /// `dead` until the store commits, so that a handler's own `COMMIT` leaves them as dead letters.
     dead_letters: Vec<(Key, i64)>,
-    /// The connection's rollback count ([`ROLLBACKS`]) before the handlers ran. Read only for batches, because the
-    /// query is slow.
+    /// The connection's rollback count ([`ROLLBACKS`]) before the handlers ran. After a handler's own `COMMIT`, an
+    /// unchanged count shows that no work was undone. We query it only for batches, because the query is slow.
     pub(crate) rollbacks: Option<u64>,
 }
 
@@ -40,8 +44,8 @@ impl EarlyCommitMarkers {
         }
     }
 
-    /// Returns the statement that inserts the next witness row. Call [`add_witness`](Self::add_witness) if the
-    /// statement succeeds.
+    /// Returns the statement that inserts a witness: a row that lists the `claimed` messages, and persists only if a
+    /// handler sends its own `COMMIT`. Call [`add_witness`](Self::add_witness) if the statement succeeds.
     pub(crate) fn next_witness(&self, database: &Database, group: &ConsumerGroup, claimed: &[Uuid]) -> String {
         let list = database.has_answers.then(|| WitnessList::encode(group, claimed));
         database.witnesses.insert(self.next_id(), list.as_deref())
@@ -59,8 +63,8 @@ impl EarlyCommitMarkers {
         &self.witnesses
     }
 
-    /// Returns a query for the first witness row, which exists only if the first claim was not rolled back. Returns
-    /// `None` if nothing was claimed.
+    /// Returns a query that finds a row only if the transaction's first claim was not rolled back. The row is the
+    /// marker that was inserted with that claim. Returns `None` if nothing was claimed.
     pub(crate) fn proof(&self, database: &Database) -> Option<String> {
         Some(database.witnesses.find(*self.witnesses.first()?, ReadLock::None))
     }
@@ -70,14 +74,14 @@ impl EarlyCommitMarkers {
         self.dead_letters.extend(leases.iter().map(with_token));
     }
 
-    /// Returns whether this transaction has settled (completed) the pending message, so that its row is only a
-    /// temporary marker.
+    /// Returns whether this transaction has completed the pending message. The message's row then still exists, but
+    /// only until the store deletes it at commit.
     pub(crate) fn has_settled(&self, key: &Key) -> bool {
         self.dead_letters.iter().any(|(settled, _)| settled == key)
     }
 
-    /// Stops treating a message's row as a marker. The transaction has stored the message as pending again, so the
-    /// commit must not delete the row.
+    /// Removes a message from the list of rows to delete at commit. Call this when the transaction stores a message
+    /// that it had completed as pending again, because the row must then survive.
     pub(crate) fn keep(&mut self, key: &Key) {
         self.dead_letters.retain(|(settled, _)| settled != key);
     }

@@ -63,8 +63,8 @@ pub struct MySqlTx {
     /// The rows written to detect a handler's own `COMMIT`. `None` if no handler can commit, because the transaction
     /// uses XA or runs no handler.
     pub(crate) markers: Option<EarlyCommitMarkers>,
-    /// The timestamps of the unfinished records (left by a handler's early commit) that this transaction's claims have
-    /// found.
+    /// The timestamps of the unfinished records that this transaction's claims have run into. A record is unfinished if
+    /// an earlier handler stored it with its own `COMMIT`, and may not have completed.
     pub(crate) unfinished: RecordTimes,
     pub(crate) enqueues: UnfinishedEnqueues,
     state: State,
@@ -90,7 +90,8 @@ impl MySqlTx {
         }
     }
 
-    /// Commits the transaction. If an enqueue was left half done, rolls back and returns an error instead.
+    /// Commits the transaction. If an enqueue failed or was cancelled between its writes, committing could lose that
+    /// message, so this rolls back and returns an error instead.
     pub(crate) async fn commit(self) -> Result<()> {
         if let Err(error) = self.enqueues.check() {
             return self.roll_back().await.and(Err(error));
@@ -104,9 +105,9 @@ impl MySqlTx {
 
     /// Lets the connection return to the pool. Call this only after the server has ended the transaction.
     async fn set_ended(&mut self) {
-        // sqlx still believes that a transaction is open. `begin_with` fails in that state, which makes sqlx lower its
-        // transaction depth by one and queue a ROLLBACK. The pool sends that ROLLBACK when it tests the returned
-        // connection, and the server treats it as a no-op.
+        // We ended the transaction with raw SQL, so sqlx still believes that it is open. To correct that, call
+        // `begin_with`, which fails inside a transaction. The failure makes sqlx lower its transaction depth by one and
+        // queue a ROLLBACK. That ROLLBACK is sent when the pool tests the returned connection, and has no effect.
         drop(self.conn.begin_with("").await);
         if !self.conn.is_in_transaction() {
             self.state = State::Ended;
@@ -120,11 +121,11 @@ impl MySqlTx {
         self.written.entry(group.clone()).or_default().extend(ids);
     }
 
-    /// Inserts a witness (a marker row that detects an early commit) listing the `claimed` messages, if a handler could
-    /// commit this transaction.
+    /// Inserts a witness: a row that lists the `claimed` messages, and persists only if a handler sends its own
+    /// `COMMIT`. Does nothing if no handler can commit this transaction, or if `count` is 0.
     ///
-    /// `count` is the number of messages that the witness covers, including pending messages that were settled instead
-    /// of claimed. Does nothing if `count` is 0.
+    /// `count` is the number of messages about to be processed. It includes messages from the pending table, which need
+    /// no claim and so are not in `claimed`.
     pub(crate) async fn add_witness(&mut self, group: &ConsumerGroup, claimed: &[Uuid], count: usize) -> Result<()> {
         let Some(markers) = self.markers.as_ref().filter(|_| count > 0) else {
             return Ok(());

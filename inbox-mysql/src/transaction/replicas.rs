@@ -1,12 +1,15 @@
-//! Waits until a record is as durable as a commit before the store reports a duplicate.
+//! Waits until a record is durable before the store reports its message as a duplicate. Otherwise the duplicate could
+//! be acked, and a failover or crash could then lose the record and its effects.
 //!
-//! With semi-synchronous replication, a record can be visible before any replica has it: while its commit waits in
-//! `AFTER_COMMIT` mode, or after the primary restarts. We therefore commit a dummy write, the *barrier*, for which the
-//! server waits for a replica as usual. Replicas receive commits in order, so the record is then replicated too. Galera
-//! needs no barrier, because a record becomes visible only after the other nodes have it.
+//! With semi-synchronous replication, a record can be visible before any replica has it. This happens while its commit
+//! waits in `AFTER_COMMIT` mode, and after the primary restarts. We therefore commit a dummy write, the *barrier*, and
+//! the server waits for a replica to acknowledge it. Replicas receive commits in order, so that replica has the record
+//! too.
 //!
 //! Without a binary log, a record is visible while its commit is still being flushed to disk. The barrier waits for
 //! that flush too, unless the server rejects the barrier because it is read-only or at its connection limit.
+//!
+//! Galera needs no barrier, because a record becomes visible only after the other nodes have it.
 
 use std::sync::{Arc, Once};
 use std::time::{Duration, Instant};
@@ -35,7 +38,8 @@ pub(crate) struct ServerId(pub(crate) i64);
 enum Wait {
     Nothing,
     Disk,
-    /// The disk flush, but we cannot wait for it because the server rejects the barrier write.
+    /// The flush to disk, on a server where we cannot wait for it. We would wait by committing a dummy write, but the
+    /// server is read-only or at its connection limit.
     DiskWithoutBarrier,
     Replica,
 }
@@ -52,11 +56,12 @@ pub(crate) struct Replicas {
     setting: Mutex<Option<Setting>>,
     /// The statements of the [`barrier_write`], a dummy write whose commit proves that earlier commits are durable.
     ///
-    /// Every barrier uses the same row. A commit keeps waiting on the server even after its connection is closed, so
-    /// later barriers hit a lock timeout on that row instead of piling up and exhausting the server's connections.
+    /// Every barrier writes the same row. While no replica responds, a barrier's commit keeps waiting on the server,
+    /// even after we close its connection. Later barriers then time out on the row's lock. With separate rows, they
+    /// would all wait too, and exhaust the server's connections.
     barrier: Vec<String>,
-    /// The server and start time of the last barrier write that committed. The mutex is held while a barrier is in
-    /// flight.
+    /// The server and start time of the last dummy write that committed. Every commit that was visible on that server
+    /// before that time is durable. The mutex is held while a dummy write is in flight.
     confirmed: tokio::sync::Mutex<Option<(ServerId, Instant)>>,
     warning: Once,
 }
@@ -72,7 +77,8 @@ impl Replicas {
         })
     }
 
-    /// Waits until the data that `conn` has read from the given server is as durable as a commit.
+    /// Waits until the data that `conn` has read from the given server is durable. A commit can become visible to
+    /// readers before it has reached the disk or a replica.
     pub(crate) async fn confirm(&self, conn: &mut MySqlConnection, server_id: Option<ServerId>) -> Result<()> {
         let Some(server_id) = server_id else { return Ok(()) };
         match self.read_setting(conn, server_id).await? {
@@ -85,8 +91,9 @@ impl Replicas {
 
     async fn wait_for_disk(&self, conn: &mut MySqlConnection, server_id: ServerId) -> Result<()> {
         match self.wait_with_timeout(server_id, AtLimit::Fail).await {
-            // Skip the wait if the pending table, which the barrier writes to, is missing or inaccessible. An
-            // application that only claims messages may be set up that way, and `check` reports it.
+            // We wait by committing a dummy write to the pending table, so skip the wait if that table is missing or
+            // inaccessible. An application that only claims messages may be set up that way. The health check reports
+            // it.
             Err(error) if matches!(error.kind(), ErrorKind::Denied | ErrorKind::Schema) => {
                 self.cache_setting(server_id, Instant::now(), Wait::Nothing);
                 Ok(())
@@ -138,7 +145,8 @@ impl Replicas {
         });
     }
 
-    /// Waits until a barrier write that started after this call has committed. Concurrent callers share one barrier.
+    /// Waits until a barrier (a dummy write) that started after this call has committed, which proves that all earlier
+    /// commits are durable. Concurrent callers share one barrier.
     async fn wait_for_barrier(&self, server_id: ServerId, at_limit: AtLimit) -> Result<()> {
         let called_at = Instant::now();
         let mut confirmed = self.confirmed.lock().await;
@@ -154,7 +162,8 @@ impl Replicas {
         let mut tx = self.sessions.begin_urgently_or(at_limit).await?;
         let mut barrier = self.barrier.clone();
         barrier.push("SELECT @@server_id".to_owned());
-        // After a failover, this connection may reach a different server, which may never have received the record.
+        // Make sure that this is the server from which the record was read. After a failover it may be another server
+        // that never received the record, and a commit there would prove nothing.
         if ServerId(parse(&tx.script(barrier).await?.rows[0], 0)?) != server_id {
             return Err(unconfirmed());
         }
@@ -168,8 +177,9 @@ async fn check_for_crash(conn: &mut MySqlConnection) -> Result<()> {
     script::run(conn, vec!["DO 0".into()]).await.map(drop)
 }
 
-/// Returns the driver error if the server rejected the barrier write because it is read-only or at its connection
-/// limit. A timeout does not count, because a stalled disk may have caused it.
+/// Returns the driver error if our dummy write failed because the server is read-only or at its connection limit. The
+/// caller then continues without waiting for the disk. A timeout does not qualify, because it may mean that the disk
+/// has stalled and the record is not durable.
 fn rejection_cause(error: &Error) -> Option<&sqlx::Error> {
     let cause = error.downcast_ref::<sqlx::Error>();
     cause.filter(|cause| error::is_connection_limit(cause) || error::is_read_only(cause))

@@ -24,11 +24,13 @@ pub(crate) enum Kill {
 pub(crate) struct Session {
     pub(crate) shared: Arc<Sessions>,
     pub(crate) features: Features,
-    /// The name of a `GET_LOCK` lock held by this connection, which lets another connection find and kill it. Fetching
-    /// the connection id instead would cost a round trip, and that id would refer to a different connection after a
-    /// restart or on another node.
+    /// A random id for the transaction, with these uses:
     ///
-    /// Also serves as the XA transaction id, or as the id prefix of the transaction's early-commit marker rows.
+    /// - It names a `GET_LOCK` lock that this connection holds, so that another connection can find this one and kill
+    ///   it. Fetching the connection id instead would cost a round trip. That id could also refer to a different
+    ///   connection after a restart or on another node.
+    /// - With XA, it is the XA transaction id.
+    /// - Without XA, it is the id prefix of the marker rows that detect a handler's own `COMMIT`.
     pub(crate) lock: Uuid,
     /// Whether to switch back to the pool's database after the transaction, in case a handler has sent `USE`.
     pub(crate) restores_database: bool,
@@ -50,12 +52,15 @@ impl Session {
     pub(crate) fn begin(&self, first: Option<&str>) -> String {
         let features = self.features;
         let wait = self.shared.longest_wait.as_secs();
-        // Setting autocommit to 2 is a deliberate error. It tells us that the server has been restarted with a binary
-        // log, which makes XA unsafe.
+        // We use XA only on a server without a binary log. With one, a crash can leave XA transactions holding their
+        // locks. If the server has since been restarted with a binary log, this sets autocommit to the invalid value 2,
+        // so that the begin fails and we detect the server's features again.
         let off = if features.uses_xa { "IF(@@log_bin, 2, 0)" } else { "0" };
-        // The isolation level applies to the next transaction only. MariaDB and MySQL name the variable differently, so
-        // each gets an executable comment. We turn autocommit off so that nothing is stored if a handler ignores a
-        // deadlock: its later statements then run in a new, uncommitted transaction.
+        // Turn autocommit off in case a handler ignores a deadlock. The deadlock ends our transaction, and the
+        // handler's later statements would otherwise each commit.
+        //
+        // The isolation level applies to the next transaction only. Its variable has two names: only MariaDB executes
+        // the `/*M! */` comment, and only MySQL executes the `/*!80000 */` comment.
         let mut sql = format!(
             "SET /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ = 'READ-COMMITTED', \
                  @inbox_autocommit = @@autocommit, autocommit = {off}, \
@@ -78,10 +83,12 @@ impl Session {
         if features.uses_xa {
             sql = format!("{sql}; XA START '{}'", self.lock);
         } else if features.replication == Replication::Galera || first.is_none() {
-            // Outside Galera we can skip this if `first` is given, because that statement starts the transaction.
+            // Autocommit is off, so the `first` statement would start the transaction by itself. We need an explicit
+            // start only if there is no such statement, or on Galera.
             sql += "; START TRANSACTION";
         }
-        // The savepoint disappears when the transaction ends, which lets commit and rollback detect an early end.
+        // A savepoint disappears when its transaction ends. If this one is missing when we commit or roll back, we know
+        // that a handler or the server has already ended the transaction.
         sql + "; SAVEPOINT inbox; " + first.unwrap_or_default()
     }
 
@@ -124,8 +131,8 @@ impl Session {
         if self.restores_database
             && let Ok(database) = self.shared.database()
         {
-            // Send USE while autocommit is still off. With autocommit on, it could make Galera forget that the
-            // transaction was aborted (see `SendMode`).
+            // Send USE before turning autocommit back on. Galera may have aborted the transaction without telling us
+            // yet, and an autocommitted USE could make it forget to report the abort (see `SendMode`).
             sql = format!("USE {}; {sql}", quoted(&database.name));
         }
         sql

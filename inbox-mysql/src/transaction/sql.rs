@@ -1,8 +1,11 @@
-//! SQL for transactions, and the storage format of [witnesses](super::markers), the marker rows that detect a handler's
-//! early commit.
+//! SQL for transactions, and the storage format of [witnesses](super::markers).
 //!
-//! A witness is a record in the internal consumer group that has no fingerprint. It has the same timestamp as the
-//! records that it lists, so a claim can find it with one lookup in the `by_age` index.
+//! A witness is a row that lists the messages that a transaction claimed. The store deletes it before committing, so it
+//! persists only if a handler sends its own `COMMIT`.
+//!
+//! Witnesses are stored in the records table, under the library's internal consumer group and with a NULL `fingerprint`
+//! column. A witness has the same timestamp as the records that it lists, so a claim can find it with one lookup in the
+//! `by_age` index.
 
 use std::time::Duration;
 
@@ -12,18 +15,23 @@ use inbox_core::{ConsumerGroup, Key, duration_to_micros};
 use crate::schema::Schema;
 use crate::schema::fragments::{EPOCH, NOW, ReadLock, TIME, is_group, is_message, literal, time};
 
-/// The number of leading bytes that a witness's id shares with the id of the transaction that wrote it.
+/// How many leading bytes of a transaction's id are copied into the ids of its witnesses (the marker rows that detect a
+/// handler's own `COMMIT`). Queries use this prefix to recognize the transaction's own witnesses.
 const SHARED_BYTES: usize = 12;
 
-/// Returns the id of a transaction's witness row: a prefix of the transaction's id, followed by the sequence `number`.
+/// Returns the id for a witness, a marker row that detects a handler's own `COMMIT`. The id is a prefix of the
+/// transaction's id, followed by `number`, which counts the transaction's witnesses.
 pub(crate) fn witness_id(transaction: Uuid, number: usize) -> Uuid {
     let mut id = transaction.into_bytes();
     id[SHARED_BYTES..].copy_from_slice(&(number as u128).to_be_bytes()[SHARED_BYTES..]);
     Uuid::from_bytes(id)
 }
 
-/// Returns the `SET` assignments that a transaction needs before it writes witnesses (early-commit marker rows): their
-/// timestamp, their id prefix and, on MariaDB, the connection's last GTID.
+/// Returns the `SET` assignments for the session variables that help to detect a handler's own `COMMIT`:
+///
+/// - `@inbox_time`: the timestamp shared by the transaction's claims and marker rows.
+/// - `@inbox_witnesses`: the id prefix of the transaction's marker rows.
+/// - `@inbox_commit` (MariaDB only): the GTID of the connection's last commit, which changes if a handler commits.
 pub(crate) fn witness_variables(transaction: Uuid) -> String {
     let shared = literal(&transaction.as_bytes()[..SHARED_BYTES]);
     format!(
@@ -32,16 +40,17 @@ pub(crate) fn witness_variables(transaction: Uuid) -> String {
     )
 }
 
-/// Selects 1 if the connection has certainly committed nothing since [`witness_variables`] saved its last GTID. Only
-/// MariaDB with a binary log can tell this cheaply, so other servers always return 0.
+/// Selects 1 if the connection has certainly committed nothing since the transaction began. It compares the GTID of the
+/// connection's last commit with the one that [`witness_variables`] saved then. Only MariaDB with a binary log can tell
+/// this cheaply, so other servers always return 0.
 pub(crate) const HAS_COMMITTED_NOTHING: &str =
     "SELECT 0 /*M! OR (@@log_bin AND @@sql_log_bin AND @inbox_commit <=> @@last_gtid) */";
 
-/// Returns statements that insert a row and delete it again. This leaves no data behind, but the commit must still be
-/// flushed and replicated.
+/// Returns statements that insert a row and delete it again. This leaves no data behind, but the commit is still
+/// flushed and replicated. Once it succeeds, all earlier commits are durable too.
 ///
-/// The row goes in the pending table, because the transaction that is waiting for this write may hold gap locks on the
-/// records table.
+/// A claim waits for this write, which runs on another connection. The row goes in the pending table, because that
+/// claim's own gap locks could block an insert into the records table.
 pub(super) fn barrier_write(Schema { pending, .. }: &Schema, key: &Key) -> Vec<String> {
     let id = literal(key.id().as_uuid());
     let group = literal(key.group().as_str());
@@ -56,8 +65,8 @@ pub(super) fn barrier_write(Schema { pending, .. }: &Schema, key: &Key) -> Vec<S
 #[derive(Clone, Copy)]
 pub(crate) enum Clock {
     Statement,
-    /// The time at which the store's transaction began. Its witnesses (early-commit marker rows) use the same
-    /// timestamp.
+    /// The time at which the store's transaction began. The marker rows that detect a handler's own `COMMIT` get this
+    /// timestamp too, which is how we later find a record's marker.
     Transaction,
 }
 
@@ -70,8 +79,10 @@ impl Clock {
     }
 }
 
-/// The messages that a witness (early-commit marker row) covers. Stored in the row's `answer` column as the group name,
-/// a zero byte, and the message ids.
+/// The messages that a transaction claimed, as listed in its witness (the marker row that persists if a handler sends
+/// its own `COMMIT`).
+///
+/// The row's `answer` column holds the list: the group name, a zero byte, and the message ids.
 pub(crate) struct WitnessList {
     pub(crate) group: ConsumerGroup,
     pub(crate) ids: Vec<Uuid>,
@@ -94,14 +105,15 @@ impl WitnessList {
     }
 }
 
-/// Builds the SQL for witnesses, the marker rows that detect a handler's early commit.
+/// Builds the SQL for witnesses. A witness is a row that lists a transaction's claimed messages, and persists only if a
+/// handler sends its own `COMMIT`.
 pub(crate) struct WitnessSql {
     schema: Schema,
-    /// The `SELECT ... FROM` prefix of witness queries. Returns the id, the time in microseconds since 1970, and then
-    /// all columns, because the table may have no `answer` column to name.
+    /// The `SELECT ... FROM` prefix of the queries. It selects the row's id, its time in microseconds since 1970, and
+    /// `*`. We need the `answer` column, but naming it would fail on a table that lacks it.
     select: String,
-    /// A condition that matches witnesses committed by other transactions. It excludes the current transaction's own
-    /// witnesses, which are visible here without having been committed.
+    /// A condition that matches committed witnesses, the marker rows left behind by a handler's own `COMMIT`. It
+    /// excludes the current transaction's witnesses, which this connection sees although they are uncommitted.
     is_stored: String,
 }
 
@@ -139,13 +151,15 @@ impl WitnessSql {
         format!("{} WHERE {is_witness} {}", self.select, lock.clause())
     }
 
-    /// Selects the committed witness rows with the given timestamp, in microseconds since 1970.
+    /// Selects the witnesses (marker rows left behind by a handler's own `COMMIT`) whose timestamp is `micros`
+    /// microseconds after 1970.
     pub(crate) fn at(&self, micros: i64) -> String {
         let Self { select, is_stored, .. } = self;
         format!("{select} WHERE {is_stored} AND processed_at = {}", time(micros))
     }
 
-    /// Selects up to `limit` committed witness rows that are at least `age` old, oldest first.
+    /// Selects up to `limit` witnesses (marker rows left behind by a handler's own `COMMIT`) that are at least `age`
+    /// old, oldest first.
     pub(crate) fn oldest(&self, age: Duration, limit: u32) -> String {
         let Self { select, is_stored, .. } = self;
         let age = duration_to_micros(age);
@@ -155,8 +169,11 @@ impl WitnessSql {
         )
     }
 
-    /// Selects `label` and the id of each of the group's records with the given timestamp, excluding messages stored in
-    /// the pending table. A `leased` row does not count, because the broker still owns that message.
+    /// Selects the ids of the group's records that have the timestamp `micros` and whose messages are not stored in the
+    /// pending table. A `leased` row there does not count: it holds only a lease, and the message is still in the
+    /// broker.
+    ///
+    /// Each row starts with `label`, so that the caller can tell the results of several such queries apart.
     pub(crate) fn not_pending_at(&self, label: usize, group: &ConsumerGroup, micros: i64) -> String {
         format!(
             "SELECT {label}, event_id FROM {} r WHERE {} AND processed_at = {} AND NOT EXISTS ({} AND p.state <> 'leased')",
@@ -167,14 +184,16 @@ impl WitnessSql {
         )
     }
 
-    /// Deletes the temporary dead letter that a transaction wrote as an early-commit marker for a pending message.
+    /// Deletes the row of a pending message that was processed. The row was set to `dead` before the handler ran, so
+    /// that a handler's own `COMMIT` would leave the message as a dead letter.
     pub(crate) fn delete_dead_letter(&self, key: &Key, token: i64) -> String {
         let table = &self.schema.pending;
         let is_key = is_message(key.group(), key.id().as_uuid());
         format!("DELETE p FROM {table} p FORCE INDEX (PRIMARY) WHERE {is_key} AND token = {token} AND state = 'dead'")
     }
 
-    /// Returns a condition that is true if a committed witness row has the same timestamp as the record aliased `r`.
+    /// Returns a condition that is true if the record aliased `r` may have been stored by a handler's own `COMMIT`.
+    /// Such a commit leaves behind a marker row (alias `w`) with the same timestamp as the record.
     pub(crate) fn exist_for_record(&self) -> String {
         let table = &self.schema.table;
         let is_stored = &self.is_stored;

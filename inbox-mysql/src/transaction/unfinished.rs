@@ -1,9 +1,13 @@
-//! Finds messages whose records were stored by a handler's early commit before the messages were fully processed.
+//! Finds *unfinished* messages: a handler's own `COMMIT` stored their records, but they may not be fully processed.
 //!
-//! A message is *unfinished* while a committed [witness](super::markers) (marker row) lists it, its record has the
-//! witness's timestamp, and it has no pending row other than a `leased` one. Parking, forgetting or purging the message
-//! ends that state, even when an older version of this library does it. Processing the message later changes the
-//! record's timestamp. A witness's list therefore never needs updating.
+//! Such a commit also stores a [witness](super::markers), a row that lists the transaction's messages. A listed message
+//! is unfinished while both of these hold:
+//!
+//! - Its record exists and has the witness's timestamp. Forgetting or purging the message deletes the record, and
+//!   processing the message later changes the timestamp.
+//! - The message is not stored in the pending table, for example as a dead letter. A `leased` row does not count.
+//!
+//! A witness's list therefore never needs updating, even if an older version of this library handles the message.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -31,8 +35,8 @@ pub(crate) fn times<'p>(records: impl IntoIterator<Item = &'p Processed>) -> Rec
 pub(crate) struct Witness {
     id: Uuid,
     time: i64,
-    /// The listed messages that are still unfinished. `None` if the row was written by an older version of this
-    /// library, or if the table has no `answer` column to hold the list.
+    /// The messages that a handler's own `COMMIT` recorded, and that may still be only partly processed. `None` if the
+    /// row has no list, because an older version of this library wrote it or the table has no `answer` column.
     pub(crate) list: Option<WitnessList>,
 }
 
@@ -49,8 +53,8 @@ impl Witness {
     }
 }
 
-/// Reads the witnesses (early-commit marker rows) that `queries` select, and narrows each one's list to the messages
-/// that are still unfinished.
+/// Reads the witnesses that `queries` select. A witness is a row that lists the messages recorded by a handler's own
+/// `COMMIT`. The returned lists omit messages that have since been processed, stored as pending or forgotten.
 pub(crate) async fn read(conn: &mut MySqlConnection, sql: &WitnessSql, queries: Vec<String>) -> Result<Vec<Witness>> {
     let rows = script::run(conn, queries).await?.rows;
     let mut witnesses: Vec<Witness> = rows.iter().map(Witness::from_row).collect::<Result<_>>()?;
@@ -70,7 +74,8 @@ pub(crate) async fn read(conn: &mut MySqlConnection, sql: &WitnessSql, queries: 
     Ok(witnesses)
 }
 
-/// Returns the ids of the group's unfinished messages whose records have one of the given timestamps.
+/// Returns the ids of the group's unfinished messages: those that a handler's own `COMMIT` recorded, and that may be
+/// only partly processed. Considers only records whose timestamp is in `times`.
 pub(crate) async fn find(
     conn: &mut MySqlConnection,
     sql: &WitnessSql,
@@ -83,16 +88,18 @@ pub(crate) async fn find(
     Ok(of_group.flat_map(|list| list.ids).collect())
 }
 
-/// Locks the given witnesses (early-commit marker rows), and deletes those that no longer list an unfinished message.
+/// Locks the given witnesses, and deletes those whose messages have all been dealt with. A witness is a row that lists
+/// the messages that a handler's own `COMMIT` interrupted.
 pub(crate) async fn prune(conn: &mut MySqlConnection, sql: &WitnessSql, witnesses: &[Uuid]) -> Result<()> {
-    // Lock the witnesses first. Otherwise two transactions that each resolve one of a witness's last two messages would
-    // both see one message remaining, and neither would delete the witness.
+    // A witness row lists interrupted messages, and is deleted once all of them are resolved. Lock the row first.
+    // Otherwise two transactions could resolve its last two messages concurrently. Each would see the other's message
+    // as unresolved, and neither would delete the row.
     let locks = witnesses.iter().map(|id| sql.find(*id, ReadLock::Exclusive));
     prune_matching(conn, sql, locks.collect()).await
 }
 
-/// Deletes the witnesses (early-commit marker rows) that `queries` select, except those that still list an unfinished
-/// message.
+/// Deletes the witnesses that `queries` select, if all of their messages have been dealt with. A witness is a row that
+/// lists the messages that a handler's own `COMMIT` interrupted.
 pub(crate) async fn prune_matching(conn: &mut MySqlConnection, sql: &WitnessSql, queries: Vec<String>) -> Result<()> {
     let mut witnesses = read(conn, sql, queries).await?;
     witnesses.retain(|witness| !witness.is_needed());
@@ -100,7 +107,8 @@ pub(crate) async fn prune_matching(conn: &mut MySqlConnection, sql: &WitnessSql,
     script::run(conn, delete.collect()).await.map(drop)
 }
 
-/// Runs [`prune`] on the witnesses that have one of the given timestamps.
+/// Deletes the obsolete witnesses (marker rows left behind by a handler's own `COMMIT`) whose timestamp is in `times`.
+/// See [`prune`].
 pub(crate) async fn prune_at(tx: &mut MySqlTx, sql: &WitnessSql, times: &RecordTimes) -> Result<()> {
     let find = times.iter().map(|time| sql.at(*time)).collect();
     let witnesses: Vec<Uuid> = tx.script(find).await?.ids()?;

@@ -14,11 +14,11 @@ use crate::error;
 use crate::store::MySqlInbox;
 use crate::transaction::{MySqlTx, WitnessList, unfinished};
 
-/// One day. With a shorter semi-synchronous timeout, the primary may stop waiting before anyone has repaired the
-/// replica.
+/// The shortest semi-synchronous timeout that `check` accepts without a warning: one day. After the timeout, the
+/// primary commits without a replica, so it should leave enough time to repair one.
 const MIN_REPLICA_TIMEOUT_MS: u64 = 86_400_000;
 
-/// The maximum number of witnesses (early-commit marker rows) that `check` reads.
+/// The maximum number of witnesses (marker rows left behind by a handler's own `COMMIT`) that `check` reads.
 const CHECKED_WITNESSES: u32 = 1_000;
 
 /// The maximum number of message ids that `check` lists per group.
@@ -41,7 +41,6 @@ async fn run_probes(store: &MySqlInbox, mut tx: MySqlTx, info: &ServerInfo, heal
     if let Some(version) = info.version {
         version.require_current()?;
     }
-    // Do this before the test claim, or we would report the early-commit marker row that the claim writes.
     report_unfinished(store, &mut tx, health).await?;
     let record = probe::probe_claims(store, &mut tx, &info.non_innodb_tables).await?;
     let queue = probe::probe_queue(store, &mut tx, info.view.as_deref()).await;
@@ -220,8 +219,8 @@ fn check_semi_sync(health: &mut Health, prefix: &str, settings: &Variables, stat
     }
 }
 
-/// Reports messages that a handler's early commit has left unfinished. These are only warnings, because other messages
-/// can still be processed.
+/// Reports messages that a handler's own `COMMIT` recorded as processed, although their effects may be incomplete.
+/// These are only warnings, because other messages can still be processed.
 async fn report_unfinished(store: &MySqlInbox, tx: &mut MySqlTx, health: &mut Health) -> Result<()> {
     let sql = &store.claims.sql.witnesses;
     let all = sql.oldest(Duration::ZERO, CHECKED_WITNESSES);

@@ -46,9 +46,10 @@ pub(crate) async fn probe_queue(store: &MySqlInbox, tx: &mut MySqlTx, view: Opti
     Ok(())
 }
 
-/// Stores a test message, and checks that a consumer's queries find it after all existing messages. This catches
-/// triggers that modify the row, and table copies that dropped `AUTO_INCREMENT` or turned `blocked_key` into a plain
-/// column.
+/// Stores a test message, and checks that a consumer's queries find it after all existing messages.
+///
+/// This catches a trigger that modifies the row. It also catches a badly copied table, in which `position` has lost its
+/// `AUTO_INCREMENT` or `blocked_key` is no longer a generated column.
 async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<bool> {
     let sql = &store.pending.sql;
     let key = unused_key()?;

@@ -9,8 +9,8 @@ use crate::connection::script::{columns, parse};
 use crate::store::MySqlInbox;
 use crate::transaction::{MySqlTx, retry_on_conflict, unfinished};
 
-/// A sentinel cursor time, used while the purge is still deleting old pending rows and has not started on records. The
-/// cursor's `position` then counts the steps.
+/// A purge deletes old rows from the pending table first, and then records. During the first phase, the cursor's `time`
+/// has this value, and its `position` counts the steps.
 const BEFORE_RECORDS: i64 = i64::MIN;
 
 /// The index of the "has no pending message" column in a page of records, after the id and the time.
@@ -32,8 +32,8 @@ pub(crate) async fn step(
 ) -> Result<Purged> {
     let sql = &OldRows::new(&store.sessions.schema, group, purge);
     let after = cursor.filter(|cursor| cursor.time != BEFORE_RECORDS);
-    // Delete old discarded messages and leases first. A pending row protects its record from the purge, and the cursor
-    // visits each record only once.
+    // Delete old discarded messages and expired leases from the pending table first. The purge keeps any record that
+    // still has a row there, and does not come back to it later.
     if after.is_none() && retry_on_conflict(|| delete_ended(store, sql)).await? {
         return Ok(Purged::new(0, true).continued_at(PurgeCursor {
             time: BEFORE_RECORDS,
@@ -68,8 +68,8 @@ async fn delete_page(
                 return Ok(Purged::new(removed, true).continued_at(last));
             }
             Err(error) if error.kind() != ErrorKind::Busy => return Err(error),
-            // A record is locked, or a late commit has grown the range beyond the step limit. Fall back to deleting by
-            // id.
+            // A record is locked, or we deleted more than the step limit because another transaction has committed
+            // records into the range since we read it. Fall back to deleting by id.
             Ok(_) | Err(_) => tx.roll_back().await?,
         }
         tx = store.sessions.begin_internal().await?;
@@ -80,8 +80,8 @@ async fn delete_page(
     let purged = if let Some(last) = page.get(sql.limit as usize - 1) {
         Purged::new(removed, true).continued_at(last.cursor)
     } else {
-        // Delete witnesses (early-commit marker rows) last, because each is needed as long as a record that it lists
-        // exists.
+        // This was the last page, so now delete old witnesses (marker rows left behind by a handler's own `COMMIT`).
+        // They go last because a witness flags records as possibly incomplete, and must outlive them.
         let witnesses = &store.claims.sql.witnesses;
         let old = witnesses.oldest(purge.older_than, sql.limit);
         unfinished::prune_matching(&mut tx.conn, witnesses, vec![old]).await?;
@@ -128,8 +128,8 @@ async fn delete_unlocked(tx: &mut MySqlTx, sql: &OldRows<'_>, page: &[OldRecord]
     let mut free: Vec<Uuid> = free.map(|entry| Uuid::from_u128(entry.cursor.position)).collect();
     // Sort by primary key, so that each statement touches adjacent rows.
     free.sort_unstable();
-    // Lock only the records that we will delete, because a concurrent purge skips locked rows and would leave them
-    // behind.
+    // Lock only the records that we will delete. A concurrent purge skips locked rows, so a record that we locked but
+    // kept would be missed by that purge too.
     let locked: Vec<Uuid> = tx.script(sql.lock_records(&free)).await?.ids()?;
     delete(tx, sql.delete_records(&locked)).await
 }

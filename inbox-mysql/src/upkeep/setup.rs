@@ -55,8 +55,8 @@ impl MySqlInbox {
                 self.migrate(progress).await?;
             }
         }
-        // Check first whether the tables can be used, because creating tables needs more privileges, and some clusters
-        // stop all writes for it. Without privileges, a missing table is reported as `Denied`.
+        // Run CREATE TABLE only if the tables are not usable yet. It needs extra privileges, and some clusters stop all
+        // writes while it runs. `Denied` can also mean a missing table, if the user has no privileges on it.
         match self.probe_tables().await {
             Err(error) if matches!(error.kind(), ErrorKind::Schema | ErrorKind::Denied) => {}
             result => return result,

@@ -99,8 +99,8 @@ impl<'p> OldRows<'p> {
         }
     }
 
-    /// Locks old discarded messages, and long-expired leases of messages that were never redelivered. Selects their
-    /// ids.
+    /// Locks the pending table's rows that the purge can delete, and selects their ids. These are messages that were
+    /// discarded before the cutoff, and `leased` rows that expired before it and were never acquired again.
     pub(crate) fn lock_ended(&self) -> String {
         let Self { cutoff, limit, .. } = self;
         let pending = &self.schema.pending;

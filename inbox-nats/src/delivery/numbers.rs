@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::receipt::Receipt;
 
-/// How long we keep reporting an [`ExclusiveRun`]. It matters only for each shard's first checkpoint, which is written
-/// within this time.
+/// How long we keep reporting that all deliveries since startup went to this client (an [`ExclusiveRun`]). Only the
+/// first checkpoint in each database shard needs to know, and it is written within this time.
 const EXCLUSIVE_RUN_MAX_AGE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -26,8 +26,9 @@ pub(crate) struct DeliveryNumbers {
     exclusive_run: ExclusiveRun,
 }
 
-/// The initial run of deliveries that all went to this client. It starts with our first message that is not a
-/// redelivery, and ends at the first gap in the consumer sequence.
+/// The period after startup during which every delivery went to this client, and none to another client of the same
+/// consumer. It starts with our first message that is not a redelivery. It ends when our deliveries' consumer sequence
+/// numbers stop being consecutive.
 #[derive(Debug, Clone, Copy, Default)]
 enum ExclusiveRun {
     #[default]
@@ -57,8 +58,9 @@ impl DeliveryNumbers {
         self.last = delivery;
     }
 
-    /// Returns the stream sequence from which every delivery, up to consumer sequence [`last`](Self::last), went to
-    /// this client. Returns `None` once that run has ended or is older than [`EXCLUSIVE_RUN_MAX_AGE`].
+    /// Returns the stream sequence of our first message that was not a redelivery, if every delivery since then (up to
+    /// [`last`](Self::last)) went to this client. Returns `None` once another client may have had a delivery, or after
+    /// [`EXCLUSIVE_RUN_MAX_AGE`].
     pub(crate) fn exclusive_from(&self) -> Option<u64> {
         match self.exclusive_run {
             ExclusiveRun::Active { from, began } if began.elapsed() < EXCLUSIVE_RUN_MAX_AGE => Some(from),

@@ -58,7 +58,7 @@ impl Receipt {
         };
         last.with_timeout(async {
             for receipt in others {
-                // The server treats an empty payload as an ack, and saves itself a copy.
+                // An empty payload also means "ack", and spares the server from copying the payload.
                 let payload = if matches!(kind, AckKind::Ack) {
                     "".into()
                 } else {
@@ -75,8 +75,10 @@ impl Receipt {
         .await
     }
 
-    /// Checks that the server responds on the ack subject. The probe only extends the ack deadline. A real ack would be
-    /// unsafe, because the stream sequence may refer to a different message if the consumer was recreated.
+    /// Checks that the server responds on the ack subject, by asking it to extend the ack deadline.
+    ///
+    /// Sending a real ack would be unsafe. If the consumer was recreated in the meantime, the subject's stream sequence
+    /// may refer to a different message.
     pub(crate) async fn probe(&self) -> Result<()> {
         self.with_timeout(async {
             let request = Request::new().payload(AckKind::Progress.into());

@@ -25,8 +25,8 @@ pub(crate) struct Sequencer {
     /// Whether the last pull ended with the redelivery of a message that we were missing, in which case more may
     /// follow.
     is_redelivering: bool,
-    /// How long to wait for a lost message before continuing without it. Only time during which the server responds
-    /// counts.
+    /// How long to wait for a lost message before continuing without it. Time during which the server is unreachable
+    /// does not count.
     max_wait: Duration,
     /// The missing messages that we last gave up on, remembered so that we do not wait for them again.
     skipped: Option<Missing>,
@@ -78,8 +78,8 @@ impl Sequencer {
                 self.record_gap();
             }
             self.last = Some(fetched.receipt.clone());
-            // Drop a redelivery of a message that we already hold. Acking the earlier delivery's receipt acks the
-            // message.
+            // Drop a redelivery of a message that is already buffered or being processed. The server accepts an ack for
+            // the earlier delivery, so we do not need the new receipt.
             let is_known = self.released.contains(&position) || self.held_back.contains_key(&position);
             self.is_redelivering = fetched.deliveries > 1 && !is_known;
             if !is_known {
@@ -99,8 +99,8 @@ impl Sequencer {
         };
     }
 
-    /// Returns whether the held-back messages have reached `limit` and no redeliveries are arriving. Further pulls
-    /// would then mostly return new messages that we have no space for.
+    /// Returns whether the buffer of messages waiting for a lost delivery has reached `limit`. Returns `false` while
+    /// redeliveries are arriving, because the next pull may then bring a missing message instead of new ones.
     pub(crate) fn is_full(&self, limit: FetchLimit) -> bool {
         let bytes = || {
             self.held_back
@@ -115,8 +115,10 @@ impl Sequencer {
         matches!(self.state, State::Recovering { .. }) && !self.held_back.is_empty() && !self.is_redelivering
     }
 
-    /// Compares the messages that we hold with the server's unacked messages, and decides whether to nack missing ones,
-    /// keep waiting or resume delivery. `took` is the duration of the last pull, which counts toward `max_wait`.
+    /// Decides what to do after a delivery may have been lost: nack the missing messages, keep waiting, or resume. A
+    /// message is missing if the server counts it as unacked but this client does not have it.
+    ///
+    /// `took` is the duration of the last pull, which counts toward `max_wait`.
     pub(crate) fn recover(&mut self, info: &Info, took: Duration) -> Recovery {
         let (State::Recovering { has_nacked, waited }, Some(last)) = (self.state, &self.last) else {
             return Recovery::Continue;
@@ -130,8 +132,9 @@ impl Sequencer {
             waited,
         };
 
-        // Nack the sequences that we do not hold even if our count matches the server's. Another client may have acked
-        // a message that we still count, which would mask a missing one.
+        // Nack every possibly unacked sequence that we do not have, even if we have as many messages as the server
+        // counts as unacked. Suppose that message A was lost, and another client acked our message B. The server counts
+        // only A and we count only B, so the counts match although A is missing.
         if is_current && !has_nacked {
             let positions = ack_floor + 1..=info.delivered.stream_sequence;
             let absent = positions.filter(|at| !self.released.contains(at) && !self.held_back.contains_key(at));
@@ -173,8 +176,10 @@ impl Sequencer {
         messages
     }
 
-    /// Stops counting these messages as unacked. Call this before sending the acks: if we ever counted more unacked
-    /// messages than the server, the surplus could mask a missing one.
+    /// Stops counting these messages as unacked. Call this before sending the acks.
+    ///
+    /// We detect a lost message when the server counts more unacked messages than we do. If we still counted a message
+    /// whose ack the server has received, the two counts could match despite a loss.
     pub(crate) fn acknowledged(&mut self, receipts: &[&Receipt]) {
         for receipt in receipts {
             self.released.remove(&receipt.position);

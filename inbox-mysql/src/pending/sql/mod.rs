@@ -12,8 +12,10 @@ use sqlx::SqlStr;
 
 use crate::schema::fragments::{BYTES, EPOCH, IS_KEY, NOW, are_messages, is_group, is_message, literal, shared};
 
-/// A SQL expression for a message's user-visible state. A dead letter that blocks its ordering key is stored as waiting
-/// or running with no due time (see [`Blocker`](inbox_core::store::Blocker)), so this maps it back to `dead`.
+/// A SQL expression for a message's user-visible state.
+///
+/// A dead letter can keep blocking later messages with its ordering key. To stay in the key's queue, it is stored as
+/// waiting or running, with no due time (see [`Blocker`](inbox_core::store::Blocker)). This reports it as `dead`.
 const STATE: &str = "IF(state IN ('waiting', 'running') AND available_at IS NULL, 'dead', state)";
 
 const IS_LEASED: &str = "state IN ('running', 'leased')";
@@ -124,10 +126,11 @@ impl Statements {
     }
 
     /// Returns statements that lock a message's row, select it along with its position and the server's time, and
-    /// delete it.
+    /// delete it. A `leased` row is not deleted.
     ///
-    /// If the row is missing, a placeholder (`leased`, with -1 attempts) is inserted first to avoid a gap lock. The
-    /// placeholder is deleted again, but a real `leased` row is kept.
+    /// Locking a missing row would take a gap lock, which can deadlock with other transactions. If the row is missing,
+    /// the statements therefore insert a placeholder, lock that, and delete it again. The placeholder is `leased` too,
+    /// and is recognized by `attempts = -1`.
     pub(crate) fn remove(&self, group: &ConsumerGroup, id: Uuid) -> Vec<String> {
         let Self {
             table, row, columns, ..
@@ -206,8 +209,8 @@ impl Statements {
         format!("SELECT event_id, OCTET_LENGTH(payload) FROM {row} WHERE {are_messages}")
     }
 
-    /// Selects the ids of the given messages that are running, without locking. Returns nothing at SERIALIZABLE, where
-    /// every read takes a lock.
+    /// Selects the ids of the given messages that are running. This must not wait for the locks of their handlers, so
+    /// it selects nothing at SERIALIZABLE, where every read takes a lock.
     pub(crate) fn find_running(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
         format!(
             "SELECT event_id FROM {} WHERE {} AND state = 'running' \
@@ -222,8 +225,8 @@ impl Statements {
         format!("{delete} AND token = {} AND state = '{}'", lease.token, state.as_str())
     }
 
-    /// Turns a running message into a dead letter with the same token. The row is deleted again before the store
-    /// commits, so it persists only if a handler commits early.
+    /// Turns a running message into a dead letter before its handler runs, and keeps its token. The store deletes the
+    /// row just before committing, so the dead letter persists only if the handler sends its own `COMMIT`.
     pub(crate) fn settle_as_dead(&self, group: &ConsumerGroup, lease: &Lease, error: &str) -> String {
         format!(
             "UPDATE {} SET state = 'dead', available_at = NULL, error = {} \

@@ -39,7 +39,8 @@ impl Statements {
         )
     }
 
-    /// Selects each message's id, state and fencing token, and the ordering key that it blocks.
+    /// Selects each message's id, state, fencing token and `blocked_key`. That column is the ordering key if the
+    /// message holds up later messages with the key, and NULL otherwise.
     pub(crate) fn read(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
         let table = &self.table;
         let are_messages = are_messages(group, ids);

@@ -39,8 +39,13 @@ impl Statements {
         format!("{} WHERE {}", self.entries, is_message(group, id))
     }
 
-    /// Selects the server's time, then the first due message of each kind: expired lease, waiting, and marked with
-    /// `is_behind`. The query for marked messages is omitted if `bounds` is given.
+    /// Selects the server's time, and then at most one due message of each of these kinds:
+    ///
+    /// 1. Running, with an expired lease.
+    /// 2. Waiting.
+    /// 3. Marked as queued behind another message with its ordering key (`is_behind`).
+    ///
+    /// If `bounds` is given, the first two queries start at its due times, and the third is omitted.
     pub(crate) fn any_due(&self, group: &ConsumerGroup, bounds: Option<Bounds>) -> Vec<String> {
         let select = &self.entries;
         let is_group = is_group(group);
@@ -73,7 +78,8 @@ impl Statements {
         )
     }
 
-    /// Selects due messages that are not marked with `is_behind`, oldest first, starting after the cursor.
+    /// Selects due messages, oldest first, starting after the cursor. Skips those marked as queued behind another
+    /// message with the same ordering key (`is_behind`).
     pub(crate) fn due(&self, group: &ConsumerGroup, state: PendingState, after: Cursor, limit: usize) -> String {
         let time = time(after.available_at);
         format!(
