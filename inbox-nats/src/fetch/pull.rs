@@ -47,8 +47,8 @@ pub(crate) struct Puller {
     stall: Mutex<StallWarning>,
     /// Warnings about the consumer's settings that were already logged, so that each appears only once.
     warnings: Mutex<HashSet<&'static str>>,
-    /// The reply subscription to reuse for the next pull. We keep it only if the previous request completed, so that no
-    /// message for an abandoned request can arrive unnoticed.
+    /// The reply subscription to reuse for the next pull. We keep it only if the previous request completed. Otherwise
+    /// the server could still send that request's messages to the subscription while nobody is reading it.
     replies: Mutex<Option<Replies>>,
     limits: Mutex<Limits>,
     unreadable: Mutex<UnreadableMessage>,
@@ -75,18 +75,21 @@ struct Limits {
     wait: Duration,
 }
 
-/// Tracks whether the stream appears to contain a message with a non-UTF-8 header. async-nats closes the connection
-/// every time such a message is delivered, which also loses the rest of the batch.
+/// How strongly we suspect that the stream contains a message with a non-UTF-8 header.
+///
+/// async-nats closes the connection every time such a message is delivered, which also loses the rest of the batch. All
+/// we see is a pull request without a response, so we have to infer the cause.
 #[derive(Debug, Clone, Copy)]
 enum UnreadableMessage {
     NotSuspected,
-    /// A pull got no response. Holds the consumer's ack floor and delivery count at that time.
+    /// A pull got no response. The fields are the consumer's ack floor and its total number of deliveries at that time.
     Possible {
         ack_floor: u64,
         deliveries: u64,
     },
-    /// Another pull got no response at the same ack floor, although the server had delivered more. We pull one message
-    /// at a time until `until`, so that the bad message cannot take others with it.
+    /// A second pull got no response. Since the first, the server has sent more deliveries, but the ack floor has not
+    /// moved. We pull one message at a time until `until`, so that good messages are not lost in the same batch as the
+    /// unreadable one.
     Likely {
         until: Instant,
     },
@@ -231,8 +234,9 @@ impl Puller {
             self.streams
                 .record(context, &self.consumer.cached_info().stream_name, "");
         }
-        // Stripped payloads suggest that `headers_only` was enabled after startup. If so, `info` returns an error
-        // before we hand out these messages.
+        // An empty payload with a `Nats-Msg-Size` header suggests that someone has enabled the consumer's
+        // `headers_only` setting. `self.info()` fails if that setting is on, so handlers never get messages without
+        // their payloads.
         let is_stripped =
             |message: &Message| message.payload.is_empty() && message.headers.get("Nats-Msg-Size").is_some();
         if messages.iter().any(|fetched| is_stripped(&fetched.message)) {
@@ -295,7 +299,8 @@ impl Puller {
             Err(_elapsed) => return PullOutcome::NoResponse,
         };
         loop {
-            // `biased` and the `async` wrappers ensure that the timers are created only if no message is ready.
+            // Avoid the cost of creating timers when a message is ready. `biased` polls `replies` first, and each
+            // `async` block creates its timer only when it is polled.
             let next = tokio::select! {
                 biased;
                 next = replies.next() => next,
@@ -307,8 +312,8 @@ impl Puller {
                 Ok(Some(message)) => {
                     let fetched = convert(message, &self.ids, &self.client);
                     messages.extend(fetched.inspect(|fetched| self.shared.deliveries.lock().record(fetched)));
-                    // Set the context only after recording the delivery. The checkpoint log starts reading the delivery
-                    // numbers as soon as the context is available.
+                    // Record the delivery before setting the context. Once the context is set, the checkpoint code can
+                    // run concurrently, and it needs to see this first delivery in `shared.deliveries`.
                     self.shared.context.get_or_init(|| message.context.clone());
                 }
                 Ok(None) => break,
@@ -319,12 +324,15 @@ impl Puller {
         PullOutcome::Complete
     }
 
-    /// Returns whether an overdue pull request has expired on the server without any delivery being lost. nats-server
-    /// 2.9 sends no response if a request expires just as a message becomes available for it.
+    /// Waits until a pull request is overdue, and returns whether it has merely expired on the server.
+    ///
+    /// nats-server 2.9 sends no response if a request expires just as a message becomes available for it. We recognize
+    /// this from the consumer info: no request is waiting, and we have received the server's latest delivery.
     async fn has_expired(&self, wait: Duration, last: Option<&Fetched<Receipt>>) -> bool {
         sleep(wait + PULL_WAIT).await;
-        // `take` lets this excuse only one empty pull in a row. Otherwise a missing permission, which also causes no
-        // response, would never be reported.
+        // Find the number of our latest delivery. `take` clears the stored number, so if the next pull also gets no
+        // response, we return `false`. Otherwise a missing permission, which also causes no response, would pass for an
+        // expiry forever.
         let Some(seen) = last
             .map(|last| last.receipt.delivery)
             .or_else(|| self.last_delivery.lock().take())
@@ -336,11 +344,11 @@ impl Puller {
             .is_ok_and(|info| info.num_waiting == 0 && info.delivered.consumer_sequence == seen)
     }
 
-    /// Retries a pull that got no response, this time without waiting. Such a request cannot expire, so a second
-    /// timeout rules out a silent expiry.
+    /// Retries a pull that got no response, this time asking the server to respond at once. The first request may have
+    /// expired without a response. The retry has no expiry time, so it cannot fail in that way.
     async fn retry_without_wait(&self, messages: &mut Vec<Fetched<Receipt>>) -> PullOutcome {
-        // Schedule a new stream end check. The stream's server may have restarted even though our connection stayed
-        // open.
+        // The stream's server may have restarted and lost messages, even though our connection stayed open. Schedule a
+        // check of whether the consumer's position is now past the end of the stream.
         self.end_check.record_failure();
         let no_wait = Limits {
             messages: 1,
@@ -353,10 +361,11 @@ impl Puller {
         }
     }
 
-    /// Returns whether `max_ack_pending` is reached, in which case the server may not respond even to a no-wait pull.
-    /// Logs a warning if the window stays full without any acks.
+    /// Returns whether the number of unacked messages has reached `max_ack_pending`. In that state, the server may not
+    /// respond to pull requests at all. Logs a warning if the state persists without any acks.
     ///
-    /// Returns `false` until a pull has succeeded, because a missing permission is then the more likely cause.
+    /// Always returns `false` before our first successful pull. At that point, a missing permission is the more likely
+    /// reason for getting no response.
     async fn is_ack_window_full(&self) -> bool {
         let is_full = |info: &Info| {
             usize::try_from(info.config.max_ack_pending).is_ok_and(|max| max > 0 && info.num_ack_pending >= max)
@@ -371,21 +380,24 @@ impl Puller {
         true
     }
 
-    /// Returns whether a pull that got no response may simply have expired, rather than lost its connection.
-    /// [`has_expired`](Self::has_expired) cannot tell when other instances share the consumer, because the server's
-    /// counters include their requests and deliveries.
+    /// Returns whether a pull that got no response may simply have expired. Returns `false` if the connection was lost.
+    ///
+    /// This is the fallback for when several instances share the consumer. [`has_expired`](Self::has_expired) then
+    /// misses expiries, because it relies on the server's request and delivery counts, which include the other
+    /// instances.
     async fn may_have_expired(&self, connection: Option<Connection<'_>>) -> bool {
         if let Some(connection) = connection {
             return connection.is_open();
         }
-        // We have no client to inspect yet, so use the consumer info to check whether an unreadable message is closing
-        // the connection.
+        // We have no client yet, so we cannot see whether the connection is open. Check for one known cause of lost
+        // connections instead: async-nats disconnects whenever it receives a message with a non-UTF-8 header.
         let Ok(info) = self.info().await else { return false };
         self.check_for_unreadable(&info);
         !self.is_one_by_one()
     }
 
-    /// Updates our suspicion of an [unreadable message](UnreadableMessage) after a pull got no response.
+    /// Called after a pull got no response. Updates our guess of whether the cause is a [message with a non-UTF-8
+    /// header](UnreadableMessage), which makes async-nats close the connection.
     fn check_for_unreadable(&self, info: &Info) {
         let floor = info.ack_floor.stream_sequence;
         let delivered = info.delivered.consumer_sequence;

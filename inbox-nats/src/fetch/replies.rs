@@ -12,13 +12,18 @@ use futures_util::StreamExt;
 use inbox_core::BoxError;
 use tokio::time::Instant;
 
-/// Number of reply subjects that pull requests rotate through. The server can send a status after a request's last
-/// message, and a distinct subject keeps us from attributing that status to the next request. The number is small so
-/// that the server can cache the subjects' routes.
+/// Number of reply subjects that pull requests rotate through.
+///
+/// The server can still send a status message for a request after we have started the next request. Different reply
+/// subjects let us tell which request the status belongs to. The number is small so that the server can cache the route
+/// of each subject.
 const REPLY_SUBJECTS: u64 = 16;
 
-/// After this long without a response, async-nats ends a batch as if no messages were available, so we must treat that
-/// as an error. Our own timeout is shorter, but a blocked thread can see both expire at once.
+/// The timeout that async-nats applies to a batch. When it expires, the batch ends as if no messages were available, so
+/// we check the elapsed time and report an error instead.
+///
+/// Our caller has a shorter timeout, which normally fires first. But if the thread was blocked, both timeouts may have
+/// expired by the time it resumes.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The responses to the latest pull request. Dropping this unsubscribes, which cancels the request on the server.
@@ -29,8 +34,8 @@ pub(crate) struct Replies {
 }
 
 enum ReplySource {
-    /// An async-nats batch and the time it was requested. Used until the first message gives us a client to subscribe
-    /// with.
+    /// A request made through the async-nats batch API, and the time it was sent. We use this API until the first
+    /// message arrives. Our own subscription needs the NATS client, which we can only get from a received message.
     OneShot(Box<Batch>, Instant),
     Persistent(Subscription),
 }

@@ -1,6 +1,8 @@
-//! Warns when pull requests get no response while the ack window stays full.
+//! Warns about a *stall*: pull requests get no response, the consumer has `max_ack_pending` unacked messages, and none
+//! of them gets acked.
 //!
-//! A revoked permission and a slow handler on another instance can look the same, so this is not reported as an outage.
+//! The cause may be a revoked permission, or just a slow handler on another instance. We cannot tell which, so we log a
+//! warning instead of returning an error.
 
 use std::time::Duration;
 
@@ -12,13 +14,16 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]
 pub(super) struct StallWarning {
-    /// The window during the current stall, and when it was first observed.
+    /// Set while pull requests get no response. Holds the state of the unacked messages, and the time since which that
+    /// state has not changed.
     stall: Option<(AckWindow, Instant)>,
     warned_at: Option<Instant>,
 }
 
-/// A snapshot of the consumer's unacked messages that changes with every ack. The floor alone is not enough: an
-/// out-of-order ack leaves it unchanged, but lowers `unacked` or lets a new message be delivered.
+/// A snapshot of the consumer's unacked messages. We compare two snapshots to see whether any message was acked.
+///
+/// `floor` is the sequence up to which every message is acked, so an out-of-order ack does not change it. Such an ack
+/// either lowers `unacked`, or makes room for a new delivery, which raises `last_delivered`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct AckWindow {
     floor: u64,
@@ -27,12 +32,13 @@ struct AckWindow {
 }
 
 impl StallWarning {
-    /// Ends the current stall, because the server responded to a pull request.
+    /// Resets the timer for the warning. Call this when the server responds to a pull request.
     pub(super) fn reset(&mut self) {
         self.stall = None;
     }
 
-    /// Records a pull request that got no response while the window was full.
+    /// Records a pull request that got no response while the consumer had `max_ack_pending` unacked messages. Logs a
+    /// warning once this has lasted for [`WARN_AFTER`] without an ack.
     pub(super) fn record_silence(&mut self, info: &Info) {
         let window = AckWindow {
             floor: info.ack_floor.stream_sequence,

@@ -1,8 +1,11 @@
 //! [`StreamEndCheck`] detects a durable consumer whose position is past the end of its stream.
 //!
 //! After a power failure, nats-server 2.9 keeps a consumer's position even if the stream has lost its newest messages.
-//! New messages then reuse the lost sequences and are never delivered. Checkpoints cannot detect this, because it looks
-//! like deleted messages to them. Only the stream info shows where the stream really ends.
+//! For example, the consumer stays at sequence 100 while the stream goes back to 90. New messages then get the
+//! sequences 91 to 100, and are never delivered.
+//!
+//! Only the stream info shows where the stream really ends. To the checkpoint code, which requests messages by
+//! sequence, the lost messages merely look deleted.
 
 use async_nats::jetstream::Context;
 use async_nats::jetstream::consumer::PullConsumer;
@@ -16,12 +19,13 @@ use crate::settings::streams::stream_info;
 /// Maximum attempts per check. A server that is starting up, or a stream without a leader, may need more than one.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// Compares the consumer's position with the end of its stream at startup, and after any reconnect or failed request,
-/// which may indicate a server restart.
+/// Checks that the consumer's position is not past the end of its stream, which can happen if the server loses messages
+/// in a power failure. The check runs at startup and after any sign of a server restart: a reconnect or a failed
+/// request.
 #[derive(Debug, Default)]
 pub(crate) struct StreamEndCheck {
-    /// The connection on which the last check started. A failed request resets this to `None`, which triggers a new
-    /// check.
+    /// The client's connection count when the last check started. A different count means that the client has
+    /// reconnected, so a new check is due. A failed request sets this to `None`, which also makes a check due.
     checked_on: Mutex<Option<u64>>,
 }
 
@@ -30,8 +34,11 @@ impl StreamEndCheck {
         *self.checked_on.lock() = None;
     }
 
-    /// Records a successful pull, and starts a check if one is due. The check runs in a background task, because the
-    /// server never responds if the user lacks permission to read the stream info.
+    /// Records a successful pull. If this is the first one since startup, a reconnect or a failure, compares the
+    /// consumer's position with the end of the stream.
+    ///
+    /// The comparison runs in a background task, because the server never responds if the user lacks permission to read
+    /// the stream info.
     pub(crate) fn record_success(&self, connection: u64, context: &Context, consumer: &PullConsumer) {
         if self.checked_on.lock().replace(connection) != Some(connection) {
             tokio::spawn(check_with_retries(context.clone(), consumer.clone()).in_current_span());
@@ -49,8 +56,8 @@ async fn check_with_retries(context: Context, consumer: PullConsumer) {
     }
 }
 
-/// Logs an error if the consumer is past the end of its stream. Returns `None` if the server did not respond, so that
-/// the caller can retry.
+/// Logs an error if the consumer is past the end of its stream. Returns `None` if a request failed or the stream has no
+/// leader, so that the caller can retry.
 async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
     // Read the consumer's position before the stream's end. Both keep advancing, so in the opposite order a healthy
     // consumer could appear to be past the end.
@@ -63,8 +70,8 @@ async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
     let last = last_position(context, &info.stream_name).await?;
     let mut is_beyond = last < delivered;
     if is_beyond && info.cluster.is_some() {
-        // In a cluster, the consumer's server can store a message slightly before the stream leader does, so check
-        // again before reporting.
+        // In a cluster, the consumer can run on a stream replica that stores a message slightly before the stream
+        // leader does. The consumer then briefly appears to be past the end, so check again before reporting.
         sleep(RECHECK_DELAY).await;
         is_beyond = last_position(context, &info.stream_name).await? < delivered;
     }

@@ -18,12 +18,12 @@ use crate::connection::API_TIMEOUT;
 /// Interval between attempts when probing for permission to get stored messages.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// If this many probes get no response while consumer info requests succeed, we conclude that the user lacks
-/// permission.
+/// How many requests for a stored message must go unanswered before we conclude that the user lacks permission. The
+/// server ignores forbidden requests. We rule out an outage by checking that consumer info requests still succeed.
 const PROBES: u32 = 4;
 
-/// Replaces [`PROBES`] while a replica is unreachable, because a leader election would also explain the missing
-/// responses.
+/// The number of unanswered requests that indicates a missing permission while a replica is unreachable. It is higher
+/// than [`PROBES`] because the stream may be electing a leader, and would not respond in the meantime.
 const PROBES_IN_ELECTION: u32 = 30;
 
 #[derive(Clone, Copy)]
@@ -41,7 +41,8 @@ impl Api<'_> {
         if !response["config"].is_object() {
             return Err(api_error(&subject, &response));
         }
-        // A leaf node that is not clustered reports its own server name as the cluster name.
+        // A cluster name alone does not prove that the server is in a cluster: a standalone leaf node reports its own
+        // server name as the cluster name.
         let server = self.context.client().server_info();
         let is_in_cluster =
             self.consumer.cluster.is_some() || server.cluster.is_some_and(|name| name != server.server_name);
@@ -71,7 +72,8 @@ impl Api<'_> {
     pub(super) async fn require_permission(self) -> Result<()> {
         let subject = self.message_get_subject();
         let beyond_the_end = json!({"seq": i64::MAX});
-        // Keep earlier probes in flight, so that a slow response still counts as success.
+        // Any response proves that we have permission. Keep waiting for earlier requests while we send new ones, so
+        // that a slow server is not mistaken for a missing permission.
         let mut in_flight = FuturesUnordered::new();
         for tries in 1.. {
             in_flight.push(self.request(&subject, &beyond_the_end));
@@ -128,8 +130,8 @@ impl Api<'_> {
     }
 }
 
-/// Converts an API error response to a retryable error. If the stream or consumer was deleted, the next fetch detects
-/// that.
+/// Converts an API error response to a retryable error. A deleted stream or consumer needs no special case here,
+/// because the next fetch reports it as a fatal error.
 fn api_error(subject: &str, response: &Value) -> Error {
     let text = format!("the NATS server refused $JS.API.{subject}: {}", response["error"]);
     Error::new(ErrorKind::Unavailable, text)

@@ -12,8 +12,11 @@ pub(super) struct DurableInfo {
     info: Value,
 }
 
-/// Returns why this consumer config rules out checkpoints, if it does. Checkpoints need a durable ack floor that
-/// advances only past acked messages.
+/// Returns why this consumer config rules out checkpoints, if it does.
+///
+/// A checkpoint records in the database how far the stream has been processed. It follows the consumer's ack floor (the
+/// sequence up to which every message is acked). The consumer must therefore be durable, and its ack floor must never
+/// skip an unacked message.
 pub(super) fn unsupported_setting(config: &Value) -> Option<&'static str> {
     if config["durable_name"].as_str().is_none_or(str::is_empty) {
         Some("it is ephemeral; give it a `durable_name`")
@@ -57,8 +60,9 @@ impl DurableInfo {
     }
 
     pub(super) fn floor(&self) -> u64 {
-        // If nothing is unacked, use the delivered position. The server's ack floor lags behind a new consumer's start
-        // position, and behind messages that the filter excludes.
+        // If nothing is unacked, everything up to the last delivered position is done. We prefer that position, because
+        // the server's ack floor can be lower. It lags behind the start position of a new consumer, and behind messages
+        // that the filter excludes.
         if self.info["num_ack_pending"] == 0 {
             self.delivered_until()
         } else {
@@ -84,8 +88,11 @@ impl DurableInfo {
         }
     }
 
-    /// Returns the consumer's configured start (a sequence or a time) as the body of a message get request. Returns
-    /// `None` if there is no such start, or if the server is too old to reset consumers.
+    /// Returns the body of a message get request that begins at the consumer's configured start (a sequence or a time).
+    /// Returns `None` if no start is configured.
+    ///
+    /// The request only serves to detect whether an operator has reset the consumer to another position. We therefore
+    /// also return `None` if the server is too old to support resets.
     pub(super) fn configured_start_query(&self) -> Option<Value> {
         let by_time = || Some(json!({"start_time": self.config()["opt_start_time"].as_str()?}));
         let by_position = self.start().map(|start| json!({"seq": start}));

@@ -33,11 +33,16 @@ pub(crate) struct StreamLog {
     partition: Arc<str>,
     ids: IdSource,
     shared: Arc<SharedState>,
-    /// The observation behind the last progress report. Each shard polls for progress separately, so the lock is held
-    /// across the request to ensure that observations are compared in order.
+    /// The consumer info that the last call to `progress` fetched. The next call compares its own response with this
+    /// one.
+    ///
+    /// Calls can be concurrent, one per database shard. The lock is held during the request, so that an older response
+    /// cannot replace a newer one.
     last: Mutex<Option<Observation>>,
-    /// Set if the consumer's settings or the user's permissions rule out checkpoints. It stays set even if they are
-    /// fixed, because the ack floor may have skipped unfinished messages in the meantime.
+    /// Whether checkpoints are disabled because of the consumer's settings or the user's permissions.
+    ///
+    /// Fixing the cause does not clear this flag. A setting such as `max_deliver` may already have moved the server's
+    /// ack floor past unprocessed messages, and a checkpoint would then count those messages as processed.
     is_off: AtomicBool,
     is_closed: AtomicBool,
     context_hint: Once,
@@ -47,8 +52,9 @@ impl StreamLog {
     /// Creates the log. Logs a warning and returns `None` if the consumer's settings rule out checkpoints.
     pub(crate) fn new(consumer: &Info, ids: IdSource, shared: Arc<SharedState>) -> Option<Self> {
         if shared.context.get().is_some() {
-            // With a context, we can query the server before the first delivery, so we do not need to track which early
-            // deliveries went only to this client.
+            // The application gave us a JetStream context, so we can ask the server for the consumer's position before
+            // the first delivery. Turn off the fallback that infers that position from our first deliveries (see
+            // `exclusive_from`).
             shared.deliveries.lock().end_exclusive_run();
         }
         let log = Self {
@@ -118,7 +124,8 @@ impl StreamLog {
         self.api().ok_or_else(|| Error::new(ErrorKind::Unavailable, text))
     }
 
-    /// Returns the subject filter from the last progress report, or fetches it from the server if there has been none.
+    /// Returns the consumer's subject filter. Uses the consumer info that `progress` last fetched, if any, and
+    /// otherwise asks the server.
     async fn filter(&self, api: Api<'_>) -> Result<Filter> {
         let reported = self
             .last
@@ -132,8 +139,8 @@ impl StreamLog {
         }
     }
 
-    /// Fetches the consumer info, and compares it with `before` to detect a reset. Returns `None` if the consumer's
-    /// settings now rule out checkpoints.
+    /// Fetches the consumer info, and compares it with `before` to see whether an operator has reset the consumer to
+    /// another position. Returns `None` if the consumer's settings now rule out checkpoints.
     async fn observe(&self, api: Api<'_>, before: Option<&Observation>) -> Result<Option<Observation>> {
         if before.is_none() {
             let allowed = api.require_permission().await;
@@ -159,11 +166,13 @@ impl StreamLog {
 
     /// Returns the stream sequence from which all deliveries went to this client, if known.
     ///
-    /// A client that obtains its context from the first delivery cannot query the server any earlier. Knowing that no
-    /// other client had those deliveries lets its first checkpoint still start at that first message.
+    /// If the application passes no JetStream context, we can only query the server after the first delivery. Suppose
+    /// we have received messages 1 to 10 by then. The server only reports that some client got them, so our first
+    /// checkpoint would start at 11. Knowing that all ten went to us lets the checkpoint start at 1.
     async fn exclusive_from(&self, durable: &DurableInfo) -> Option<u64> {
         const POLL_INTERVAL: Duration = Duration::from_millis(5);
-        // The server may count deliveries that are still in transit to us, so wait up to a second for them.
+        // The server's delivery count can be ahead of ours because messages are still in transit to us. Wait up to a
+        // second for our count to catch up. If it does not, assume that another client got those messages.
         for _ in 0..10 * PULL_WAIT.as_millis() / POLL_INTERVAL.as_millis() {
             let own = *self.shared.deliveries.lock();
             let from = own.exclusive_from()?;
@@ -203,7 +212,8 @@ impl Log for StreamLog {
     }
 
     async fn progress(&self) -> Result<Vec<LogProgress>> {
-        // Read the flag before querying the server, so that a report marked as final includes the last acks.
+        // Read `is_closed` before querying the server. In the opposite order, the consumer could ack more messages and
+        // close after the query. We would then mark a result as final (`is_over`) although it lacks those acks.
         let is_closed = self.is_closed.load(Ordering::Acquire);
         let mut last = self.last.lock().await;
         if let Some(api) = self.api().filter(|_| !self.is_off())
@@ -215,8 +225,8 @@ impl Log for StreamLog {
             return Ok(Vec::new());
         };
         let mut progress = self.to_progress(observation);
-        // Also mark the report as final if checkpoints were disabled. That closes the checkpoint, so that purges do not
-        // wait for it to advance.
+        // While a checkpoint is open, purges keep the inbox records that it may still need. If checkpoints were
+        // disabled, ours will never advance again and would hold back purges. Setting `is_over` closes it.
         progress.is_over = is_closed || self.is_off();
         if let Some(from) = self.exclusive_from(&observation.durable).await {
             progress.shared_until = from;

@@ -15,8 +15,8 @@ use super::api::Api;
 use super::durable::Filter;
 use crate::message::convert_stored;
 
-/// Maximum number of sequences to request for one excerpt. This bounds the latency when the filter matches few
-/// messages.
+/// Maximum number of sequences to request in one call to [`read`]. This bounds the call's duration when the consumer's
+/// subject filter matches few messages.
 const MAX_REQUESTS: u64 = 2_048;
 
 /// Maximum total payload that in-flight requests could return. The server disconnects a client once it has buffered 64
@@ -26,7 +26,9 @@ const MAX_IN_FLIGHT_BYTES: usize = 24 << 20;
 const MAX_IN_FLIGHT_REQUESTS: usize = 32;
 
 /// After this many consecutive messages that do not match the filter, we ask the server to skip to the next match.
-/// Skipping does not reveal deleted messages, but a run this long suggests that the stream retains its messages.
+///
+/// We report how many messages in a range were deleted, and cannot count those that we skip. But this many stored
+/// messages in a row suggest that the stream is not deleting any here.
 const SEARCH_AFTER_UNSELECTED: u32 = 16;
 
 pub(super) async fn read(

@@ -1,8 +1,14 @@
 //! Detects that an operator has reset a consumer to another position, which the server does not record.
 //!
-//! A reset restarts the consumer sequence at 1. A running client sees that, and so does the first client to start
-//! afterward. If neither keeps checkpoints, the only evidence left is that the checkpoint gap holds more messages than
-//! the server has delivered. The inbox consumer therefore counts a gap's messages before reprocessing any.
+//! After a reset from sequence 100 to 500, the 400 skipped messages count as acked but have no inbox record. We could
+//! wrongly conclude that the database has lost their commits, and process them.
+//!
+//! A reset also restarts the server's delivery counter (the consumer sequence) at 1. A running client sees that, and so
+//! does the first client to start afterward. This module covers both cases.
+//!
+//! If both of those clients run without checkpoints, the reset goes unrecorded. As a fallback, the `inbox-consumer`
+//! crate counts the messages without a record before it processes any. If it finds 400 but the server has made only 30
+//! deliveries, the messages must have been skipped.
 //!
 //! A server that skips messages without delivering them has the same effect as a reset. nats-server 2.9.10 does so
 //! after a wildcard is added to a consumer's filter.
@@ -23,7 +29,8 @@ pub(super) struct Reset {
     pub(super) floor: u64,
 }
 
-/// One consumer info response, along with what we need to detect a reset by the next one.
+/// The consumer's state at one point in time. We compare consecutive observations to detect that an operator has reset
+/// the consumer to another position.
 #[derive(Debug)]
 pub(super) struct Observation {
     pub(super) durable: DurableInfo,
@@ -33,8 +40,11 @@ pub(super) struct Observation {
     pub(super) reset: Option<Reset>,
 }
 
-/// Returns the consumer's most recent reset, if we know of one. `before` is the previous observation, and `own` is a
-/// snapshot of this client's delivery numbers, taken after `now` was received.
+/// Returns the most recent reset of the consumer to another position, if we know of one.
+///
+/// - `before` is the consumer's state at the previous check, if any.
+/// - `now` is the consumer info that we have just received.
+/// - `own` tracks the consumer sequences of this client's deliveries. It must be read after `now` was received.
 pub(super) async fn find(
     api: Api<'_>,
     before: Option<&Observation>,
@@ -60,8 +70,8 @@ async fn find_since(
     let earlier = &before.durable;
     let has_gone_back = now.deliveries() < earlier.deliveries() || own.regressions > before.regressions;
     let has_skipped = if has_gone_back {
-        // The consumer sequence also goes back if the server loses its latest state. That is harmless unless the ack
-        // floor has advanced.
+        // The server's delivery counter went back. Either someone reset the consumer, or the server lost its latest
+        // state. We only care if messages may have been skipped, which requires the ack floor to have moved forward.
         now.can_be_reset() && now.floor() > earlier.floor()
     } else {
         let from = earlier.delivered_until();
@@ -75,9 +85,10 @@ async fn find_since(
     }))
 }
 
-/// Detects a reset when we have no previous observation of this consumer, because we just started or the consumer was
-/// recreated. The consumer must have been reset if a matching message lies between its configured start and its first
-/// delivery.
+/// Detects a reset without an earlier state to compare with, because we just started or the consumer was recreated.
+///
+/// Suppose the consumer is configured to start at sequence 1, but its first delivery is 500. If a message below 500
+/// matches its filter, the consumer has skipped that message, so it must have been reset.
 async fn find_before_first_delivery(
     api: Api<'_>,
     now: &DurableInfo,

@@ -14,8 +14,9 @@ use tokio::time::timeout;
 
 use crate::connection::{API_TIMEOUT, other_domain};
 
-/// Header that records the subject that we published to. Subject mappings, imports and transforms can change the
-/// subject that the stream stores.
+/// Header that records the subject that we published to. We compare it to tell a true duplicate from a different
+/// message with the same id. The stored subject is unsuitable, because subject mappings, imports and transforms can
+/// change it.
 pub(crate) const SUBJECT_HEADER: &str = "Inbox-Subject";
 
 /// Returns the value to send in the message's `Nats-Msg-Id` header.
@@ -52,8 +53,8 @@ pub(crate) async fn check(context: &Context, message: &Message, ack: &PublishAck
         first = find(&remote, message, ack).await.ok().flatten();
     }
     let Some(first) = first else {
-        // We cannot read the original, so assume a true duplicate, which is the most likely case. A dead letter would
-        // tempt an operator to resend the message and repeat its effects.
+        // We cannot read the original, so assume a true duplicate, which is the most likely case. Returning an error
+        // would make the message a dead letter. An operator might then resend it, and consumers would process it twice.
         tracing::warn!(
             id = ?message.original_id,
             subject = message.subject,
@@ -87,8 +88,10 @@ fn compare(first: &StreamMessage, message: &Message, stream: &str) -> Result<()>
     Err(Error::new(ErrorKind::InvalidInput, text))
 }
 
-/// Fetches the stored message that `ack` refers to. Returns `None` if we cannot find it: a work queue has often deleted
-/// it already, and a leaf node has different streams than its hub.
+/// Fetches the stored message that `ack` refers to. Returns `None` if we cannot find it, for example because:
+///
+/// - The stream has work queue retention, and deleted the message when it was acked.
+/// - The stream is on the other side of a leaf node connection, where our API requests do not reach.
 async fn find(context: &Context, message: &Message, ack: &PublishAck) -> Result<Option<StreamMessage>, BoxError> {
     let stream = context.get_stream_no_info(&ack.stream).await?;
     match timeout(API_TIMEOUT, stream.get_raw_message(ack.sequence)).await? {

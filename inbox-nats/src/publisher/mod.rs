@@ -53,8 +53,10 @@ const REJECTIONS: [ErrorCode; 10] = [
 /// Publishes outbox messages to JetStream, with each message's id in the `Nats-Msg-Id` header.
 ///
 /// A message becomes a dead letter if no stream covers its subject, if it is too large, or if a header value is not a
-/// single line of text. A stream that is not accepting messages or has no leader counts as an outage. So does a subject
-/// whose stream may be behind a leaf node.
+/// single line of text.
+///
+/// Publishing is retried with backoff if the stream is not accepting messages or has no leader. It is also retried if
+/// no stream is found, but one might exist behind a leaf node that is disconnected.
 ///
 /// **By default, a full stream accepts new messages and drops its oldest ones.** The publisher logs a warning for each
 /// stream setting that can drop messages. It logs an error if a stream's sequence goes backward, which can happen after
@@ -178,8 +180,8 @@ impl JetStreamPublisher {
         match found {
             Ok(Ok(_name)) => false,
             Ok(Err(error)) if !needs_reconnect(&error) => error.kind() == GetStreamByNameErrorKind::NotFound,
-            // Other messages were confirmed in the meantime, so the connection works. Reconnecting would lose the
-            // confirmations still pending for other subjects.
+            // The lookup failed, but other messages were confirmed in the meantime, so the connection works. Do not
+            // reconnect, because that would lose the confirmations that other publishes are waiting for.
             _ if confirmations() != before => false,
             Ok(Err(_)) | Err(_) => {
                 self.state().reconnector.reconnect(connection).await;
@@ -188,9 +190,12 @@ impl JetStreamPublisher {
         }
     }
 
-    /// Returns whether, as far as we can tell, the context's JetStream API sees every stream that our messages might
-    /// reach. Messages cross leaf node connections but API requests stay within one domain, so a stream behind a leaf
-    /// node can look missing. If our server has no domain, we only notice such a stream if we have published to it
+    /// Returns whether we can trust the JetStream API when it says that no stream covers a subject.
+    ///
+    /// Published messages cross leaf node connections, but API requests stay within one JetStream domain. A stream
+    /// behind a leaf node can therefore store our messages although the API does not list it.
+    ///
+    /// If our server has no domain, our only evidence of such a stream is that it has confirmed one of our messages
     /// before.
     async fn sees_all_streams(&self) -> bool {
         let mut remote = self.state().streams.possibly_remote();
@@ -201,8 +206,9 @@ impl JetStreamPublisher {
             };
             remote.remove(&name);
         }
-        // If our server has a domain, streams may exist in other domains. We trust the lookup only if the application
-        // pointed the context at another domain, which tells us where its streams are.
+        // If our server has a domain, other domains may have streams that the API does not list, so we return `false`.
+        // The exception is a context that the application has explicitly pointed at another domain. We then assume that
+        // all of the application's streams are in that domain.
         let server = self.context.client().server_info();
         let Some(own) = server.domain.filter(|own| !own.is_empty()) else {
             return true;
@@ -244,8 +250,8 @@ impl From<PublishError> for Failure {
             .source()
             .and_then(|source| source.downcast_ref::<jetstream::Error>());
         let is_rejected = match error.kind() {
-            // Treat a timeout like a missing stream. If a core NATS subscriber listens on the subject, we get a timeout
-            // instead of "no responders".
+            // A timeout can also mean that no stream covers the subject. The server normally reports that case as "no
+            // responders", but not if a plain (non-JetStream) subscriber listens on the subject.
             PublishErrorKind::StreamNotFound | PublishErrorKind::TimedOut => return Self::NoResponse,
             PublishErrorKind::MaxPayloadExceeded => true,
             _ => response.is_some_and(|response| REJECTIONS.contains(&response.error_code())),

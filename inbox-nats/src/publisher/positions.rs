@@ -8,8 +8,8 @@ use async_nats::jetstream::publish::PublishAck;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// Minimum interval between error logs for one stream. Without it, two streams that share a name and domain would
-/// trigger the error in every batch.
+/// Minimum interval between error logs for one stream. We cannot tell apart two streams that share a name and domain.
+/// Their interleaved sequences would seem to go backward, and we would log an error for every batch.
 const ERROR_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The highest sequence that each stream has confirmed, keyed by domain and stream name.

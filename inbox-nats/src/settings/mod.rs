@@ -43,8 +43,8 @@ pub(crate) fn consumer_warnings(info: &Info) -> impl Iterator<Item = &'static st
 /// Returns a warning for each stream setting that can lose confirmed messages. `info` is the raw JSON response, because
 /// the async-nats types lack newer settings.
 ///
-/// `max_age` causes no warning. Applications that purge old inbox records need it, so that the stream cannot redeliver
-/// a message whose record is gone.
+/// We do not warn about `max_age`, because applications that purge old inbox records need it. Without it, the stream
+/// could redeliver a message after its record was purged, and the message would be processed twice.
 pub(crate) fn stream_warnings(info: &Value) -> impl Iterator<Item = &'static str> + use<> {
     let config = &info["config"];
     let is_limited = |name: &str| config[name].as_i64() > Some(0);

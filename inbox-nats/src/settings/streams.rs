@@ -27,8 +27,8 @@ pub(crate) struct StreamMonitor(Arc<Mutex<HashMap<String, Stream>>>);
 #[derive(Debug)]
 struct Stream {
     next_check: Instant,
-    /// Whether the context's own JetStream API has returned this stream's info, which shows that the stream is not
-    /// behind a leaf node.
+    /// Whether a stream info request through the application's JetStream context has ever succeeded. If not, the stream
+    /// may be behind a leaf node, where our messages reach it but those requests do not.
     is_local: bool,
     /// The warnings from the last successful check, or `None` if no check has succeeded yet.
     warnings: Option<HashSet<&'static str>>,
@@ -63,8 +63,8 @@ impl StreamMonitor {
         is_first.then_some(task)
     }
 
-    /// Returns the streams that the context's own JetStream API has never reported, and that may therefore be behind a
-    /// leaf node.
+    /// Returns the streams for which no info request through the application's JetStream context has succeeded. They
+    /// may be behind a leaf node, where our messages reach them but those requests do not.
     pub(crate) fn possibly_remote(&self) -> HashSet<String> {
         let streams = self.0.lock();
         let remote = streams.iter().filter(|(_, stream)| !stream.is_local);
