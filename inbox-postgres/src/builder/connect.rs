@@ -80,8 +80,8 @@ struct IdlePinger {
 }
 
 impl IdlePinger {
-    /// The pool's `before_acquire` hook. Reports a dead connection with an error instead of `false`, because the pool
-    /// then closes the connection without sending anything on it.
+    /// The pool's `before_acquire` hook. Reports a dead connection by returning an error, which makes sqlx just drop
+    /// it. With `Ok(false)`, sqlx would try to close it gracefully, by writing to the dead socket.
     async fn test(self, connection: &mut PgConnection, idle_for: Duration) -> sqlx::Result<bool> {
         if idle_for <= SKIP_PING_WITHIN {
             return Ok(true);

@@ -83,8 +83,8 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
 enum Strictness {
     Off,
     On,
-    /// Strict transactions were requested, but the driver can't close connections, so a read-only session could return
-    /// to the pool.
+    /// Strict transactions were requested, but the driver can't close connections. Strict mode temporarily makes the
+    /// session read-only, so after a failure the connection must be closed rather than returned to the pool.
     Unsupported,
 }
 
@@ -135,12 +135,13 @@ impl<P> Builder<P> {
         self
     }
 
-    /// Sets whether to prevent a handler from storing anything by sending its own `COMMIT` or `ROLLBACK`. The default
-    /// is `false`, which only rejects a `COMMIT` in a batch.
+    /// Sets whether to protect against handlers that send their own `COMMIT` or `ROLLBACK`. The default is `false`.
     ///
-    /// With `true`, a handler's `COMMIT` terminates the connection, and any write after a handler's `ROLLBACK` fails. A
-    /// crash at that point therefore cannot lose or repeat an effect. As a side effect, each commit closes all cursors
-    /// on its connection.
+    /// With `false`, a handler's `COMMIT` is only rejected if the transaction covers a batch of messages.
+    ///
+    /// With `true`, a handler's `COMMIT` terminates the connection, and any write after a handler's `ROLLBACK` fails.
+    /// The handler therefore cannot store anything that way, and a crash right afterward cannot lose or repeat an
+    /// effect. As a side effect, each commit closes all cursors on its connection.
     ///
     /// **Do not use this with a pooler in transaction mode**, such as PgBouncer. The option sets
     /// `default_transaction_read_only` for the session, and after a failure, the pooler would pass the read-only
@@ -168,9 +169,16 @@ impl<P> Builder<P> {
     /// this off if you rely on them to reset session state that a handler sets, such as a tenant's role or
     /// `search_path`.
     ///
-    /// A commit returns the connection to the pool after 16 transactions or 100 ms, when the pool has no free
-    /// connection, or when no message is ready. Chaining works only with sqlx. It is not used with strict transactions,
-    /// synchronous standbys, shards, steps, or `compare_payloads` on a consumer that reads from a broker.
+    /// The consumer returns the connection to the pool after 16 transactions or 100 ms. It does so earlier if the pool
+    /// has no free connection, or if no message is ready.
+    ///
+    /// Chaining works only with sqlx. It is not used with any of the following:
+    ///
+    /// - [strict transactions](Self::strict_transactions)
+    /// - synchronous standbys
+    /// - a sharded consumer
+    /// - steps (functions that run before the transaction opens, as with `Consumer::prepare`)
+    /// - `compare_payloads` on a consumer that reads from a broker
     pub const fn chained_transactions(mut self, are_chained: bool) -> Self {
         self.chains_transactions = Some(are_chained);
         self
@@ -218,8 +226,10 @@ impl<P> Builder<P> {
     /// The default is `false`, which leaves functions that are already installed unchanged.
     ///
     /// The functions let a trigger, or a service in another language, use the queue and the outbox. Ids that are not
-    /// UUIDs require the `pgcrypto` extension. With a custom [table](Self::table), the functions get the same name
-    /// prefix as the table of pending messages.
+    /// UUIDs require the `pgcrypto` extension.
+    ///
+    /// A custom [table](Self::table) name changes the function names. For example, both `shop_events` and `shop` give
+    /// `shop_enqueue`.
     pub const fn sql_functions(mut self, has_functions: bool) -> Self {
         self.has_functions = has_functions;
         self
@@ -253,8 +263,9 @@ impl<P> Builder<P> {
             WaitPolicy::AtMost(longest) => Some(longest),
         };
         let longest_call = self.longest_wait.max(in_flight_after.unwrap_or_default());
-        // Disabling prepared statements suggests a pooler. The application may rely on the pooler to reset the session
-        // after each transaction, which chaining would bypass.
+        // Disabling prepared statements suggests a pooler such as PgBouncer. The application may rely on the pooler to
+        // reset the session after each transaction. Chaining sends `COMMIT` and the next `BEGIN` together, which would
+        // skip that reset.
         let chains_by_default = self.is_pool_of_connect && self.prepared;
         let db = Database {
             pool: self.pool,

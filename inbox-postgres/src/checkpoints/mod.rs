@@ -33,8 +33,11 @@ pub(crate) struct CheckpointTable<'s, P> {
     pub(crate) state: &'s CheckpointsState,
 }
 
-/// The result of checking whether the checkpoints table is usable. We check first instead of letting a statement fail,
-/// because a failure would cost a connection and a server log entry on every step of every purge.
+/// The result of checking whether the checkpoints table is usable.
+///
+/// We check first instead of letting a statement fail, because a failed statement makes the store close its connection
+/// and the server log an error. That would happen often, since a purge reads the checkpoints for every batch that it
+/// deletes.
 struct Status {
     /// Why this role can't read the table, or `None` if it can.
     read_obstacle: Option<Obstacle>,
@@ -138,8 +141,9 @@ impl<P: Pool> CheckpointTable<'_, P> {
 
     /// Reads the table's status, and then the checkpoints if the table is readable.
     ///
-    /// The order matters. If a dump is restored between the two reads, the status still has the old timeline (a value
-    /// that changes when commits may be lost), so a later compare-and-swap fails.
+    /// The status includes the *timeline*, a value that changes whenever the database may have lost commits. A later
+    /// write of a checkpoint only succeeds if the timeline is still the same. We read the timeline first, so that a
+    /// restore between the two reads also makes that write fail.
     async fn read_if_allowed(&self, group: &ConsumerGroup, prefix: &str) -> Result<(Status, NamesAndValues)> {
         let mut tx = self.db.begin_read_committed().await?;
         let status = self.read_status(&mut tx).await?;
@@ -147,8 +151,8 @@ impl<P: Pool> CheckpointTable<'_, P> {
             None => names_and_values(tx.rows(self.by_prefix(group.as_str(), prefix)).await?)?,
             Some(_) => Vec::new(),
         };
-        // On a standby, drop the transaction instead. That closes the connection, so the next attempt can reach the
-        // primary.
+        // If we are connected to a standby, drop the transaction without a rollback. That closes the connection, so the
+        // next attempt can reach the primary.
         if status.read_obstacle != Some(Obstacle::Standby) {
             tx.rollback().await?;
         }

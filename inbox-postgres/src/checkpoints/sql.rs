@@ -13,8 +13,13 @@ pub(crate) struct CheckpointsSql {
     pub(crate) state: String,
     /// Returns the checkpoints whose name starts with the prefix `$2`.
     pub(crate) read: String,
-    /// `insert`, `update` and `delete` are compare-and-swap statements. Their arguments are the checkpoint's name, the
-    /// expected timeline, and then the expected and new values where applicable. They return a row on success.
+    /// `insert`, `update` and `delete` are compare-and-swap statements that return a row on success. The arguments
+    /// after the group are:
+    ///
+    /// - the checkpoint's name
+    /// - the expected timeline (a value that changes whenever the database may have lost commits)
+    /// - the expected value, except for `insert`
+    /// - the new value, except for `delete`
     pub(crate) insert: String,
     pub(crate) update: String,
     pub(crate) delete: String,

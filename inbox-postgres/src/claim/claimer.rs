@@ -12,15 +12,15 @@ use crate::driver::{Connection, Query};
 use crate::error::{self, code};
 use crate::transaction::Identity;
 
-/// The maximum number of attempts per claim. An attempt fails if a purge deletes the existing record before the claim
-/// can read it.
+/// The maximum number of attempts per claim. A claim inserts a record, and on a conflict reads the existing record. If
+/// a purge deletes that record between the two statements, the claim has to start over.
 pub(crate) const MAX_ATTEMPTS: usize = 3;
 
 /// Which side began the transaction in which messages are claimed.
 pub(crate) enum Owner<'a> {
     Application,
-    /// The store began the transaction. The claim fills in the transaction's [`Identity`], which the store needs when
-    /// it commits or rolls back.
+    /// The store began the transaction. The claim fills in the [`Identity`] (the transaction id and backend PID), which
+    /// the store needs when it commits or rolls back.
     Store(&'a mut Option<Identity>),
 }
 

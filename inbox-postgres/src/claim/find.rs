@@ -50,8 +50,10 @@ impl Records {
         Ok(records)
     }
 
-    /// Returns the ids that have a record. Updates the known table size even if nothing is found, because the server
-    /// would otherwise keep using a plan that it made for an empty table.
+    /// Returns the ids that have a record.
+    ///
+    /// The query also reports the table's size, even if it finds nothing. We track the size so that we can force a new
+    /// query plan when the table grows. The server would otherwise keep a plan that it made for an empty table.
     pub(crate) async fn find_ids<C: Connection>(
         &self,
         conn: &mut C,
@@ -67,8 +69,10 @@ impl Records {
         Ok(found)
     }
 
-    /// Looks up records, and waits until any synchronous standbys have them. Acking a duplicate before that could lose
-    /// the message in a failover.
+    /// Looks up records, and waits until any synchronous standbys have them.
+    ///
+    /// The caller acks a message as a duplicate if it has a record. If only the primary had that record, a failover
+    /// could lose the record and the handler's changes, and the acked message would never be redelivered.
     pub(crate) async fn find_durable<C: Connection>(&self, conn: &mut C, find: Query<'_>) -> Result<Vec<Found>> {
         let records = self.find(conn, find).await?;
         self.wait_until_durable(conn, &records).await?;
@@ -82,7 +86,8 @@ impl Records {
         Ok(())
     }
 
-    /// Returns a message's stored answer, after waiting until any synchronous standbys have it.
+    /// Returns the answer (the handler's result) that is stored in a message's record. First waits until any
+    /// synchronous standbys have the record.
     pub(crate) async fn find_durable_answer<C: Connection>(&self, conn: &mut C, key: &Key) -> Result<Option<Vec<u8>>> {
         let rows = conn.query(self.key_query(&self.sql.find_answer, key)).await;
         let mut rows = rows.map_err(|error| error::from_answer::<C>(error, &self.sql.table))?;

@@ -32,7 +32,7 @@ pub(crate) struct Records {
     /// How long a claim waits for another transaction before returning `InFlight`. With `None`, a claim never returns
     /// `InFlight`.
     pub(crate) in_flight_after: Option<Duration>,
-    /// `None` if optimistic batches are disabled.
+    /// `None` if batches always use `ON CONFLICT`, because `optimistic_batches` is off or `in_flight_after` is set.
     predictor: Option<Mutex<DuplicatePredictor>>,
     violations: Violations,
     size: TableSize,
@@ -73,9 +73,11 @@ impl Records {
         let can_start_over = !tx.is_used();
         loop {
             match self.claimer(tx, group).claim_by_policy(delivery).await {
-                // Retry a unique violation right here, until it either clears or repeats often enough to count as a
-                // schema fault. `Inbox::probe` claims a fresh id on each call, so its own retries would never detect an
-                // index that rejects every record.
+                // A unique violation is either a rare race or comes from an extra unique index on the table. If it
+                // keeps repeating for one id, `claim_by_policy` returns a schema error, which ends this loop.
+                //
+                // We retry here instead of leaving that to the caller. The health check (`Inbox::probe`) uses a new id
+                // on each call, so it would never see a repeat, and would never report the index.
                 Err(error) if can_start_over && may_be_a_race::<P::Connection>(&error) => {
                     Box::pin(tx.start_over()).await?;
                 }
@@ -104,8 +106,8 @@ impl Records {
         Ok(claims)
     }
 
-    /// Returns a claim statement that can be sent in the same round trip as `BEGIN`, or `None` if the wait policy needs
-    /// additional statements.
+    /// Returns a claim statement that can be sent in the same round trip as `BEGIN`. Returns `None` if
+    /// `in_flight_after` is set, because the claim then needs a savepoint and a lock timeout first.
     pub(crate) fn claim_at_begin(&self, group: &ConsumerGroup, delivery: Delivery) -> Option<String> {
         let waits = self.in_flight_after.is_none();
         waits.then(|| self.sql.with_values(group, delivery))
@@ -131,8 +133,9 @@ impl Records {
         self.group_query(sql, key.group()).bind(key.id().as_uuid())
     }
 
-    /// Creates the insert for a batch. `choose` picks the statement, and fingerprints are only sent if a message has
-    /// one.
+    /// Creates the insert for a batch. `choose` picks one of the batch statements in [`Inserts`].
+    ///
+    /// The query only includes fingerprints (payload hashes) if at least one message has one.
     fn insert_query<'g>(
         &self,
         group: &'g ConsumerGroup,

@@ -64,8 +64,8 @@ impl<'g> OptimisticBatch<'g> {
             inserted = row.take(batch_of_new_row::INSERTED)?;
             found.extend(records.read_record(&mut row, batch_of_new_row::RECORD)?);
         }
-        // An expected duplicate has no visible record, perhaps because it is still in flight. The statement inserts
-        // nothing in that case, so there is nothing to undo.
+        // A message that we predicted to be a duplicate has no visible record, perhaps because the transaction that
+        // claimed it is still open. Our statement inserts nothing at all in that case, so there is nothing to undo.
         if found.len() + new.len() != self.deliveries.len() {
             return Ok(None);
         }

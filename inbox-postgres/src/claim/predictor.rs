@@ -12,8 +12,10 @@ use foldhash::HashSet;
 use foldhash::quality::RandomState;
 use inbox_core::{ConsumerGroup, Delivery};
 
-/// The predictor remembers at least this many recent messages. Most duplicates follow the original closely, but entire
-/// fetches from other partitions can arrive in between. The hashes use up to 600 kB.
+/// The predictor remembers at least this many recent messages, as hashes that use up to 600 kB in total.
+///
+/// Most duplicates closely follow the original in their broker partition. The number is still large, because the
+/// consumer may receive thousands of messages from other partitions between the two.
 const GENERATION_SIZE: usize = 28_000;
 
 /// The predictor counts as reliable after this many consecutive new messages without an unexpected duplicate.

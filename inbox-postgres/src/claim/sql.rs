@@ -23,17 +23,19 @@ columns! { batch_of_new_row after identity_row { INSERTED, RECORD } }
 #[derive(Debug)]
 pub(crate) struct ClaimSql {
     pub(super) table: String,
-    /// Inserts that omit the `fingerprint` column, so that they also work on a table created by nats-outbox, which
-    /// lacks it.
+    /// Inserts that omit the `fingerprint` (payload hash) column. They also work on a table created by the Python
+    /// library nats-outbox, which has no such column.
     pub(crate) plain: Inserts,
-    /// Inserts that take the fingerprint (or an array of them) as `$3`. The nil UUID means no fingerprint.
+    /// Inserts that also store a fingerprint (a payload hash). `$3` is the fingerprint, or an array of them for a
+    /// batch. In the array, the nil UUID stands for a message without a fingerprint.
     pub(crate) with_fingerprint: Inserts,
     /// Returns a [`record_row`] for each id that has a record.
     pub(crate) find: String,
-    /// Returns the table size and the id for each id that has a record. If none has, returns one row with the table
-    /// size and NULL.
+    /// Returns a `(table size, id)` row for each id that has a record. If no id has one, returns a single
+    /// `(table size, NULL)` row. We use the size to decide when the server must replan our statements.
     pub(crate) find_ids: String,
-    /// Stores the answer `$3` in a record, and returns the table size.
+    /// Stores the handler's result (`$3`) in a record. Returns the table size, which we use to decide when the server
+    /// must replan our statements.
     pub(crate) write_answer: String,
     pub(crate) find_answer: String,
 }
@@ -41,16 +43,25 @@ pub(crate) struct ClaimSql {
 #[derive(Debug)]
 pub(crate) struct Inserts {
     pub(crate) one: String,
-    /// Inserts one record. Returns the transaction's identity columns if the message is new, and no row otherwise.
+    /// Inserts one record. If the message is new, returns the [`IDENTITY`] columns, such as the transaction id and
+    /// backend PID. Otherwise returns no row.
     pub(crate) one_with_identity: String,
-    /// Inserts the missing records of a batch. Returns one row: the transaction's identity, the number of new ids, and
-    /// the new ids as concatenated bytes (NULL if all are new).
-    pub(crate) batch: String,
-    /// A plain `INSERT`, which fails if any id already has a record. The last argument lists the expected duplicates,
-    /// and nothing is inserted unless all of those have a record.
+    /// Inserts the missing records of a batch. Returns one row with:
     ///
-    /// Returns at least one row: the transaction's identity, the number of new records, and the columns of
-    /// [`ClaimSql::find`] or NULLs.
+    /// - the [`IDENTITY`] columns, such as the transaction id and backend PID
+    /// - the number of new ids
+    /// - the new ids as concatenated bytes, or NULL if all ids are new
+    pub(crate) batch: String,
+    /// Inserts the ids that we expect to be new, without `ON CONFLICT`. Fails if one of them already has a record.
+    ///
+    /// The last argument is a separate array of the ids that we expect to be duplicates. The statement looks up their
+    /// records, and inserts nothing if one is missing.
+    ///
+    /// Returns a row for each duplicate found, or a single row if there is none. Each row has:
+    ///
+    /// - the [`IDENTITY`] columns, such as the transaction id and backend PID
+    /// - the number of inserted records
+    /// - the duplicate's [`record_row`], or NULLs
     pub(crate) batch_of_new: String,
 }
 
@@ -100,7 +111,8 @@ impl Inserts {
         Self {
             one_with_identity: format!("{one} RETURNING {IDENTITY}"),
             one,
-            // Inserts the records in the order of the array, so that overlapping batches cannot deadlock.
+            // Inserts the records in array order. The ids are sorted, so overlapping batches lock them in the same
+            // order and cannot deadlock.
             batch: format!(
                 "WITH claimed AS (INSERT INTO {target} {many_rows} {ON_CONFLICT_DO_NOTHING} RETURNING event_id)
                  SELECT {IDENTITY}, count(*), CASE WHEN count(*) < cardinality($2::uuid[])
@@ -124,9 +136,13 @@ impl Inserts {
 
 /// Returns a query with a [`record_row`] for each of the `ids` that has a record.
 ///
-/// - If the table has no `fingerprint` column, that name resolves to the NULL column of `missing`.
-/// - `LIMIT 1` makes the planner look up each id, instead of scanning a group that it expects to be small.
-/// - The subquery around `ids` hides their number from the planner, so that one plan serves all calls.
+/// The SQL has three deliberate quirks:
+///
+/// - The `missing` subquery supplies a NULL `fingerprint`. The unqualified column name resolves to that NULL if the
+///   table has no such column.
+/// - `LIMIT 1` makes the planner do one index lookup per id. It might otherwise scan all records of the consumer group,
+///   if it expects the group to be small.
+/// - The subquery around `ids` hides the array's length from the planner, so that one plan serves all calls.
 pub(crate) fn find_records(table: &str, ids: &str) -> String {
     format!(
         "SELECT a.event_id, record.*, {HAS_STANDBYS}, {size}

@@ -1,9 +1,9 @@
-//! [`Violations`] decides whether a unique violation is a harmless race or comes from an index that doesn't belong on
-//! the records table.
+//! [`Violations`] tells apart the two causes of a unique violation during a claim, by counting how often it repeats.
 //!
-//! During `REINDEX CONCURRENTLY`, `ON CONFLICT` does not cover the primary key index being built. If two transactions
-//! claim the same id at the same moment, the loser can get a unique violation. Its retry then finds the record, whereas
-//! an unrelated unique index would reject the insert every time.
+//! - A harmless race. During `REINDEX CONCURRENTLY`, `ON CONFLICT` does not cover the primary key index being built. If
+//!   two transactions claim the same id at the same moment, the loser can get a unique violation. A retry succeeds,
+//!   because it finds the winner's record.
+//! - An extra unique index that someone added to the records table. That index rejects every retry too.
 
 use foldhash::HashMap;
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
@@ -70,7 +70,8 @@ impl Violations {
     }
 }
 
-/// Returns whether `error` is a unique violation that still counts as a retryable race, rather than a schema fault.
+/// Returns whether `error` is a unique violation that is worth retrying. A violation that has repeated too often no
+/// longer qualifies, because [`Violations`] has changed its kind from `Conflict` to `Schema`.
 pub(super) fn may_be_a_race<C: Connection>(error: &Error) -> bool {
     error.kind() == ErrorKind::Conflict && error::has_code::<C>(error, code::UNIQUE_VIOLATION)
 }

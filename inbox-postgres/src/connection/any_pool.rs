@@ -1,5 +1,5 @@
-//! [`AnyPool`], a type-erased pool. Code that uses connections outside the pool depends on it, and so is compiled once
-//! instead of once per driver.
+//! [`AnyPool`], a type-erased pool. The code that manages dedicated (non-pooled) connections uses it instead of a
+//! generic parameter, so that this code is compiled once rather than once per driver.
 
 use std::pin::Pin;
 
@@ -9,7 +9,7 @@ use super::borrowed::{Borrowed, SingleQuery};
 use crate::driver::{Listener, Pool, Row, SpareConnection};
 use crate::error;
 
-/// A dyn-compatible subset of [`Pool`], which documents the methods that have the same names.
+/// A dyn-compatible subset of [`Pool`]. See that trait for the methods that are not documented here.
 #[async_trait]
 pub(crate) trait AnyPool: Send + Sync {
     async fn open_spare(&self) -> Result<Option<SpareConnection>, BoxError>;
@@ -51,6 +51,6 @@ impl<P: Pool> AnyPool for P {
     }
 }
 
-/// A boxed future. Large functions return this instead of being `async fn`, whose body would be compiled again in the
-/// caller.
+/// A boxed future. Large functions return this to reduce compile times, because the body of an `async fn` is compiled
+/// again in the calling crate.
 pub(crate) type Boxed<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;

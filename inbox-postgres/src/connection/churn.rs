@@ -1,4 +1,7 @@
-//! Warns when stale prepared statements close more connections than a migration explains.
+//! Warns if the store closes suspiciously many connections because of stale prepared statements.
+//!
+//! A prepared statement becomes stale when its result columns change, and the store then closes the connection. That is
+//! expected once per connection after a migration, but should not keep happening.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -21,7 +24,8 @@ pub(crate) struct ChurnWarning {
 
 impl ChurnWarning {
     pub(crate) fn record_closure(&mut self, pool_size: Option<usize>) {
-        // A migration closes each connection at most once, so this allows for two migrations.
+        // After a migration, each pooled connection can hit a stale prepared statement and be closed once. The
+        // threshold tolerates two migrations.
         let threshold = pool_size.unwrap_or(DEFAULT_POOL_SIZE).saturating_mul(2);
         self.closures.push_back(Instant::now());
         if self.closures.len() <= threshold {

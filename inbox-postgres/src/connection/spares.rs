@@ -38,20 +38,25 @@ impl<K: Ord, T> Registry<K, T> {
     }
 }
 
-/// Dedicated connections for work that must not wait for the pool: urgent queries such as lease renewals, interrupting
-/// statements, and waiting for standbys. Each purpose has its own connection, so that they can't block each other.
+/// Dedicated connections for work that must not wait for the pool. Each purpose has its own connection, so that they
+/// can't block each other:
+///
+/// - `renewals` runs urgent queries, such as lease renewals.
+/// - `interruptions` cancels statements and terminates backends.
+/// - `confirmations` waits for synchronous standbys to catch up.
 pub(crate) struct Spares {
     pub(crate) renewals: SpareSlot,
     pub(crate) interruptions: SpareSlot,
     pub(crate) confirmations: SpareSlot,
-    /// The key of an advisory lock that allows only one standby confirmation per pool at a time. A commit that waits
-    /// for standbys occupies a server process even after the client times out, so confirmations would otherwise pile
-    /// up.
+    /// The key of an advisory lock that lets only one `confirmations` transaction wait for the standbys at a time.
+    ///
+    /// That transaction waits in its `COMMIT`, which occupies a server process even after the client times out. Without
+    /// the lock, every retry would occupy another process while the standbys are down.
     pub(crate) confirmation_lock: i64,
     /// Opens the `LISTEN` connection for pools that can't open one themselves.
     pub(crate) listener_opener: OnceLock<Arc<dyn OpenListener>>,
-    /// Holding the pool also prevents its address, which is our registry key, from being reused by a pool for another
-    /// database.
+    /// The pool that these connections belong to. [`BY_POOL`] finds them by the pool's memory address. Keeping the pool
+    /// alive ensures that a pool for another database can't get the same address.
     pub(crate) pool: Arc<dyn AnyPool>,
 }
 
@@ -72,8 +77,8 @@ impl Spares {
     }
 }
 
-// A panic loses at most a connection or a notification. These impls ensure that a store's unwind safety depends only on
-// its pool type.
+// Without these impls, the mutexes and trait objects in `Spares` would keep every store from being unwind safe. The
+// impls are justified because a panic loses at most a connection or a notification.
 impl UnwindSafe for Spares {}
 
 impl RefUnwindSafe for Spares {}
@@ -89,11 +94,12 @@ impl fmt::Debug for Spares {
 pub(crate) struct SpareSlot(Arc<tokio::sync::Mutex<Option<SpareConnection>>>);
 
 impl SpareSlot {
-    /// How long the connection stays open. This is short so that it neither goes stale nor outlives a closed pool for
-    /// long: `DROP DATABASE` only waits five seconds for other sessions to end.
+    /// How long the connection stays open. This is short, so that the connection doesn't go stale. It also lets an
+    /// application close its pool and run `DROP DATABASE`, which only waits five seconds for other sessions to end.
     const LIFETIME: Duration = Duration::from_secs(3);
 
-    /// The timeout for one transaction, including the time spent waiting for the slot.
+    /// The timeout for one transaction, including the time spent waiting for other callers to finish with the
+    /// connection.
     const TIMEOUT: Duration = Duration::from_secs(5);
 
     /// Runs a transaction on the spare connection. Falls back to the pool if a spare connection can't be opened, for

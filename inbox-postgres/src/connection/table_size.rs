@@ -6,19 +6,22 @@
 
 use parking_lot::Mutex;
 
-/// Tracks a table's size as a tag for SQL text. The tag changes when the table grows by a factor of 8 or shrinks
-/// substantially.
+/// Turns a table's size into a *tag*, an SQL comment that we append to statements. A new tag makes the server plan a
+/// statement again. The tag changes when the table grows by a factor of 8 or shrinks substantially.
 #[derive(Default)]
 pub(crate) struct TableSize(Mutex<SizeTag>);
 
 #[derive(Clone, Copy, Default)]
 struct SizeTag {
     class: u32,
-    /// Incremented when the table shrinks. The statement that noticed the shrinking has just been replanned for the
-    /// emptied table, so we must not reuse its text when the table grows back.
+    /// Incremented when the table shrinks, so that a table that grows back gets a different SQL text than before.
     ///
-    /// Wraps around at [`ERAS`], because some drivers never deallocate prepared statements. A few values are enough,
-    /// since the server discards all cached plans each time the table shrinks.
+    /// Suppose a large table is emptied. The server discards its cached plans, and replans our next statement for the
+    /// empty table. That statement's text still has the large `class`. If we reused the text once the table is large
+    /// again, we would get the plan for the empty table.
+    ///
+    /// Wraps around at [`ERAS`], because some drivers never deallocate prepared statements. Reusing an older era is
+    /// safe, since the server has discarded its plans when the table shrank again.
     era: u8,
 }
 
@@ -32,7 +35,8 @@ fn class(bytes: i64) -> u32 {
 impl TableSize {
     pub(crate) fn set(&self, bytes: i64) {
         let mut tag = self.0.lock();
-        // Ignore a small decrease, which may just be an outdated size reported by a slower concurrent statement.
+        // Only treat the table as shrunk if its size dropped a lot. Concurrent statements report sizes out of order, so
+        // a slightly smaller size may just be outdated.
         if class(bytes.saturating_mul(4)) < tag.class {
             tag.class = 0;
             tag.era = (tag.era + 1) % ERAS;

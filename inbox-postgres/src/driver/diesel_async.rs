@@ -157,8 +157,11 @@ impl Listener for Unpooled {
     }
 }
 
-/// Fails unless `conn` is in a transaction. Diesel uses the same type inside and outside transactions, and a claim that
-/// autocommits could lose its message.
+/// Fails unless `conn` is in a transaction. The compiler can't check this, because Diesel uses the same type inside and
+/// outside transactions.
+///
+/// Outside a transaction, a claim would commit at once. If processing then failed, the redelivered message would be
+/// skipped as a duplicate.
 fn check_transaction(conn: &mut AsyncPgConnection) -> Result<(), BoxError> {
     let depth = AnsiTransactionManager::transaction_manager_status_mut(conn).transaction_depth()?;
     let message = "no transaction is open on this connection; claim messages inside `transaction`";

@@ -205,16 +205,17 @@ pub trait Connection: Send {
 
     /// Returns the cause of an error from this driver, or `None` if the error is not from this driver.
     ///
-    /// Also recognize the [source](StdError::source) of the driver's error type. If a handler wraps the error
-    /// transparently, the store only sees that source.
+    /// Also recognize the errors that the driver's error type returns as its [source](StdError::source). If a handler
+    /// wraps a driver error with `#[error(transparent)]`, the store can't see the driver error itself, only its source.
     fn cause(error: &(dyn StdError + 'static)) -> Option<Cause>;
 
     /// Returns whether a driver error means that a migration has changed a prepared statement's result columns.
     ///
-    /// This error has SQLSTATE `0A000` and the routine name `RevalidateCachedQuery`. The store closes the connection,
-    /// and the transaction is retried without counting an attempt.
+    /// This error has SQLSTATE `0A000` and the routine name `RevalidateCachedQuery`. The store closes the connection
+    /// and the transaction is retried. The failure doesn't count toward the message's attempt limit.
     ///
-    /// Recognize the same types as in [`cause`](Self::cause). The default implementation returns `false`.
+    /// Like [`cause`](Self::cause), this must recognize both the driver's error type and its source. The default
+    /// implementation returns `false`.
     fn is_stale(error: &(dyn StdError + 'static)) -> bool {
         let _ = error;
         false
@@ -239,15 +240,16 @@ fn means_stale_statement(code: &str, routine: Option<&str>) -> bool {
     note = "for a driver without a feature, see \"Other drivers\" in the guide (docs/src/other-drivers.md)"
 )]
 pub trait Transaction: Connection {
-    /// Whether the first poll of [`run`](Connection::run) queues its statements for sending, even if earlier statements
-    /// are still awaiting a response, and even if the future is then dropped.
+    /// Whether polling the future of [`run`](Connection::run) once is enough to get its statements sent. This must hold
+    /// even if earlier statements are still awaiting a response, and even if the future is then dropped.
     ///
-    /// The default is `false`. An enqueue then takes two extra round trips, which ensure that the commit fails if the
-    /// enqueue is cancelled.
+    /// If the application cancels an enqueue halfway, the store must make the transaction's commit fail. With `true`,
+    /// the store sends a statement for that purpose when the enqueue is dropped. With `false`, the default, it has to
+    /// set this up in advance, which takes two extra round trips per enqueue.
     const QUEUES_STATEMENTS: bool = false;
 
-    /// Returns whether this statement is already prepared, so that the first poll of a query would send the complete
-    /// request. Must not send anything itself.
+    /// Returns whether `sql` is already prepared on this connection. If so, the driver sends the whole query when its
+    /// future is first polled, so a cancellation can't interrupt it halfway. This method must not contact the server.
     #[doc(hidden)]
     fn has_prepared(&mut self, _sql: &str) -> bool {
         false

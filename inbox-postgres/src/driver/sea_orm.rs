@@ -65,14 +65,16 @@ impl Pool for DatabaseConnection {
         conn.run(setup).await
     }
 
-    /// SeaORM sends `ROLLBACK` when its transaction object is dropped. `AND CHAIN` leaves an empty transaction open for
-    /// that `ROLLBACK` to end.
+    /// SeaORM doesn't know that we end the transaction with raw SQL, so it still sends `ROLLBACK` when its transaction
+    /// object is dropped. `AND CHAIN` opens a new, empty transaction for that `ROLLBACK` to end.
     async fn end(conn: &mut PoolTransaction, statements: &str) -> Result<(), BoxError> {
         conn.run(&format!("{statements} AND CHAIN")).await
     }
 
-    /// SeaORM can't close a connection, so we make the server close it by provoking an error with `exit_on_error` on,
-    /// which needs no privilege. If the server doesn't respond, the connection returns to the pool, which pings it.
+    /// SeaORM can't close a connection, so we make the server close it. We turn on `exit_on_error`, which needs no
+    /// privilege, and then run an invalid cast.
+    ///
+    /// If the server doesn't respond within a second, the connection returns to the pool, which tests it with a ping.
     fn close(mut conn: PoolTransaction) {
         tokio::spawn(async move {
             let close =

@@ -7,8 +7,8 @@ use diesel::result::{DatabaseErrorInformation, DatabaseErrorKind};
 
 type Information = dyn DatabaseErrorInformation + Send + Sync;
 
-/// The code for unrecognized messages (`internal_error`). The store never treats it as transient, and if a commit fails
-/// with it, asks the server whether the transaction committed.
+/// The SQLSTATE that we assign to unrecognized error messages (`internal_error`). The store never treats this code as
+/// transient. If a commit fails with this code, the store asks the server whether the transaction committed.
 const UNKNOWN: &str = "XX000";
 
 /// Maps a message's prefix and suffix to its SQLSTATE. The first match wins. The middle of a message is ignored,

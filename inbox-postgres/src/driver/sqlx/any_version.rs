@@ -33,8 +33,8 @@ impl Pool for PgPool {
         self.is_closed()
     }
 
-    /// sqlx doesn't expose whether a task is waiting for a connection, but none can be while a connection is idle or
-    /// the pool can still grow.
+    /// A consumer may only keep its connection for another transaction if no other task is waiting for one. sqlx
+    /// doesn't expose waiting tasks, but there can be none while the pool has an idle connection or can still grow.
     fn allows_chain(&self) -> bool {
         let can_grow = self.size() < self.options().get_max_connections();
         (can_grow || self.num_idle() > 0) && !self.is_closed()
@@ -54,9 +54,11 @@ impl Pool for PgPool {
 
     async fn begin(conn: &mut Self::Connection, setup: &str) -> Result<(), BoxError> {
         let guard = conn.begin_with(trusted(format!("BEGIN; {setup}"))).await?;
-        // Beginning through sqlx makes it track the transaction, so that a handler's `begin` creates a savepoint. We
-        // leak sqlx's guard and end the transaction ourselves, because the guard would let the connection return to the
-        // pool in any state.
+        // We begin through sqlx so that it knows about the transaction, and turns a handler's own `begin` into a
+        // savepoint.
+        //
+        // We then leak sqlx's guard and end the transaction ourselves. The guard would let the connection return to the
+        // pool without waiting for the server to confirm that the transaction has ended.
         std::mem::forget(guard);
         Ok(())
     }
@@ -65,8 +67,9 @@ impl Pool for PgPool {
         conn.run(&format!("{statements} AND CHAIN")).await?;
         // Without this, the buffers would stay as large as the largest statement, which may have been a handler's.
         conn.shrink_buffers();
-        // sqlx still considers the transaction open, so queue a `ROLLBACK`, which the pool sends when it pings the
-        // returned connection. `AND CHAIN` above left an empty transaction for that `ROLLBACK` to end.
+        // We ended the transaction with raw SQL, so sqlx still considers it open. A rollback through sqlx resets that
+        // state. The `ROLLBACK` is only queued here, and goes out with the pool's ping when the connection is returned.
+        // It ends the empty transaction that `AND CHAIN` opened above.
         while conn.is_in_transaction() {
             queue_rollback(conn).await;
         }
@@ -103,7 +106,8 @@ impl Connection for PgConnection {
     async fn query(&mut self, query: Query<'_>) -> Result<Vec<Row>, BoxError> {
         // Convert each row as it arrives, while it is still in the CPU cache. This also lets sqlx reuse its buffer.
         let rows = prepare(&query).try_map(|row| read(&row)).fetch_all(&mut *self).await?;
-        // Shrink the buffers now, because this may be an application's transaction, whose end the store never sees.
+        // A large query leaves the connection's buffers large. We normally shrink them when the transaction ends, but
+        // we never see the end of a transaction that the application began.
         if query.size() >= LARGE_QUERY_BYTES {
             self.shrink_buffers();
         }
