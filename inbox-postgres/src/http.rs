@@ -1,7 +1,8 @@
-//! Lets `Inbox::enqueue`, `Outbox::send` and timers accept the transaction of an HTTP request.
+//! Lets `Inbox::enqueue`, `Outbox::send` and timers accept [`Tx`], the transaction of an HTTP request.
 //!
-//! Deref coercion only does this automatically for stores that enqueue in a single transaction type. The orphan rule
-//! requires this impl to be in the store's crate.
+//! `Tx` derefs to the store's transaction. But this store's `EnqueueIn` impl is generic over the transaction type, so
+//! the compiler doesn't apply deref coercion, and `Tx` needs its own impl. The orphan rule requires that impl to be in
+//! this crate.
 
 use std::time::Duration;
 

@@ -47,8 +47,8 @@ pub(super) fn kind(code: &str) -> ErrorKind {
         LOCK_NOT_AVAILABLE | QUERY_CANCELED => ErrorKind::Busy,
         FAILED_TRANSACTION | NO_TRANSACTION | UNDEFINED_SAVEPOINT => ErrorKind::TransactionEnded,
         INSUFFICIENT_PRIVILEGE | INVALID_AUTHORIZATION | INVALID_PASSWORD => ErrorKind::Denied,
-        // `READ_ONLY_TRANSACTION` and `DATABASE_DROPPED` come from a standby, for example after a failover. The two
-        // statement errors come from a pooler that has switched server connections.
+        // `READ_ONLY_TRANSACTION` and `DATABASE_DROPPED` come from a standby, for example after a failover.
+        // `UNDEFINED_STATEMENT` and `DUPLICATE_STATEMENT` occur when a pooler has switched server connections.
         ADMIN_SHUTDOWN
         | CRASH_SHUTDOWN
         | CANNOT_CONNECT_NOW

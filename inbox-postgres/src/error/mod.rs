@@ -66,8 +66,8 @@ pub(crate) fn from_statement<C: Connection>(error: BoxError) -> Error {
             ErrorKind::Schema,
             format!("a table is not suitable for an inbox: {text}; call `setup`, or compare it with `setup_sql`"),
         ),
-        // Our statements never violate a constraint that `setup` creates (except for the race that `from_claim`
-        // handles), so someone must have added this constraint.
+        // Someone must have added this constraint to the table. We only violate our own constraints in races between
+        // inserts, and `from_claim` and `from_enqueue` report those separately.
         (_, code) if code.starts_with(code::CONSTRAINT_CLASS) => (ErrorKind::Schema, rejected_by_constraint(&text)),
         (_, code::UNDEFINED_STATEMENT | code::DUPLICATE_STATEMENT) => (
             ErrorKind::Unavailable,
@@ -148,7 +148,7 @@ pub(crate) fn from_setup<C: Connection>(error: BoxError, sql: &str) -> Error {
     from_statement::<C>(error)
 }
 
-/// Converts the error of a statement that writes or reads a stored answer.
+/// Converts the error of a statement on the `answer` column, which stores a handler's result for duplicates.
 pub(crate) fn from_answer<C: Connection>(error: BoxError, table: &str) -> Error {
     if code_of::<C>(&*error).as_deref() == Some(code::UNDEFINED_COLUMN) {
         let message = format!("{table} has no column for answers; run ALTER TABLE {table} ADD COLUMN answer bytea");
@@ -157,9 +157,10 @@ pub(crate) fn from_answer<C: Connection>(error: BoxError, table: &str) -> Error 
     from_statement::<C>(error)
 }
 
-/// Converts an error from connecting, or from `BEGIN`, which is when a pooler connects to the server.
+/// Converts an error from connecting or from `BEGIN`. Behind a pooler, connection errors only surface at `BEGIN`.
 ///
-/// Unrecognized errors count as an outage, because proxies use their own codes and no table is involved yet.
+/// An unrecognized error counts as an outage. Proxies use their own error codes, and our tables can't be the cause,
+/// because we haven't accessed them yet.
 pub(crate) fn from_begin<C: Connection>(error: BoxError) -> Error {
     let error = match error.downcast::<Error>() {
         Ok(error) => return *error,
@@ -276,8 +277,10 @@ pub(crate) fn from_commit<C: Connection>(error: BoxError) -> Error {
     converted.with_source(error)
 }
 
-/// Converts the error of a commit that was sent together with a wait for standbys. A cancellation could have hit either
-/// the commit or the wait, so it makes the outcome unknown.
+/// Converts the error of a request that commits and then waits for the standbys.
+///
+/// If the server canceled the request (`Busy`), we can't tell whether that happened before or after the commit, so the
+/// outcome is unknown.
 pub(crate) fn from_confirmed_commit<C: Connection>(error: BoxError) -> Error {
     match parts::<C>(&error) {
         (ErrorKind::Busy, _, text) => outcome_unknown(&text).with_source(error),
@@ -285,7 +288,8 @@ pub(crate) fn from_confirmed_commit<C: Connection>(error: BoxError) -> Error {
     }
 }
 
-/// Converts an apparently rejected commit to `OutcomeUnknown`, for when the server couldn't confirm the rollback.
+/// Converts a commit's error to `OutcomeUnknown`. Use this if the commit seemed to be rejected, but the server didn't
+/// confirm that the transaction was aborted when we asked.
 pub(crate) fn from_unproven_rejection(error: &Error) -> Error {
     outcome_unknown(&message_of(error.source().unwrap_or(error)))
 }
@@ -295,7 +299,8 @@ pub(crate) fn from_unproven_rejection(error: &Error) -> Error {
 pub(crate) fn from_unknown_early_end<C: Connection>(error: &Error, cause: BoxError) -> Error {
     let message = format!("{error}; it is unknown whether the transaction was committed");
     match error.source().and_then(code_of::<C>).as_deref() {
-        // A statement failed, but nothing suggests that the handler sent its own `COMMIT` or `ROLLBACK`.
+        // The transaction ended because a statement failed. Any other code means that the handler sent its own `COMMIT`
+        // or `ROLLBACK`, and so may have stored only some of its changes.
         Some(code::FAILED_TRANSACTION) => Error::new(ErrorKind::OutcomeUnknown, message),
         _ => Error::new(ErrorKind::TransactionEnded, message).with_possible_effects(),
     }
@@ -305,7 +310,8 @@ pub(crate) fn from_unknown_early_end<C: Connection>(error: &Error, cause: BoxErr
 /// Builds the error for a transaction that had already ended when the store tried to commit or roll back, once the
 /// server has told us whether it committed.
 pub(crate) fn from_early_end<C: Connection>(error: Error, was_committed: bool) -> Error {
-    // If no transaction is open now, any statements that the handler ran after ending ours were autocommitted.
+    // A handler may have sent its own `COMMIT` or `ROLLBACK`, and then run more statements. If no transaction is open
+    // now, those statements were autocommitted.
     let is_autocommit = has_code::<C>(&error, code::NO_TRANSACTION);
     match (was_committed, is_autocommit) {
         (true, true) => error.with_early_end(EarlyEnd::Committed),
@@ -315,8 +321,10 @@ pub(crate) fn from_early_end<C: Connection>(error: Error, was_committed: bool) -
     }
 }
 
-/// Adds a hint to a connection error from a commit or rollback. The guard cursor terminates the session when a handler
-/// sends `COMMIT`, and that is indistinguishable from any other broken connection.
+/// Adds a hint to a connection error from a commit or rollback: the handler may have sent its own `COMMIT`.
+///
+/// The store blocks such a `COMMIT` by making the server terminate the session, which looks like any other broken
+/// connection.
 pub(crate) fn from_guarded_end(error: Error) -> Error {
     if !matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown) {
         return error;

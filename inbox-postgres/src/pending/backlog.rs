@@ -23,18 +23,22 @@ pub(crate) enum TakeTrigger {
     Notification,
 }
 
-/// Predicts from a group's recent dequeues whether the next one can skip the [`QueueProbe`] query.
+/// Predicts from a group's recent dequeues whether a message is due. If so, the next dequeue can skip the probe, the
+/// query that checks for due messages.
 #[derive(Default)]
 pub(crate) struct Backlog {
-    /// When dequeues started skipping the probe query, or `None` if the next dequeue must probe.
+    /// Since when we have assumed that messages are due. `None` if the next dequeue must check with a query first.
     busy_since: Option<Instant>,
     /// Whether the last probe found messages with ordering keys.
     has_keys: bool,
-    /// Whether the group is mostly idle: a dequeue found nothing, and each one since then followed a notification and
-    /// got a single message without an ordering key.
+    /// Whether messages only trickle in. Becomes true when a dequeue finds nothing. Stays true while each dequeue is
+    /// triggered by a notification and gets a single message without an ordering key.
     pub(super) is_idle: bool,
-    /// Whether the last dequeue after a notification got a message without an ordering key. With many instances, most
-    /// lose the race and get nothing, so they should probe first.
+    /// Whether to assume after a notification that a message is due, without checking first. True if the previous
+    /// notification got us a message without an ordering key.
+    ///
+    /// All instances receive each notification, but only one gets the message. For an instance that usually loses this
+    /// race, checking first is cheaper.
     trusts_notifications: bool,
     next_trigger: TakeTrigger,
     sweep: Sweep,
@@ -66,7 +70,8 @@ impl Backlog {
             taken.is_empty() || (is_lone_message && trigger == TakeTrigger::Notification && self.trusts_notifications);
     }
 
-    /// Returns a probe result that the next dequeue can assume without querying, or `None` if it must run the probe.
+    /// Returns the result to assume instead of running the query that checks for due messages. Returns `None` if the
+    /// next dequeue must run that query.
     pub(crate) fn assumed_probe(&self) -> Option<QueueProbe> {
         self.busy_since.filter(|start| start.elapsed() < Sweep::INTERVAL)?;
         Some(QueueProbe {
@@ -85,7 +90,8 @@ impl Backlog {
         self.busy_since = is_busy.then(|| self.busy_since.unwrap_or_else(Instant::now));
     }
 
-    /// Returns the ordering key at which the [`Sweep`] resumes, or `None` if it isn't due yet.
+    /// Returns the ordering key at which the [`Sweep`] for stuck messages resumes, or `None` if it is too early to
+    /// sweep again.
     pub(crate) fn start_sweep(&mut self) -> Option<String> {
         let sweep = &mut self.sweep;
         if sweep.idle_since.is_some_and(|start| start.elapsed() < Sweep::INTERVAL) {
@@ -95,16 +101,18 @@ impl Backlog {
         Some(sweep.next_key.clone())
     }
 
-    /// Saves the sweep's position. If the sweep repaired anything, it continues on the next dequeue instead of waiting
-    /// for its interval.
+    /// Saves the ordering key at which the [`Sweep`] for stuck messages resumes. If the sweep just repaired a message,
+    /// it resumes on the next dequeue, and otherwise after [`Sweep::INTERVAL`].
     pub(crate) fn end_sweep(&mut self, next_key: String, has_repaired: bool) {
         let idle_since = (!has_repaired).then(Instant::now);
         self.sweep = Sweep { next_key, idle_since };
     }
 }
 
-/// The state of the sweep, which cycles through a group's ordering keys and clears stale `is_behind` flags, such as
-/// those left by older library versions.
+/// The progress of the sweep, which cycles through a group's ordering keys and repairs stuck messages.
+///
+/// Dequeues skip messages that are flagged `is_behind`. If a key's first message still has that flag, for example
+/// because of an older library version, it is stuck until the sweep clears the flag.
 #[derive(Default)]
 struct Sweep {
     next_key: String,

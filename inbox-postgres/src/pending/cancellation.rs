@@ -18,18 +18,24 @@ use crate::driver::Transaction;
 /// SQL.
 const FAIL: &str = "SELECT current_setting('inbox: an enqueue was cancelled, so this transaction must not commit')";
 
-/// The cursor's name. After a cancellation, the next call fails to declare the cursor again, and this name appears in
-/// the server's error.
+/// The name of the cursor that makes the commit fail, if we declare it before an enqueue.
+///
+/// A cancelled enqueue leaves the cursor open. Declaring it for the next enqueue then fails with "cursor ... already
+/// exists", and this name tells the user why.
 const CURSOR: &str = "inbox_enqueue_was_cancelled";
 
-/// When to declare the cursor that makes the commit fail after a cancellation.
+/// When to declare the cursor that makes the commit fail if an enqueue is cancelled. The cursor's query always fails,
+/// and the server runs it at commit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cursor {
-    /// Declare the cursor when the call is cancelled. Requires a driver that queues statements on the first poll.
+    /// Declare the cursor when the enqueue's future is dropped. `Drop` can't await, so this requires a driver that
+    /// sends a statement even if its future is only polled once.
     OnDrop,
-    /// Declare the cursor before the call and close it afterwards, which costs two round trips.
+    /// Declare the cursor before the enqueue, and close it once the enqueue has finished. A cancellation leaves the
+    /// cursor open, so the commit fails. This costs two round trips.
     InAdvance,
-    /// No cursor is needed, because the call's first poll sends all of its writes, so a cancellation can't lose any.
+    /// Don't declare a cursor. The enqueue sends all of its writes the first time that its future is polled, so
+    /// dropping the future can't lose any of them.
     NotNeeded,
 }
 
@@ -48,8 +54,8 @@ impl<'t, T: Transaction> CancelGuard<'t, T> {
         Ok(Self { tx, cursor })
     }
 
-    /// Disarms the guard and returns the call's `result`. Fails if the cursor can't be closed, since the transaction
-    /// then can't commit.
+    /// Allows the transaction to commit again, and returns the enqueue's `result`. Fails if we can't close the cursor
+    /// that blocks the commit.
     pub(crate) async fn finish<R>(mut self, result: Result<R>) -> Result<R> {
         if std::mem::replace(&mut self.cursor, Cursor::NotNeeded) != Cursor::InAdvance {
             return result;
@@ -63,8 +69,8 @@ impl<'t, T: Transaction> CancelGuard<'t, T> {
 impl<T: Transaction> Drop for CancelGuard<'_, T> {
     fn drop(&mut self) {
         if self.cursor == Cursor::OnDrop {
-            // Use a unique name. With a name that is already in use, the statement would fail, and nobody would see the
-            // error.
+            // Use a unique cursor name, because a duplicate name would make `DECLARE` fail. We can't await the result
+            // here, so the transaction would be aborted without anyone seeing an error.
             let declare = declare(&format!("inbox_{}", Uuid::new_v4().simple()));
             let _ = pin!(self.tx.run(&declare)).poll(&mut Context::from_waker(Waker::noop()));
         }

@@ -1,5 +1,5 @@
-//! Counts pending messages. Metrics gauges call this constantly, so it uses the same [scan
-//! bounds](crate::pending::bounds) as dequeues.
+//! Counts pending messages. Metrics gauges call this constantly, so like dequeues, counts use [scan
+//! bounds](crate::pending::bounds) to skip deleted rows that can't be vacuumed yet.
 
 use std::time::Instant;
 
@@ -18,8 +18,8 @@ use crate::driver::{Pool, Query, Row};
 #[derive(Clone, Default)]
 pub(super) struct CountStart {
     timeline: String,
-    /// The lower bound for `created_at`, in microseconds since the Unix epoch. The only older messages are the
-    /// `stragglers`, such as dead letters, which are looked up by id.
+    /// The `created_at` at which the scan starts, in microseconds since the Unix epoch. The few older messages, such as
+    /// dead letters, are listed in `stragglers` and looked up by id.
     bound: Option<i64>,
     stragglers: Vec<Uuid>,
 }

@@ -1,4 +1,5 @@
-//! Enqueues messages. This runs inside the application's transaction, so it cannot rely on the `search_path`.
+//! Enqueues messages inside the application's transaction. The application may have changed the `search_path`, so the
+//! statements use schema-qualified table names.
 
 use foldhash::{HashMap, HashMapExt, HashSet};
 use inbox_core::uuid::Uuid;
@@ -28,8 +29,12 @@ impl<P: Pool> PendingTable<'_, P> {
         guard.finish(results).await
     }
 
-    /// Returns `Cursor::NotNeeded` if the enqueue is a single, already prepared statement, which a cancellation can't
-    /// interrupt halfway. Returns `None` otherwise, and for drivers that queue statements, which don't need this check.
+    /// Checks whether the enqueue can do without the cursor that makes the commit fail after a cancellation.
+    ///
+    /// Returns `Cursor::NotNeeded` if the enqueue is a single, already prepared statement. Such a statement is sent in
+    /// one step, so a cancellation can't lose part of it. Otherwise, returns `None`.
+    ///
+    /// We skip the check for drivers with `QUEUES_STATEMENTS`, which only declare the cursor after a cancellation.
     fn cursor_for<T: Transaction>(&self, tx: &mut T, messages: &[Delayed<'_>]) -> Option<Cursor> {
         let statements = self.known_statements().filter(|_| !T::QUEUES_STATEMENTS)?;
         let sql = statements.enqueue.cached()?.for_count(messages.len());
@@ -67,8 +72,8 @@ impl<P: Pool> PendingTable<'_, P> {
         let group = &unresolved[0].0.group;
         let mut duplicates = HashMap::new();
         for attempt in 0..MAX_ATTEMPTS {
-            // Only the first attempt skips ids that already have a pending row. That row normally implies a record, but
-            // another application may have deleted the record.
+            // The first attempt skips ids that already have a pending row, and we expect to find their deduplication
+            // records below. If another application has deleted such a record, we retry without skipping the id.
             let query = self
                 .enqueue_query(sql, group, &unresolved)
                 .bind(i64::from(attempt == 0));
@@ -100,8 +105,10 @@ impl<P: Pool> PendingTable<'_, P> {
         Err(error::record_missing(&self.sql.names.table))
     }
 
-    /// Builds the enqueue query with every argument except the last, which the caller binds. Ids are claimed in
-    /// ascending order so that concurrent batches can't deadlock, while the messages are stored in the caller's order.
+    /// Builds the enqueue query. The caller must bind the last argument: whether to skip ids that are already pending.
+    ///
+    /// The query inserts the deduplication records in ascending id order, so that concurrent batches can't deadlock. It
+    /// inserts the messages themselves in the caller's order.
     fn enqueue_query<'q>(&self, sql: &Enqueues, group: &'q ConsumerGroup, messages: &[Delayed<'q>]) -> Query<'q> {
         let fingerprint = |pending: &PendingMessage| fingerprint(pending.delivery()).unwrap_or_default();
         let query = self.group_query(sql.for_count(messages.len()), group);

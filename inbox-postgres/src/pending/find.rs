@@ -60,8 +60,10 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 }
 
-/// Binds the keyset pagination arguments. Run the query with the `in_index_order` settings: if the statistics predate a
-/// backlog, the planner would otherwise sort the whole group for each page.
+/// Binds the keyset pagination arguments.
+///
+/// Run the query with the `in_index_order` settings, which disable sorting. With outdated statistics, the planner would
+/// otherwise expect few rows, and sort all of the group's messages for each page.
 pub(super) fn bind_page<'q>(query: Query<'q>, after: Option<&PendingMessage>, limit: u32) -> Query<'q> {
     let created_at = after.map_or(0, |last| ticks(last.created_at));
     let id = after.map_or(Uuid::nil(), |last| last.message.id.as_uuid());

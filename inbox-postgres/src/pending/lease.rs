@@ -20,8 +20,8 @@ impl<P: Pool> PendingTable<'_, P> {
         self.db.remember_session(&mut tx).await?;
         let acquire = self.message_query(&self.sql.messages.acquire, key);
         let leased = tx.rows(acquire.bind(duration_to_micros(lease))).await?;
-        // Check for a record in a separate statement, so that we see one that was committed while the lease statement
-        // waited for a lock.
+        // Check whether the message has already been processed. This needs a separate statement with a new snapshot,
+        // because the message's record may have been committed while the lease statement waited for a lock.
         let find = self.records.by_ids(key.group(), vec![key.id().as_uuid()]);
         if let Some(found) = self.records.find_durable(tx.conn(), find).await?.pop() {
             tx.rollback().await?;
@@ -45,7 +45,8 @@ impl<P: Pool> PendingTable<'_, P> {
         let remaining: Option<i64> = remaining.into_iter().next().map_or(Ok(None), |mut row| row.take(0))?;
         Ok(Acquired::InFlight(match remaining {
             Some(micros @ 1..) => InFlight::new().retry_after(Duration::from_micros(micros.unsigned_abs())),
-            // The lease has expired or is gone, but we couldn't take it over because its holder is committing.
+            // The other consumer's lease has expired or is gone, so we can't say how long to wait. We still didn't get
+            // the lease, because that consumer had locked the row to commit its work.
             _ => InFlight::new(),
         }))
     }
@@ -97,8 +98,8 @@ impl<P: Pool> PendingTable<'_, P> {
         confirmed
     }
 
-    /// Releases leases that will never reach the caller. If we let them expire instead, each message would lose an
-    /// attempt.
+    /// Releases leases that we can't return to the caller because of an error. If we let them expire instead, each
+    /// message would use up one of its attempts without having run.
     pub(super) async fn undo_leases(&self, group: &ConsumerGroup, leases: &[Lease]) {
         let setup = format!("{}; SET LOCAL synchronous_commit = local", self.db.setups.with_indexes);
         let release = self.leases_query(&self.sql.messages.release, group, leases);

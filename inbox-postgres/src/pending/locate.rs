@@ -24,8 +24,10 @@ AND (SELECT setting = reset_val FROM pg_settings WHERE name = 'search_path')";
 columns! { located_row { RECORDS, PENDING } }
 
 impl<'s, P: Pool> PendingTable<'s, P> {
-    /// Returns a copy of `self` whose statements use schema-qualified names. The first call resolves the names on
-    /// `conn`. It only uses a second connection if the result is ambiguous, because a pooler may have none available.
+    /// Returns a copy of `self` whose statements use schema-qualified table names.
+    ///
+    /// The first call tries to resolve the names on `conn`, the application's connection, because a pooler may have no
+    /// second connection available. If the result is ambiguous, it falls back to one of the store's connections.
     pub(crate) async fn with_qualified_names<C: Connection>(&self, conn: &mut C) -> Result<Self> {
         if self.known_statements().is_none() {
             self.qualify(rows(conn, self.locate(IF_UNAMBIGUOUS)).await?)?;

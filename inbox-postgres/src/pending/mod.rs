@@ -1,4 +1,4 @@
-//! Stores pending messages (retries, dead letters and leases) in a separate table.
+//! The pending table, which stores unfinished messages: enqueued messages, retries, dead letters and leases.
 
 mod backlog;
 mod bounds;

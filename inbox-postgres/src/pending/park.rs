@@ -31,7 +31,7 @@ const ROW_BYTES: usize = 512;
 pub(crate) const MAX_PAYLOAD_BYTES: usize = 500_000_000;
 
 impl<P: Pool> PendingTable<'_, P> {
-    /// Returns for each message whether it was stored.
+    /// Inserts messages into the pending table, and returns for each message whether it was stored.
     pub(crate) async fn park(&self, tx: &mut PostgresTx<P>, messages: &[Delayed<'_>]) -> Result<Vec<bool>> {
         let mut parked = HashSet::with_capacity(messages.len());
         for chunk in chunks(messages)? {
@@ -41,8 +41,9 @@ impl<P: Pool> PendingTable<'_, P> {
         Ok(ids.map(|id| parked.contains(&id)).collect())
     }
 
-    /// Parks messages with one statement, and returns the ids that were stored. The statement runs even for an empty
-    /// slice, which the readiness check uses to test privileges.
+    /// Inserts messages into the pending table with one statement, and returns the ids that were stored.
+    ///
+    /// The statement runs even if `messages` is empty. The readiness check relies on that to test our privileges.
     pub(crate) async fn park_chunk(
         &self,
         tx: &mut PostgresTx<P>,
@@ -54,8 +55,9 @@ impl<P: Pool> PendingTable<'_, P> {
         self.state.size.set(row.take(parked_row::TABLE_SIZE)?);
         let parked: Vec<Uuid> = row.take(parked_row::IDS)?;
         if parked.len() < messages.len() && messages.iter().any(|(pending, _)| pending.ordering_key.is_some()) {
-            // A message was rejected, and later messages with its key may have been flagged `is_behind` because of it.
-            // Clear the flags, or they could wait for a message that isn't there.
+            // The insert flags a message `is_behind` if it follows another one with its ordering key, which hides it
+            // from dequeues until its turn. But some message wasn't stored, so its followers could stay hidden forever.
+            // Clear the flags.
             let clear = self.group_query(&self.sql.messages.clear_hints, group);
             tx.rows(clear.bind(parked.clone())).await?;
         }
@@ -79,7 +81,7 @@ pub(super) fn chunks<'s, 'm>(messages: &'s [Delayed<'m>]) -> Result<impl Iterato
     }))
 }
 
-/// Binds the messages as the column arrays that the `park` statement expects.
+/// Binds the messages as one array per column, as the batch insert statements expect.
 pub(super) fn bind_all<'q>(query: Query<'q>, messages: &[Delayed<'_>]) -> Query<'q> {
     let mut columns = Columns::default();
     let sizes = messages.iter().map(|(pending, _)| pending.message.payload.len());
@@ -104,14 +106,14 @@ pub(super) fn check_size(message: &Message) -> Result<()> {
     Err(Error::new(ErrorKind::InvalidInput, why))
 }
 
-/// The messages of one `park` statement, transposed into one array per column.
+/// The messages of one batch insert, transposed into one array per column.
 #[derive(Default)]
 struct Columns {
     ids: Vec<Uuid>,
     payloads: Vec<u8>,
     texts: [Vec<String>; PARKED_TEXTS.len()],
-    /// The ordering keys that already have a waiting message in this statement. Later messages with these keys are
-    /// flagged `is_behind`.
+    /// The ordering keys that already have a waiting message in this batch. Further waiting messages with these keys
+    /// can't run yet, so we flag them `is_behind`, which makes dequeues skip them.
     waiting_keys: HashSet<String>,
 }
 
@@ -143,8 +145,7 @@ impl Columns {
             number(message.published_at.map(ticks)),
         ];
         for ((column, text), (_, default_value)) in self.texts.iter_mut().zip(texts).zip(PARKED_TEXTS) {
-            // Compare bytewise, because `!=` on two empty strings is slow on some CPUs: their pointers don't refer to
-            // mapped memory.
+            // Avoid `!=`, which is slow for empty strings on some CPUs: it passes their dangling pointers to `memcmp`.
             if !text.bytes().eq(default_value.bytes()) {
                 column.resize_with(self.ids.len(), || default_value.into());
                 column.push(text.into_owned());

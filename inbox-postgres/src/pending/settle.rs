@@ -36,7 +36,8 @@ impl<P: Pool> PendingTable<'_, P> {
         let mut row = tx.row_with_identity(deletion).await?;
         let running: Vec<Uuid> = row.take(settled_batch_row::RUNNING)?;
         let acquired: Vec<Uuid> = row.take(settled_batch_row::LEASED)?;
-        // Only count running messages here. A message in the `leased` state is counted when it is claimed.
+        // The transaction keeps count of the messages that it processes. Don't add those in the `leased` state, because
+        // they are counted when their deduplication record is inserted.
         tx.add_messages(running.len()).await?;
         let mut states: HashMap<_, _> = running.into_iter().map(|id| (id, PendingState::Running)).collect();
         states.extend(acquired.into_iter().map(|id| (id, PendingState::Leased)));

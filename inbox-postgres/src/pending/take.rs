@@ -23,11 +23,13 @@ use crate::transaction::PostgresTx;
 /// How many waiting messages a dequeue may scan beyond its limit, to get past messages that can't run yet.
 const LOOKAHEAD: i64 = 2_000;
 
-/// We only set `is_behind` flags once a dequeue has skipped this many messages. Skipping fewer on every dequeue is
-/// cheaper than setting and clearing their flags.
+/// A dequeue has to skip messages that wait behind an earlier message with their ordering key. Once it has skipped this
+/// many, it flags them `is_behind`, so that later dequeues don't scan them. For fewer messages, skipping them every
+/// time is cheaper than setting and clearing the flags.
 const MIN_SKIPPED_FOR_HINTS: i64 = 32;
 
-/// A dequeue may also skip this many messages for each one that it leases before setting `is_behind` flags pays off.
+/// A dequeue tolerates skipping this many blocked messages per message that it leases. Beyond that, it pays off to flag
+/// the blocked messages `is_behind`, so that later dequeues don't scan them.
 const SKIPPED_PER_MESSAGE: usize = 4;
 
 const KEYS_PER_SWEEP: i64 = 1_000;
@@ -47,10 +49,12 @@ struct Search {
 struct Round {
     /// The leased messages with their positions, sorted by position.
     taken: Vec<(i64, PendingMessage)>,
-    /// Whether this round may have missed due messages that another round would find.
+    /// Whether this transaction may have missed due messages, so that an empty result is worth a retry.
     may_have_missed: bool,
-    /// The due time of the first waiting message leased, in microseconds since the Unix epoch. The next message of each
-    /// leased ordering key must not be due before this time.
+    /// The due time of the first waiting message leased, in microseconds since the Unix epoch.
+    ///
+    /// Later dequeues may not scan earlier times. If the next message of a leased ordering key is due earlier, we
+    /// therefore raise its due time.
     first_due_at: Option<i64>,
     /// Whether synchronous standbys have to confirm the leases.
     has_standbys: bool,
@@ -127,11 +131,12 @@ impl<P: Pool> PendingTable<'_, P> {
         }
     }
 
-    /// Hands each leased ordering key over to its next message, so that later dequeues can find that message. If
-    /// another consumer is already working on a key, releases our leases for it. Returns those contended keys.
+    /// Makes the next message of each leased ordering key visible to later dequeues. If another consumer is already
+    /// working on a key, releases our leases for that key. Returns the keys whose leases were released.
     ///
-    /// Two consumers can lease the same key if a late commit or a retry puts a message ahead of one that is being
-    /// dequeued. Both run this check only after committing their leases, so at least one of them sees the other.
+    /// Two consumers can lease messages with the same key: one leases the key's first message, while a late commit or a
+    /// retry puts another message ahead of it, which the other consumer leases. Each consumer calls this function after
+    /// committing its leases, so at least one of them sees the conflict.
     async fn hand_over(&self, group: &ConsumerGroup, round: &Round, bounds: Option<&Bounds>) -> Result<Vec<String>> {
         let mut leases: Vec<Lease> = Vec::new();
         let mut interrupted: Vec<Uuid> = Vec::new();
@@ -165,8 +170,8 @@ impl<P: Pool> PendingTable<'_, P> {
         let mut tx = self.db.begin_with(&self.db.setups.with_indexes).await?;
         self.db.remember_session(&mut tx).await?;
         let backlog = &self.state.groups.of(group).backlog;
-        // The general dequeue statement is expensive to plan and start, so first try the probe and the cheaper
-        // statement for groups without ordering keys.
+        // The general dequeue statement is expensive to plan and start, so we avoid it if we can. First, a cheap probe
+        // query checks whether anything is due. Then we try a simpler statement that works without ordering keys.
         let assumed_probe = backlog.lock().assumed_probe();
         let mut probe = match assumed_probe {
             Some(assumed_probe) => assumed_probe,
@@ -183,7 +188,8 @@ impl<P: Pool> PendingTable<'_, P> {
             round = self.lease_due(&mut tx, group, search).await?;
             backlog.lock().set_busy(!round.taken.is_empty());
         }
-        // While bounds are in use, the sweep for stale `is_behind` flags is slow, so the bounds survey schedules it
+        // Repair messages that are stuck because of a stale `is_behind` flag. If we have scan bounds, the table has
+        // many deleted rows, which makes this sweep slow. The code that refreshes the bounds then runs it less often
         // instead.
         if probe.has_keys && search.bounds.is_none() {
             round.may_have_missed |= self.sweep(&mut tx, group).await?;
@@ -243,8 +249,10 @@ impl<P: Pool> PendingTable<'_, P> {
         Ok(round)
     }
 
-    /// Returns `false` if the expensive [`lease_due`](Self::lease_due) would find nothing. The probe alone can't tell,
-    /// because it also sees messages that another consumer has locked and is about to lease.
+    /// Returns `false` if the expensive [`lease_due`](Self::lease_due) would find nothing.
+    ///
+    /// `probe` may say that a message is due even though another consumer has locked it and is about to lease it. For
+    /// waiting messages without ordering keys, we therefore check again, skipping locked rows.
     async fn may_lease_due(
         &self,
         tx: &mut PostgresTx<P>,
@@ -296,17 +304,19 @@ impl<P: Pool> PendingTable<'_, P> {
             let query = HintsArguments { scan_limit: scanned }.bind(self.group_query(&self.sql.take.set_hints, group));
             hinted = tx.value(query.bind_bounds(search.bounds.as_deref())).await?;
         }
-        // Retry if we hit the scan limit or set flags. Setting flags locks messages, so a concurrent dequeue may have
-        // skipped them.
+        // If we hit the scan limit, there may be runnable messages beyond it. If we set `is_behind` flags, we locked
+        // messages to do so, and a concurrent dequeue may have skipped them. Either case is worth a retry.
         round.may_have_missed = scanned == search.scan_limit || hinted > 0;
-        // Extend the next round's scan by the number of scanned messages that remain unflagged, since it has to skip
-        // them again.
+        // A retry has to scan the same messages again, except for the `hinted` ones that we just hid from dequeues.
+        // Raise the limit by that number, so that the retry gets further.
         search.scan_limit += (scanned - hinted).max(0);
         Ok(round)
     }
 
-    /// Checks the next batch of ordering keys for a first message with a stale `is_behind` flag, if the sweep is due.
-    /// Returns whether it cleared any flag.
+    /// Repairs stuck messages in the next batch of ordering keys, unless it is too early to check again. Returns
+    /// whether it repaired any.
+    ///
+    /// A message is stuck if it is first in line for its key, but still hidden from dequeues by the `is_behind` flag.
     pub(crate) async fn sweep(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup) -> Result<bool> {
         let backlog = &self.state.groups.of(group).backlog;
         let Some(first_key) = backlog.lock().start_sweep() else {

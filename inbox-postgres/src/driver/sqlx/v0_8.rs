@@ -28,6 +28,6 @@ fn queue_rollback(conn: &mut PgConnection) -> Ready<()> {
     ready(())
 }
 
-/// sqlx 0.8 can't tell us whether a statement is already prepared, so every enqueue pays the extra round trips that
-/// protect against cancellation.
+/// sqlx 0.8 can't tell us whether a statement is already prepared. We must therefore assume that any enqueue can be
+/// cancelled before its statement is sent, and spend two extra round trips to make the commit fail in that case.
 impl Transaction for SqlxTransaction<'_, Postgres> {}

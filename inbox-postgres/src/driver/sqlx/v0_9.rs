@@ -17,16 +17,17 @@ use crate::driver::Transaction;
 #[path = "any_version.rs"]
 pub(in crate::driver) mod any_version;
 
-/// Queues a `ROLLBACK` indirectly: sqlx rejects `begin_with` inside a transaction, and its drop guard then queues the
-/// rollback.
+/// Queues a `ROLLBACK` for the connection's open transaction, through a side effect of `begin_with`. That call fails
+/// inside a transaction, and sqlx cleans up after the failure by queuing a `ROLLBACK`.
 async fn queue_rollback(conn: &mut PgConnection) {
     drop(conn.begin_with("").await);
 }
 
 impl Transaction for SqlxTransaction<'_, Postgres> {
-    /// sqlx has no API for this, so we poll a prepare call with more parameters than the protocol allows. sqlx looks up
-    /// its statement cache by SQL text alone, so a cached statement is returned at once. Any other statement fails
-    /// before a request reaches the server.
+    /// Checks whether `sql` is in sqlx's statement cache, which has no API for this.
+    ///
+    /// We ask sqlx to prepare `sql` with more parameters than the protocol allows. The cache is keyed by SQL text
+    /// alone, so a cached statement succeeds at once. Any other statement fails before a request reaches the server.
     fn has_prepared(&mut self, sql: &str) -> bool {
         static TOO_MANY: LazyLock<Vec<PgTypeInfo>> =
             LazyLock::new(|| vec![<i64 as Type<Postgres>>::type_info(); 1 << 16]);

@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-/// A cooldown lasts this many times as long as the scan before it, which limits these scans to about a thirtieth of the
-/// time.
+/// After an expensive index scan, we wait this many times its duration before the next one. These scans then take up
+/// about a thirtieth of the time.
 const COOLDOWN_FACTOR: u32 = 30;
 
-/// The period after a scan from the start of an index during which no other such scan may begin.
+/// A waiting period between scans from the start of an index, which are slow if the index has many deleted rows.
 #[derive(Default, Clone, Copy)]
 pub(crate) struct Cooldown(Option<Instant>);
 

@@ -1,12 +1,16 @@
 //! [`Horizon`] tracks the point before which no open transaction can still commit a message. It performs no I/O.
 //!
-//! A writer locks the pending table before it reads the clock or is assigned a position, and holds the lock until its
-//! commit is visible. Once every transaction that held the lock at some moment has ended, no more rows can appear with
-//! a time or position up to that moment. We call that moment *settled*.
+//! A message gets its timestamps and its position (a sequence number) when it is written, but only becomes visible at
+//! commit. An old message can therefore still appear behind a scan that has already moved on.
+//!
+//! To rule that out, we use the table lock that every writer holds. A writer takes the lock before it reads the clock
+//! or gets a position, and keeps it until its commit is visible. We note which transactions hold the lock at some
+//! moment. Once they have all ended, no more rows can appear up to that moment, and we call the moment *settled*.
 
 use crate::pending::sql::bounds::PREPARED;
 
-/// A time in microseconds since the Unix epoch, and a message position that was assigned before that time.
+/// A point in the pending table's history: a time in microseconds since the Unix epoch, and a message position
+/// (sequence number) that was assigned before that time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Moment {
     pub(super) time: i64,
@@ -16,8 +20,8 @@ pub(super) struct Moment {
 #[derive(Default)]
 pub(super) struct Horizon {
     settled: Option<Moment>,
-    /// A moment that isn't settled yet, and the write transactions that were open just after it. It becomes settled
-    /// once they have all ended.
+    /// A moment, and the write transactions that were open just after it. Once those transactions have all ended, no
+    /// earlier message can appear anymore, and the moment moves to `settled`.
     open: Option<(Moment, Vec<String>)>,
 }
 
@@ -26,8 +30,8 @@ impl Horizon {
         self.settled
     }
 
-    /// Records the write transactions that were open just after `now`. Returns the latest settled moment: statements
-    /// that begin from here on see every message written up to it.
+    /// Records the write transactions that were open just after `now`. Returns the latest moment whose writers have all
+    /// ended. Any later statement sees every message that was written up to that moment.
     pub(super) fn advance(&mut self, now: Moment, writers: Vec<String>) -> Option<Moment> {
         // A transaction's identifier changes when it is prepared for two-phase commit, so any prepared transaction
         // could be one of the earlier writers.

@@ -1,28 +1,31 @@
-//! [`HotKeys`] tracks the ordering keys that have left enough deleted rows to deserve their own position bound. It
-//! performs no I/O.
+//! [`HotKeys`] tracks the *hot* ordering keys, from which many messages have been dequeued. It performs no I/O.
+//!
+//! A hot key leaves many deleted rows in the index. To skip them, each hot key gets its own lower bound: the position
+//! at which scans of its messages start.
 
 use std::time::{Duration, Instant};
 
 use foldhash::HashMap;
 
-/// An ordering key becomes hot once this many of its messages have been dequeued.
+/// After this many dequeued messages, an ordering key counts as hot, and gets a lower bound that lets scans skip its
+/// deleted rows.
 const HOT_AFTER: u32 = 16;
 
-/// The limit on the total size of hot keys, because every dequeue sends all their bounds to the server. Each key counts
-/// as its length plus [`BYTES_PER_BOUND`].
+/// The limit on the total size of the ordering keys that have their own scan bound. Every dequeue sends all of these
+/// keys and bounds to the server. Each key counts as its length plus [`BYTES_PER_BOUND`].
 const MAX_BYTES: usize = 128 << 10;
 const BYTES_PER_BOUND: usize = 16;
 
-/// The limit on the total size of the keys in `counts`. When it is exceeded, all counts are reset.
+/// The memory limit for counting dequeued messages per ordering key. When it is exceeded, all counts are reset.
 const MAX_COUNTED_BYTES: usize = 2 << 20;
 
-/// An ordering key stops being hot after this long without a message.
+/// We stop keeping a scan bound for an ordering key once none of its messages has been dequeued for this long.
 const KEY_EXPIRY: Duration = Duration::from_mins(1);
 
 #[derive(Default)]
 pub(super) struct HotKeys {
     timeline: String,
-    /// The hot keys, each with the time at which its last message was dequeued.
+    /// The ordering keys that are busy enough to get their own scan bound, each with the time of its last dequeue.
     hot: HashMap<String, Instant>,
     hot_bytes: usize,
     counts: HashMap<String, u32>,

@@ -4,14 +4,23 @@
 //! again. A periodic query, the *survey*, therefore finds where a group's live rows begin, and dequeues start their
 //! scans at these lower [`Bounds`].
 //!
-//! A bound only advances based on what the survey has observed. It never moves past a runnable message, a row that an
-//! [open transaction](horizon) may still commit, or a dead letter with the same ordering key. The time bounds also rely
-//! on the clock, and on the key handover described in `sql::take`. They only affect how soon a message is found, and an
-//! occasional scan from the start of the index corrects them. The order of messages within a key relies on neither.
+//! There are two kinds of bounds:
 //!
-//! These observations don't depend on any particular snapshot and don't expire. A bound stays valid as snapshots come
-//! and go, however rarely it advances, until the timeline changes (meaning that commits may have been lost). [Whether
-//! to use bounds](old_snapshot), and how often to check for open [writers], only affect performance.
+//! - A *time bound* is the earliest due time to scan.
+//! - A *position bound* is the lowest position (sequence number) to scan for one ordering key.
+//!
+//! A bound never moves past a runnable message, or past a row that an [open transaction](horizon) may still commit. A
+//! position bound also stops at its key's dead letters, because an operator can requeue them.
+//!
+//! A time bound can move past a message that is queued behind another one with its ordering key. When the message's
+//! turn comes, we raise its due time above the bound (see `sql::take`). If that doesn't happen, or if the clock goes
+//! backward, a message can end up below the bound. An occasional scan from the start of the index finds such messages.
+//! They run late, but never out of order.
+//!
+//! Bounds don't expire, and they stay valid as snapshots come and go. [Whether we use them](old_snapshot), and how
+//! often we check for open [writers], therefore only affect performance. We do have to discard the bounds when the
+//! database may have lost commits. We detect that by a change of its *timeline*, a string that changes on every
+//! restart, failover or restore.
 
 mod cooldown;
 mod horizon;
@@ -33,24 +42,26 @@ use super::PendingTable;
 use super::count::CountStart;
 use crate::driver::{Pool, Query};
 
-/// While a group has no bounds, a survey (the check for whether it needs them) is due once its queries have taken this
-/// much time in total.
+/// While a group has no scan bounds, we check whether it needs them each time its queries have taken this long in
+/// total.
 const BUDGET_WITHOUT_BOUNDS: Duration = Duration::from_millis(20);
 
-/// An idle consumer's dequeue time is divided by this factor before it counts toward the survey budget, because that
-/// time is mostly network or disk latency.
+/// We check whether a group needs scan bounds once its queries have taken enough time. An idle consumer's dequeue time
+/// is mostly network or disk latency, so we divide it by this factor before counting it.
 const IDLE_DISCOUNT: u32 = 10;
 
-/// While a group has bounds, they are refreshed once its queries have taken this many times as long as the last refresh
-/// (survey), or otherwise after [`SURVEY_INTERVAL`].
+/// Limits the cost of surveys, which refresh a group's scan bounds. The next survey is due once the group's queries
+/// have taken this many times as long as the last survey. If the group runs few queries, the survey is due about
+/// [`SURVEY_INTERVAL`] later anyway.
 const SEARCHES_PER_SURVEY: u32 = 4;
 
-/// The minimum interval between surveys while a group has no bounds.
+/// The minimum interval between checks of whether a group without scan bounds needs them.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum interval between surveys while a group has bounds.
+/// The minimum interval between refreshes of a group's scan bounds.
 const INTERVAL_WITH_BOUNDS: Duration = Duration::from_millis(100);
 
-/// The minimum interval before retrying a survey that the server rejected, for example for lack of privileges.
+/// How long to wait before trying to compute scan bounds again after the server rejected our query, for example for
+/// lack of privileges.
 const INTERVAL_AFTER_REJECTION: Duration = Duration::from_mins(1);
 
 /// Lower bounds for index scans over a group's pending messages, which let the scans skip deleted rows that can't be
@@ -59,8 +70,9 @@ pub(crate) struct Bounds {
     /// The earliest due times to scan for waiting and running messages, in microseconds since the Unix epoch.
     pub(crate) waiting: i64,
     pub(crate) running: i64,
-    /// The lowest position to scan for each hot ordering key, as JSON for the server. `None` if there are no hot keys,
-    /// or if the table lacks the `running` index, which the key handover needs in order to use these bounds.
+    /// The lowest position (sequence number) to scan for each frequently used ordering key, as JSON for the server.
+    /// `None` if there are no such keys, or if the table lacks the `running` index, which is needed to use these
+    /// bounds.
     pub(crate) positions: Option<String>,
     /// Whether this store has recently dequeued a message with an ordering key.
     pub(crate) has_keys: bool,
@@ -70,13 +82,13 @@ pub(crate) struct Bounds {
 }
 
 impl Query<'_> {
-    /// Binds the time bounds for waiting and running messages as the next two arguments.
+    /// Binds the next two arguments: the earliest due times to scan for waiting and for running messages.
     pub(crate) fn bind_times(self, bounds: Option<&Bounds>) -> Self {
         self.bind(bounds.map(|bounds| bounds.waiting))
             .bind(bounds.map(|bounds| bounds.running))
     }
 
-    /// Binds the two time bounds and then the position bounds as the next three arguments.
+    /// Binds the next three arguments: [`Bounds::waiting`], [`Bounds::running`] and [`Bounds::positions`].
     pub(crate) fn bind_bounds(self, bounds: Option<&Bounds>) -> Self {
         self.bind_times(bounds)
             .bind(bounds.and_then(|bounds| bounds.positions.clone()))
@@ -95,7 +107,7 @@ pub(crate) struct BoundsTracker {
 struct State {
     bounds: Option<Arc<Bounds>>,
     next_survey: Instant,
-    /// How much more time the group's queries may take before the next survey is due.
+    /// How much more time the group's queries may take before we recompute the bounds.
     budget: Duration,
     /// The total time that the group's queries have taken.
     searched: Duration,
@@ -123,8 +135,10 @@ enum SurveyOutcome {
     Rejected,
 }
 
-/// Stores a survey's outcome and schedules the next survey on drop, so this also happens on cancellation. A failed
-/// survey backs off in proportion to its duration, so that repeated failures don't starve dequeues.
+/// Stores the outcome of a survey (a refresh of the scan bounds), and schedules the next one. It does so on drop, to
+/// cover cancellation too.
+///
+/// After a failure, the delay grows with the failed survey's duration, so that repeated failures don't starve dequeues.
 struct SurveyGuard<'s> {
     state: &'s Mutex<State>,
     began: Instant,
@@ -155,8 +169,10 @@ impl Drop for SurveyGuard<'_> {
 }
 
 impl BoundsTracker {
-    /// Returns the group's bounds, refreshing them first if a survey is due. Returns `None` while the server is able to
-    /// vacuum deleted rows. Fails only during an outage. Cancel safe.
+    /// Returns the group's scan bounds, and refreshes them first if that is due. Returns `None` if the bounds aren't
+    /// needed because vacuum can remove deleted rows, or if they couldn't be computed.
+    ///
+    /// Fails only during an outage. Cancel safe.
     pub(crate) async fn bounds<P: Pool>(
         &self,
         table: &PendingTable<'_, P>,
@@ -195,20 +211,21 @@ impl BoundsTracker {
         is_outdated || (state.next_survey <= now && state.budget.is_zero())
     }
 
-    /// Charges a query's duration to the budget that triggers the next survey.
+    /// Records how long one of the group's queries took. Enough query time triggers a refresh of the scan bounds.
     pub(crate) fn record_search(&self, time: Duration) {
         let mut state = self.state.lock();
         state.budget = state.budget.saturating_sub(time);
         state.searched += time;
     }
 
-    /// Like [`record_search`](Self::record_search), but for a dequeue by an idle consumer, which is discounted while
-    /// there are no bounds.
+    /// Like [`record_search`](Self::record_search), but for a dequeue by an idle consumer. While the group has no
+    /// bounds, only a fraction of `time` counts, because it is mostly latency rather than scanning.
     pub(crate) fn record_idle_search(&self, time: Duration) {
         self.record_search(if self.has_bounds() { time } else { time / IDLE_DISCOUNT });
     }
 
-    /// Records the ordering keys and positions of messages that were dequeued using `bounds`, to detect hot keys.
+    /// Records the ordering key and position of each message that was dequeued using `bounds`. A key with many messages
+    /// gets its own scan bound.
     pub(crate) fn record_taken<'k>(&self, bounds: &Bounds, messages: impl Iterator<Item = (&'k str, i64)>) {
         self.state.lock().keys.note(&bounds.timeline, messages);
     }

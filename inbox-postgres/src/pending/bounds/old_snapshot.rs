@@ -1,15 +1,16 @@
-//! [`OldSnapshotDetector`] decides whether old snapshots block vacuum for long enough to make scan bounds worthwhile.
-//! It performs no I/O.
+//! [`OldSnapshotDetector`] decides whether old snapshots have blocked vacuum for so long that scans should use lower
+//! bounds to skip the deleted rows. It performs no I/O.
 //!
-//! We don't track any particular snapshot, because with overlapping reports, the oldest one keeps changing.
+//! We only ask whether some snapshot is old, not which one. If long queries overlap, the oldest snapshot keeps
+//! changing, but vacuum stays blocked.
 
 use std::time::Instant;
 
 use super::SURVEY_INTERVAL;
 use crate::pending::sql::bounds::RECENT_TRANSACTIONS;
 
-/// Bounds are dropped after this many consecutive checks find no old snapshot. The delay gives us time to detect the
-/// next snapshot if one follows shortly.
+/// We consider vacuum unblocked once this many consecutive checks have found no old snapshot. Waiting for several
+/// checks lets us keep the scan bounds if another long query starts soon after the last.
 const CHECKS_TO_END: u8 = 5;
 
 #[derive(Default)]
@@ -57,8 +58,10 @@ impl OldSnapshotDetector {
 mod tests {
     use super::*;
 
-    /// Simulates one check per entry of `ages`, the age of the oldest needed transaction id, and returns `+` for each
-    /// check that wants bounds. The server runs 1,000 transactions per check, and its ids wrap around.
+    /// Simulates a series of checks. Each entry of `ages` is the age of the oldest snapshot at one check, in
+    /// transactions. Returns one character per check: `+` if the detector reports an old snapshot, and `-` if not.
+    ///
+    /// The simulated server runs 1,000 transactions between checks, and its ids wrap around.
     fn needs(ages: &[i64]) -> String {
         let mut old_snapshot = OldSnapshotDetector::default();
         let start = Instant::now();

@@ -15,7 +15,8 @@ use crate::pending::PendingTable;
 use crate::pending::sql::bounds::{server_row, times_row};
 use crate::transaction::PostgresTx;
 
-/// The minimum interval between scans from the start of the index, which ignore the bounds.
+/// The minimum interval between the slow scans that start at the beginning of the index, to find any messages below the
+/// scan bounds.
 const MIN_COOLDOWN: Duration = Duration::from_secs(2);
 
 /// The statement timeout for a scan from the start of the index. The scan runs inside a dequeue or count, which has to
@@ -32,8 +33,10 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    /// Returns the new bounds and how long it took to compute them. Returns `None` if the group needs no bounds, or if
-    /// open write transactions don't allow any yet.
+    /// Computes the group's scan bounds, and returns them with the time that this took.
+    ///
+    /// Returns `None` if the group needs no bounds. Also returns `None` if no bound is safe yet, because an open
+    /// transaction could still commit a message below it.
     pub(super) async fn run<P: Pool>(
         &mut self,
         table: &PendingTable<'_, P>,
@@ -55,7 +58,8 @@ impl Survey {
         }
         if self.cooldown.is_over() {
             let began = Instant::now();
-            // Start a worst-case cooldown first, in case this future is dropped during the scan.
+            // The scan is slow, so we wait before repeating it. Set the longest wait now, in case this future is
+            // dropped during the scan, and correct it afterwards.
             self.cooldown = Cooldown::after(FULL_SEARCH_TIMEOUT, MIN_COOLDOWN);
             if let Err(error) = search_from_the_start(table, group, &mut bounds).await {
                 tracing::debug!(%group, %error, "cannot look for messages behind the bounds; trying again later");
@@ -65,8 +69,11 @@ impl Survey {
         Ok(Some((bounds, took)))
     }
 
-    /// Processes a [`server_row`]. Drops the bounds if they are no longer needed, or no longer valid because the
-    /// timeline changed or the server's clock went backward.
+    /// Reads the server's state from a [`server_row`], and drops the scan bounds if:
+    ///
+    /// - no old snapshot blocks vacuum anymore,
+    /// - the timeline has changed, which means that the database may have lost commits, or
+    /// - the server's clock has gone backward.
     fn note_server(&mut self, server: &mut Row, state: &Mutex<State>) -> Result<()> {
         let timeline: String = server.take(server_row::TIMELINE)?;
         let now = server.take(server_row::NOW)?;
@@ -77,8 +84,8 @@ impl Survey {
             self.old_snapshot = OldSnapshotDetector::default();
         }
         self.old_snapshot.note(Instant::now(), oldest_xid, next_transaction);
-        // This also clears all state after a reset above, because a new detector's first check never reports an old
-        // snapshot.
+        // If we just replaced the detector, this branch runs too and discards the invalid bounds. A new detector never
+        // reports an old snapshot on its first check.
         if !self.old_snapshot.exists() {
             self.writers = Writers::default();
             let mut state = state.lock();
@@ -104,8 +111,9 @@ impl Survey {
             return Ok(None);
         }
 
-        // Read the highest dequeued position before checking for open writers, so that the position is known to have
-        // been assigned before that check.
+        // We are about to list the open write transactions. Once they have ended, we assume that no message can appear
+        // at or below the highest dequeued position. That only holds if the position was assigned before we made the
+        // list, so read the position first.
         let (earlier, searches, has_keys, keys) = {
             let mut state = state.lock();
             let keys = state.keys.list();
@@ -143,8 +151,8 @@ impl Survey {
     }
 }
 
-/// Scans from the start of the index, and lowers the time bounds to include any messages that ended up below them
-/// because of manual SQL, an older library version, or a clock change.
+/// Recomputes the earliest due times to scan, this time from the start of the index. This finds messages that ended up
+/// below the current `bounds` because of manual SQL, an older library version, or a clock change.
 async fn search_from_the_start<P: Pool>(
     table: &PendingTable<'_, P>,
     group: &ConsumerGroup,
@@ -159,8 +167,9 @@ async fn search_from_the_start<P: Pool>(
     let mut row = tx.row(query).await?;
     bounds.waiting = row.take(times_row::WAITING)?;
     bounds.running = row.take(times_row::RUNNING)?;
-    // The sweep for stale `is_behind` flags also has to skip every key's deleted rows, so it runs here. The next scan
-    // from the start finds the messages that it repairs.
+    // The sweep repairs messages that are hidden from dequeues by a stale `is_behind` flag. It is slow too, because it
+    // scans past every key's deleted rows, so it shares this function's schedule. If a repaired message is below the
+    // bounds, the next call finds it.
     table.sweep(&mut tx, group).await?;
     tx.commit().await
 }

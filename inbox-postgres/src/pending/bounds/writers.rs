@@ -1,10 +1,11 @@
-//! [`Writers`] polls `pg_locks` for transactions that may be writing messages, but only when that is worth the cost.
+//! [`Writers`] polls `pg_locks` for transactions that may be writing messages. A scan bound must not advance past a row
+//! that such a transaction could still commit (see [`Horizon`]).
 //!
-//! Each poll makes the server copy its entire lock table, and a backup holds a lock on every table. The only benefit is
-//! that the bounds can advance past rows that the group has written since the last settled moment (see [`Horizon`]), so
-//! an idle group never needs to poll.
+//! Polling is expensive: the server copies its entire lock table, and a backup holds a lock on every table. We
+//! therefore only poll if the group has written enough new rows for the bounds to skip. An idle group never needs to
+//! poll.
 //!
-//! Skipping a poll is always safe: a settled moment stays settled, and the bounds never advance past it.
+//! Skipping a poll is always safe. The bounds just don't advance beyond the point that earlier polls showed to be safe.
 
 use std::time::{Duration, Instant};
 
@@ -17,8 +18,8 @@ use crate::pending::PendingTable;
 use crate::pending::sql::bounds::writers_row;
 use crate::transaction::PostgresTx;
 
-/// We only poll `pg_locks` once the group has this many new index entries. Skipping fewer entries costs a scan almost
-/// nothing.
+/// Advancing the scan bounds requires an expensive poll of `pg_locks`. We wait until the group has this many new index
+/// entries, because scanning past fewer costs almost nothing.
 const MIN_NEW_ENTRIES: i64 = 100;
 
 /// Running totals for the group's queries.
@@ -34,8 +35,8 @@ pub(super) struct Writers {
     horizon: Horizon,
     /// The server's time at the last poll of `pg_locks`.
     polled_at: Option<i64>,
-    /// Don't poll `pg_locks` again until [`SearchTotals::time`] reaches this value. This keeps slow polls rare, even if
-    /// they don't advance the horizon.
+    /// Don't poll `pg_locks` again until the group's total query time reaches this value. The slower the last poll was,
+    /// the longer we wait, whether or not that poll let the scan bounds advance.
     next_poll_at: Duration,
 }
 
@@ -81,8 +82,8 @@ impl Writers {
 
 /// Returns whether the group may have gained enough index entries since `time` to justify polling `pg_locks`.
 ///
-/// A query can't see rows that other processes have deleted. Instead, we scan the index range and compare the server's
-/// counter of entries read before and after.
+/// Deleted rows slow down scans too, but `count(*)` can't see them. We therefore scan the index range, and check how
+/// much the server's counter of index entries read has increased.
 async fn has_grown_since<P: Pool>(
     table: &PendingTable<'_, P>,
     tx: &mut PostgresTx<P>,

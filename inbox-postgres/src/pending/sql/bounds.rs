@@ -7,19 +7,20 @@ use crate::connection::columns;
 use crate::schema::catalog::{has_running_index, timeline};
 use crate::schema::{Names, regclass};
 
-/// When advancing the time bound, skip at most this many messages that are queued behind another message with their
-/// ordering key.
+/// Limits the search for the earliest due time that dequeues have to scan. The search skips at most this many messages
+/// that can't run yet because an earlier message with their ordering key is ahead of them.
 const MAX_SKIPPED: u32 = 1_000;
 
-/// Up to this many of the oldest messages (the stragglers) are counted by id. This lets the lower bound for counts
-/// advance past long-lived rows such as dead letters.
+/// The maximum number of old messages (stragglers) that a count looks up by id. The count's index scan can then start
+/// after them. Otherwise, one old dead letter would force it to scan all the deleted rows that follow.
 pub(crate) const MAX_STRAGGLERS: usize = 1_000;
 
-/// A snapshot only counts as old if it needs a transaction more than this many ids in the past, since a few recent
-/// transactions are always open.
+/// A snapshot only counts as old if its `xmin` is more than this many transactions in the past. Smaller ages are
+/// normal, because a few recent transactions are always open.
 pub(crate) const RECENT_TRANSACTIONS: i64 = 100;
 
-/// The placeholders through which a statement receives the scan bounds. Each argument is NULL if that bound isn't set.
+/// The placeholders for the lower bounds at which a statement starts its index scans, to skip deleted rows. An argument
+/// is NULL if its bound isn't set.
 pub(super) struct LowerBounds<'n> {
     names: &'n Names,
     waiting: Placeholder,
@@ -48,16 +49,18 @@ impl<'n> LowerBounds<'n> {
         format!("{} IS NULL", self.waiting)
     }
 
-    /// Returns an expression for the lower bound on the positions of an ordering key's messages.
+    /// Returns an expression for the lowest position (sequence number) to scan among the messages with ordering key
+    /// `key`.
     pub(super) fn position(&self, key: &str) -> String {
         position(self.names, self.positions, key)
     }
 }
 
-/// Returns an expression for the lower bound on an ordering key's positions.
+/// Returns an expression for the lowest position (sequence number) to scan among the messages with ordering key `key`.
 ///
-/// `argument` is a JSON object that nests the bounds under the timeline on which they were computed. A server that has
-/// lost commits may reuse positions, but it has a different timeline, so it finds no bound.
+/// `argument` is JSON of the form `{timeline: {key: position}}`. The timeline is a string that changes whenever the
+/// database may have lost commits, as in a failover. The server may then reuse low positions, which an old bound would
+/// hide. We therefore only use the bounds that are stored under the server's current timeline.
 pub(super) fn position(names: &Names, argument: Placeholder, key: &str) -> String {
     format!(
         "coalesce(((SELECT CASE WHEN {argument} IS NOT NULL THEN {argument}::jsonb -> {timeline} END) ->> {key})::bigint,
@@ -73,28 +76,45 @@ fn timeline_of(names: &Names) -> String {
 
 #[derive(Debug)]
 pub(crate) struct BoundsSql {
-    /// Returns the timeline, and the oldest transaction id that any snapshot still needs (NULL if that id is recent).
+    /// Returns two columns:
+    ///
+    /// - the timeline, a string that changes whenever the database may have lost commits
+    /// - the oldest transaction id that holds back vacuum, or NULL if that id is recent
     pub(crate) oldest_xid: String,
     /// Returns a [`server_row`].
     pub(crate) server: String,
     /// Returns the server's count of the pending table's index entries that this transaction has read, or NULL if
     /// `track_counts` is off.
     pub(crate) entries_read: String,
-    /// Scans the index ranges that dequeues and counts use, so that `entries_read` reveals their size. Arguments: the
-    /// group, the time to start at, and a limit on live rows.
+    /// Scans the index ranges that dequeues and counts use. Running `entries_read` before and after shows how many
+    /// entries these ranges have, including those of deleted rows.
+    ///
+    /// Arguments: the group, the time to start at, and a limit on live rows.
     pub(crate) scan_entries: String,
-    /// Returns a [`writers_row`]. Arguments: the group, and the time from which to search for the group's newest
-    /// message.
+    /// Lists the transactions that may be writing messages, and finds the position of the group's newest message.
+    /// Returns a [`writers_row`]. Arguments: the group, and the earliest creation time to search for that message.
     pub(crate) writers: String,
-    /// Returns the new time bounds for waiting and running messages. Arguments: the group, the current bounds, and the
-    /// settled time, which the new bounds must not exceed.
+    /// Returns the earliest due times that dequeues have to scan, for waiting and for running messages. Arguments:
+    ///
+    /// - the group
+    /// - the three current scan bounds (see [`LowerBounds`])
+    /// - the maximum result, which is the time before which no open transaction can still commit a message
     pub(crate) times: String,
-    /// Returns the new position bounds as JSON. Arguments: the group, the current position bounds, the timeline, the
-    /// ordering keys, and the settled position, which the new bounds must not exceed.
+    /// Returns the lowest position (sequence number) that dequeues have to scan for each ordering key, as JSON.
+    /// Arguments:
+    ///
+    /// - the group
+    /// - the previous result
+    /// - the database's timeline, which labels the result so that it is ignored after a failover or restore
+    /// - the ordering keys
+    /// - the maximum result, which is the position up to which no open transaction can still commit a message
     pub(crate) positions: String,
     /// Returns the id and creation time of the group's oldest messages, up to [`MAX_STRAGGLERS`] plus one. Arguments:
-    /// the group, the current straggler ids, the lower bound for counts, and the settled time, before which the
-    /// messages must have been created.
+    ///
+    /// - the group
+    /// - the ids of the messages that were created before the scan's start
+    /// - the creation time at which the scan starts
+    /// - the creation time at which the scan ends (exclusive)
     pub(crate) oldest: String,
 }
 
@@ -117,7 +137,8 @@ columns! { writers_row {
     WRITERS,
 } }
 
-/// The identifier that stands for any prepared (two-phase) transaction in the list of writers.
+/// The name under which we list a prepared (two-phase) transaction among the transactions that may be writing messages.
+/// All prepared transactions share this name.
 pub(crate) const PREPARED: &str = "prepared";
 
 impl BoundsSql {
@@ -164,8 +185,10 @@ impl BoundsSql {
 
 /// Returns an expression for the oldest transaction id that holds back vacuum, or NULL if it is recent.
 ///
-/// Standbys and replication slots count too, although they belong to no database. On a standby, the result is always
-/// NULL, which disables bounds, because a standby can't see which transactions are writing.
+/// Standbys and replication slots count too, although they belong to no database.
+///
+/// If we are connected to a standby, the result is always NULL, so that scans don't use lower bounds. Computing safe
+/// bounds requires seeing the open write transactions, which a standby can't.
 fn oldest_xid() -> String {
     format!(
         "(SELECT id::text FROM (
@@ -187,8 +210,8 @@ fn scan_entries(pending: &str) -> String {
 
 const COUNTED: &str = "p.event_id, p.state, p.available_at, p.created_at";
 
-/// Returns a query for all of the group's messages. It looks up the old messages in `$2` by id, and scans the rest from
-/// the `created_at` bound `$3`.
+/// Returns a query for all of the group's messages. To skip deleted rows, it only scans messages created at or after
+/// `$3`. `$2` must list the ids of all older messages, which it looks up individually.
 pub(super) fn all_messages(pending: &str) -> String {
     format!("{} UNION ALL {}", stragglers(pending), from_bound(pending))
 }
@@ -206,11 +229,11 @@ fn from_bound(pending: &str) -> String {
     )
 }
 
-/// Returns the query that advances the time bounds.
+/// Returns the query that finds the earliest due times that dequeues have to scan (the time bounds).
 ///
-/// The bound skips messages that are queued behind another message with their ordering key, because they can wait for
-/// days and would hold the bound back. When the key is handed over to such a message, its due time is moved up, which
-/// puts it back in range.
+/// The query ignores messages that are queued behind another message with their ordering key. Such a message can wait
+/// for days, and would keep the bound from advancing. When its turn comes, we raise its due time, which puts it above
+/// the bound again.
 fn times(names: &Names) -> String {
     let pending = &names.pending;
     let lowest = LowerBounds::from_argument(names, Placeholder::GROUP.next());
@@ -231,8 +254,8 @@ fn times(names: &Names) -> String {
     )
 }
 
-/// Returns the query that advances the position bounds. A key's bound never passes its dead or discarded messages,
-/// because an operator can requeue them.
+/// Returns the query that finds, for each ordering key, the lowest position (sequence number) that dequeues have to
+/// scan. Dead and discarded messages count too, because an operator can requeue them at their old position.
 fn positions(names: &Names) -> String {
     let pending = &names.pending;
     format!(

@@ -6,8 +6,8 @@ use crate::schema::Names;
 /// Returns a statement that makes postponed messages due now, and returns their previous due times. Arguments: the
 /// group, the error text to match, the earliest due time to consider, and the limit.
 ///
-/// The statement scans the `ready` index in order. That index omits messages flagged `is_behind`, which couldn't run
-/// yet anyway.
+/// The statement skips messages flagged `is_behind`, so that it can scan the `ready` index in order. Those messages
+/// couldn't run yet anyway, because an earlier message with their ordering key is still waiting.
 pub(super) fn bring_forward(Names { pending, .. }: &Names) -> String {
     format!(
         "WITH found AS MATERIALIZED (

@@ -1,8 +1,11 @@
-//! Statements that claim new messages and insert them into the pending table. They never read other messages with the
-//! same ordering key (see `sql::take`).
+//! Statements that enqueue messages. For each new message, they insert a deduplication record and a row in the pending
+//! table.
 //!
-//! Each statement writes both the records and the messages, or fails. A caller that cancels it or ignores its error
-//! therefore can't commit a record without its message.
+//! One statement does both inserts, so they succeed or fail together. A caller that cancels the statement or ignores
+//! its error therefore can't commit a record without its message.
+//!
+//! The statements never read other messages with the same ordering key, so they don't wait for dequeues of those
+//! messages (see `sql::take`).
 
 use std::sync::OnceLock;
 
@@ -11,14 +14,14 @@ use crate::pending::wakeup::HOLD_LOCK;
 use crate::schema::{Names, regclass};
 use crate::transaction::IDENTITY;
 
-/// An expression that fails with `UNDEFINED_OBJECT`. Reading an unknown setting is the only way in plain SQL to raise
-/// an error with custom text for the server log.
+/// An expression that fails the enqueue with `UNDEFINED_OBJECT`. Plain SQL has no `RAISE`, so we read a setting that
+/// doesn't exist. Its name serves as the error message in the server log.
 const RAISE_LEASED: &str = "current_setting('inbox: a message was leased while it was being enqueued')";
 
 #[derive(Debug)]
 pub(crate) struct EnqueueSql {
-    /// Returns 1 if the records table has a `fingerprint` column and 0 if not, as in a table created by nats-outbox.
-    /// Returns no row if the table is missing.
+    /// Returns 1 if the records table has the `fingerprint` column for payload hashes, 0 if not, and no row if the
+    /// table is missing. Tables created by the Python library nats-outbox lack the column.
     pub(crate) count_fingerprints: String,
     /// The cached result of `count_fingerprints`.
     has_fingerprints: OnceLock<bool>,
@@ -26,16 +29,21 @@ pub(crate) struct EnqueueSql {
     with_fingerprint: Enqueues,
 }
 
-/// The enqueue statements. The first argument is the group. The last three are the ids in ascending order, their
-/// fingerprints (the nil UUID for none), and whether to skip ids that already have a pending row (0 or 1).
+/// The enqueue statements. Their arguments are:
 ///
-/// Both statements return the transaction's identity, the new ids, the ids that someone else has leased, and the
-/// pending table's size. The id lists are concatenated bytes.
+/// 1. the group
+/// 2. the message data, in several arguments
+/// 3. the ids, in ascending order
+/// 4. each id's payload hash (fingerprint), or the nil UUID for none
+/// 5. 1 to skip ids that already have a pending row, and otherwise 0
+///
+/// Both statements return the columns of an `Identity` (such as the transaction id), the new ids, the ids that someone
+/// else has leased, and the pending table's size. Each id list is a `bytea` of concatenated UUIDs.
 #[derive(Debug)]
 pub(crate) struct Enqueues {
     /// Enqueues one message, passed as scalar arguments.
     one: String,
-    /// Enqueues a batch, passed as the same arrays as for the `park` statement.
+    /// Enqueues a batch, passed as one array per column (see [`insert_messages`]).
     batch: String,
 }
 
@@ -79,12 +87,13 @@ impl Enqueues {
         if messages == 1 { &self.one } else { &self.batch }
     }
 
-    /// `column` and `value` add the fingerprint to the record's insert. Both are empty for a table without
-    /// fingerprints.
+    /// Builds the statements. `column` and `value` are SQL fragments that add the `fingerprint` column and its value to
+    /// the insert into the records table. Both are empty if the table has no such column.
     fn new(Names { table, pending, .. }: &Names, column: &str, value: &str) -> Self {
         let statement = |ids: &str, claims: &str, skips_pending: &str, parked: &str| {
-            // Skip ids that already have a pending row. A handler that is processing such a message has locked its
-            // record, so the insert would block until the handler commits. The pending row stays visible until then.
+            // Don't insert a deduplication record for an id that already has a pending row, unless that row is just an
+            // expired lease. A handler may be processing the message and have locked its record, so the insert would
+            // block until the handler commits. Reading the pending row doesn't block.
             format!(
                 "WITH found AS MATERIALIZED ({found}), claimed AS (
                      INSERT INTO {table} (consumer_group, event_id{column})
@@ -116,14 +125,18 @@ impl Enqueues {
         // The subqueries hide the number of ids from the planner, so that one plan serves all calls.
         let ids = format!("(SELECT {ids}::uuid[])::uuid[]");
         let claims = format!("SELECT unnest({ids}), unnest((SELECT {fingerprints}::uuid[]))");
-        // Only set `is_behind` flags if every message is new, because a skipped duplicate could be the predecessor that
-        // a flag relies on. The count also forces all claims to finish before the first message is inserted.
+        // A message that follows another one with its ordering key is flagged `is_behind`, which hides it from dequeues
+        // until its turn. If the earlier message is skipped as a duplicate, that turn may never come. We therefore only
+        // set flags if every message is new.
+        //
+        // Counting `claimed` also makes the server insert all records before it inserts the first message.
         let are_all_new = "(SELECT count(*) = cardinality($2::uuid[]) FROM claimed)";
         // `IS TRUE` keeps the planner from using a join, which could reorder the messages.
         let is_new = format!("({are_all_new} OR event_id IN (SELECT event_id FROM claimed)) IS TRUE");
         let insert_if = |condition: &str| insert_messages(pending, &format!("{condition} AND {is_new}"), are_all_new);
-        // Use a plain `INSERT` if there is no lease to replace, because `ON CONFLICT` would look up each id again and
-        // write to the WAL twice. If a lease was acquired since our check, the plain insert fails.
+        // `ON CONFLICT` is only needed to overwrite a `leased` row with the same id. If we found no such row, use a
+        // plain `INSERT`, because `ON CONFLICT` would look up each id again and write to the WAL twice. If a consumer
+        // has leased one of the ids in the meantime, the plain insert fails with a unique violation.
         let replaces_nothing = format!(
             "({} AND NOT EXISTS (SELECT FROM found WHERE state = 'leased'))",
             checks_pending(&skips_pending)
@@ -149,10 +162,14 @@ fn checks_pending(skips_pending: &str) -> String {
 
 /// Returns a query for the pending messages with the given `ids`. It reads nothing unless `condition` holds.
 ///
-/// The query runs in the application's transaction, where our planner settings don't prevent a sequential scan.
-/// Instead, `generate_series` makes the planner expect many rows, of which the `LIMIT` needs few. It therefore avoids a
-/// sort and uses the primary key on all but the smallest tables, regardless of statistics. Neither trick changes the
-/// result.
+/// The query runs in the application's transaction, where we don't disable sequential scans. Two no-ops steer the
+/// planner to the primary key instead:
+///
+/// - `generate_series` returns one row, but makes the planner expect many.
+/// - The `LIMIT` cuts off nothing, but makes the planner expect that few of those rows are needed.
+///
+/// Reading the primary key in order then looks cheaper than scanning and sorting, on all but the smallest tables and
+/// regardless of statistics.
 fn find_pending(pending: &str, ids: &str, condition: &str) -> String {
     format!(
         "SELECT p.event_id, p.state, p.available_at <= clock_timestamp() AS is_due, generate_series(1, (SELECT 1))

@@ -1,8 +1,10 @@
 //! SQL fragments shared by the statements on the pending table. In all of them, `p` is a pending message and `$1` is
 //! the group.
 
-/// A message's columns, except for its headers and payload. Times are in microseconds since the Unix epoch. `date_part`
-/// is faster than `extract`, and exact until the year 2100.
+/// A message's columns, except for its headers and payload. Times are in microseconds since the Unix epoch.
+///
+/// For `created_at` and `available_at`, we use `date_part`, which is faster than `extract`. It returns a float, but
+/// that is exact to the microsecond until the year 2100.
 pub(super) const COLUMNS: &str = "\
 p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
@@ -28,13 +30,15 @@ pub(super) fn next_token(clock: &str) -> String {
 }
 
 /// Returns a condition that matches `p` to the group's message with this `id`, written to force a primary key lookup.
-/// Statistics that predate a backlog can say that the table is empty, which makes scanning any whole index look free.
 ///
-/// - `IS TRUE` keeps the planner from scanning the whole group.
-/// - The `created_at` condition is always true. It raises the estimated cost of the `list` index, whose last column is
-///   the id. It mentions the id so that a join can't start from that index.
-/// - With a plain `=` instead of `= ANY`, the planner could drop that condition, or scan the whole primary key for a
-///   join.
+/// If the table was last analyzed while it was empty, the planner considers scanning a whole index free, even if the
+/// table has filled up since. Three tricks prevent such plans:
+///
+/// - `IS TRUE` makes the group condition unusable for an index, so the planner can't scan the whole group.
+/// - The `created_at` condition is always true. It only makes the `list` index, on (group, `created_at`, id), look more
+///   expensive. The condition mentions the id so that a join can't start from that index.
+/// - The id is compared with `= ANY`. With a plain `=`, the planner could drop the `created_at` condition, or scan the
+///   whole primary key for a join.
 pub(crate) fn has_id(id: &str) -> String {
     format!(
         "p.event_id = ANY (ARRAY[{id}]) AND (p.consumer_group = $1) IS TRUE
@@ -45,8 +49,9 @@ pub(crate) fn has_id(id: &str) -> String {
 /// Returns a `FROM` item and `WHERE` clause that join `p` to the ids returned by `query`. The caller can append more
 /// conditions.
 ///
-/// The opaque `LIMIT` makes the planner expect a single id, and so look up each one. Given a plain list of ids and an
-/// empty table's statistics, PostgreSQL 18 would scan the whole `list` index.
+/// The `LIMIT` is NULL, so it cuts off nothing. But the planner can't see its value and expects a single id, so it
+/// looks up each id by primary key. Otherwise, PostgreSQL 18 would scan a whole index if the statistics say that the
+/// table is empty.
 pub(crate) fn by_id(query: &str) -> String {
     let is_wanted = has_id("wanted.id");
     format!("(SELECT unnest(ARRAY({query})) LIMIT (SELECT NULL::bigint)) AS wanted (id) WHERE {is_wanted}")
@@ -59,12 +64,12 @@ pub(super) fn update_unlocked(pending: &str, assignments: &str, join: &str) -> S
     format!("UPDATE {pending} p SET {assignments} FROM {}", by_id(&locked))
 }
 
-/// Sorts bytewise like the "C" collation, but only our `ready`, `queued` and `running` indexes are built with it. A
-/// condition with this collation can't use any other index, regardless of statistics.
+/// A collation that we use as an index hint. It sorts bytewise like "C", but only the `ready`, `queued` and `running`
+/// indexes are built with it. A comparison with this collation can't use any other index, regardless of statistics.
 pub(crate) const POSIX: &str = "COLLATE \"POSIX\"";
 
-/// Matches waiting and running messages. It is phrased as a negation so that it only matches the predicate of the
-/// `queued` index.
+/// Matches waiting and running messages. The partial index `queued` is defined with this exact condition. Writing it as
+/// a negation keeps the planner from using other partial indexes that cover these states.
 pub(crate) const IS_QUEUED: &str = "state NOT IN ('dead', 'discarded', 'leased')";
 
 /// Returns a `FROM ... WHERE` fragment for the waiting and running messages `q` whose ordering key satisfies
@@ -73,11 +78,12 @@ pub(super) fn queue(pending: &str, comparison: &str) -> String {
     format!("{pending} q WHERE q.consumer_group {POSIX} = $1 AND q.ordering_key {POSIX} {comparison} AND q.{IS_QUEUED}")
 }
 
-/// Matches running messages. It is phrased so that it only matches the predicate of the `running` index.
+/// Matches running messages. The partial index `running` is defined with this exact condition. `IS TRUE` keeps the
+/// planner from using other indexes for it.
 pub(crate) const IS_RUNNING: &str = "(state = 'running') IS TRUE";
 
 /// Returns a `FROM ... ORDER BY` fragment for the messages `p` in `state` that are due between `from` and `until`, in
-/// due order. It omits messages flagged `is_behind`.
+/// due order. It omits messages flagged `is_behind`, which wait for an earlier message with their ordering key.
 pub(super) fn ready(pending: &str, state: &str, from: &str, until: &str) -> String {
     format!(
         "{pending} p WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = '{state}' AND NOT p.is_behind
@@ -95,19 +101,25 @@ pub(super) fn previous(pending: &str, column: &str, lowest: &str) -> String {
     )
 }
 
-/// The message state to show to operators. A dead letter that blocks its ordering key is stored as waiting or running
-/// without a due time (see [`Blocker`](inbox_core::store::Blocker)), so we map it back to `dead`.
+/// The message state to show to operators.
+///
+/// A dead letter can block the later messages with its ordering key. To keep its place in the key's queue, it is then
+/// stored as waiting or running, but without a due time (see [`Blocker`](inbox_core::store::Blocker)). This expression
+/// reports such a row as `dead`.
 pub(super) const STATE: &str =
     "CASE WHEN p.state IN ('waiting', 'running') AND p.available_at IS NULL THEN 'dead' ELSE p.state END";
 
-/// Returns a statement that clears the `is_behind` flag of the messages that the `ids` query returns, skipping locked
-/// rows.
+/// Returns a statement that clears the `is_behind` flag, so that dequeues see a message again. It updates the messages
+/// that the `ids` query returns, and skips locked rows.
 pub(super) fn clear_hints(pending: &str, ids: &str) -> String {
     update_unlocked(pending, "is_behind = false", &by_id(ids))
 }
 
-/// Returns the `SET` assignments that make `p` the next message to run for its ordering key. They clear its `is_behind`
-/// flag, and raise its due time to at least `time`. A dead letter's due time stays NULL.
+/// Returns the `SET` assignments that let dequeues find `p` once it is next in line for its ordering key:
+///
+/// - They clear the `is_behind` flag, which hides a message from dequeues.
+/// - They raise the due time to at least `time`, because dequeues may no longer scan earlier times. A dead letter's due
+///   time stays NULL.
 pub(super) fn bring_forward(time: &str) -> String {
     format!("is_behind = false, available_at = CASE WHEN p.available_at < {time} THEN {time} ELSE p.available_at END")
 }

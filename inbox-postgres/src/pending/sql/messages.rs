@@ -7,9 +7,11 @@ use super::fragments::{CLOCK, COLUMNS, STATE, clear_hints, has_id, next_token, q
 use crate::schema::{Names, regclass};
 use crate::transaction::{HAS_STANDBYS, IDENTITY};
 
-/// A `FROM` item for the leases with ids `$2` and tokens `$3`. The subqueries hide the array length from the planner,
-/// so that one plan serves all calls. The opaque `LIMIT` makes it expect a single lease, and so use index lookups even
-/// if the table has no statistics.
+/// A `FROM` item for the leases with ids `$2` and tokens `$3`.
+///
+/// The subqueries hide the array length from the planner, so that one plan serves all calls. The `LIMIT` cuts off
+/// nothing, but makes the planner expect a single lease. It then uses index lookups even if the table has no
+/// statistics.
 pub(super) const LEASES: &str = "\
 (SELECT * FROM unnest((SELECT $2::uuid[]), (SELECT $3::bigint[])) LIMIT (SELECT cardinality($2))) \
 AS lease (event_id, token)";
@@ -35,16 +37,18 @@ pub(crate) const UNLESS_LEASED: &str =
 
 #[derive(Debug)]
 pub(crate) struct MessagesSql {
-    /// Inserts a batch of messages. Returns the transaction's identity, the stored ids as concatenated bytes, and the
-    /// table size.
+    /// Inserts a batch of messages. Returns the [`IDENTITY`] columns (such as the transaction id), the stored ids as a
+    /// `bytea` of concatenated UUIDs, and the table size.
     pub(crate) park: String,
-    /// Clears the `is_behind` flag of the messages `$2`, which this transaction has just parked.
+    /// Makes the messages `$2` visible to dequeues by clearing their `is_behind` flag. This transaction must have just
+    /// inserted them.
     pub(crate) clear_hints: String,
     pub(crate) acquire: String,
     pub(crate) remaining: String,
     pub(crate) renew: String,
     pub(crate) fail: String,
-    /// Like `fail`, but for a dead letter that blocks its ordering key. `$6` is the state to store.
+    /// Turns a leased message into a dead letter that blocks the later messages with its ordering key. Takes the
+    /// arguments of `fail`, and the state to store as `$6`.
     pub(crate) block: String,
     /// Releases leases without counting the attempt. Arguments: the leases, the new error or NULL, and the delay.
     pub(crate) release: String,
@@ -52,8 +56,8 @@ pub(crate) struct MessagesSql {
     pub(crate) find: String,
     pub(crate) list: String,
     pub(crate) count: String,
-    /// Like `count`, but skips deleted rows. It looks up the old messages in `$2` by id, and scans the rest from the
-    /// `created_at` bound `$3`.
+    /// Like `count`, but avoids scanning old deleted rows. It only scans messages created at or after `$3`. `$2` must
+    /// list the ids of all older messages, which it looks up individually.
     pub(crate) count_within: String,
 }
 
@@ -89,8 +93,9 @@ impl MessagesSql {
                 "SELECT (extract(epoch FROM available_at - clock_timestamp()) * 1000000)::bigint
                  FROM {pending} p WHERE {is_this}"
             ),
-            // Skips rows that an open transaction has locked to settle their message. The old row version is still
-            // visible, so those leases are reported as valid.
+            // A handler's transaction may have locked a row in order to delete the finished message. We don't wait for
+            // it, and don't extend that lease. The row is still visible to the `SELECT`, so we report the lease as
+            // valid.
             renew: format!(
                 "WITH renewed AS ({}) SELECT p.event_id FROM {pending} p, {LEASES} WHERE {is_leased}",
                 update_unlocked(
@@ -107,8 +112,8 @@ impl MessagesSql {
                      state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
                  FROM {LEASES} WHERE {is_leased} RETURNING p.event_id"
             ),
-            // Scans each key backward from its last message, because the index still has entries for deleted messages
-            // before the first.
+            // Returns the ordering keys in `$2` that have a waiting or running message. Each key is scanned backward,
+            // because a forward scan would first have to skip the index entries of the key's deleted messages.
             blocked_keys: format!(
                 "SELECT asked.key FROM unnest((SELECT $2::text[])) AS asked (key),
                      LATERAL (SELECT FROM {same_key} ORDER BY q.position DESC LIMIT 1) AS last",
@@ -127,11 +132,14 @@ impl MessagesSql {
     }
 }
 
-/// The `text[]` arguments of the `park` statement, one per column, with their default values. Trailing defaults can be
-/// omitted from an array.
+/// The names and default values of the `text[]` arguments of a batch insert. Each array has one element per message,
+/// but can omit trailing elements that have the default value.
 ///
-/// For numeric columns, an empty string means NULL. `role` is empty for a message without an ordering key, and
-/// otherwise `first` or `behind`.
+/// For numeric columns, an empty string means NULL. `role` is one of:
+///
+/// - empty, if the message has no ordering key
+/// - `behind`, if the message is waiting and follows another waiting message with its key in this batch
+/// - `first` otherwise
 pub(crate) const PARKED_TEXTS: [(&str, &str); 14] = [
     ("state", "waiting"),
     ("attempts", "0"),
@@ -149,10 +157,11 @@ pub(crate) const PARKED_TEXTS: [(&str, &str); 14] = [
     ("published_at", ""),
 ];
 
-/// Returns an `INSERT` (aliased `p`) of the messages that satisfy `condition`. Their `is_behind` flags are only set if
-/// the SQL condition `has_hints` holds.
+/// Returns an `INSERT` (aliased `p`) of the messages that satisfy `condition`. `$2` holds the ids and `$3` the
+/// concatenated payloads. The [`PARKED_TEXTS`] arrays follow.
 ///
-/// `$2` holds the ids and `$3` the concatenated payloads. The [`PARKED_TEXTS`] arrays follow.
+/// If the SQL condition `has_hints` holds, a message that waits behind another one with its ordering key in this batch
+/// is flagged `is_behind`, so that dequeues skip it.
 pub(super) fn insert_messages(pending: &str, condition: &str, has_hints: &str) -> String {
     let mut arrays = String::new();
     let mut texts = String::new();

@@ -17,7 +17,7 @@ use crate::schema::Names;
 
 pub(crate) struct Statements {
     pub(crate) names: Names,
-    /// The claim module's record lookup, rendered with the table name in `names`.
+    /// Looks up deduplication records by id, in the records table that `names` specifies.
     pub(crate) find_records: String,
     pub(crate) bounds: bounds::BoundsSql,
     pub(crate) bring_forward: String,

@@ -14,8 +14,11 @@ pub(crate) struct OperatorsSql {
     /// Changes the state of messages with compare-and-swap. Arguments: the ids, their expected states and tokens, and
     /// the new state. Returns the changed ids as concatenated bytes.
     pub(crate) change: String,
-    /// Hands the ordering key of each discarded message in `$2` over to the next waiting message. That message is
-    /// locked even if it isn't flagged `is_behind`, so that nobody can flag it before we commit.
+    /// For each discarded message in `$2`, makes the next waiting message with its ordering key visible to dequeues, by
+    /// clearing that message's `is_behind` flag.
+    ///
+    /// The statement locks the next message even if the flag isn't set. Until we commit, other transactions still see
+    /// the discarded message ahead of it, and could otherwise set the flag.
     pub(crate) unblock: String,
     /// Replaces a message's headers and payload, and requeues it. Arguments: the id, the expected state and token, the
     /// headers, and the payload.
@@ -30,8 +33,8 @@ impl OperatorsSql {
         let is_this = has_id("$2");
         let is_seen = has_id("seen.event_id");
         let is_small = "octet_length(p.headers) + octet_length(p.payload) < $6";
-        // Each search for a successor stops at the key's next discarded message. Otherwise, every search could scan
-        // past all of them.
+        // Finds the next waiting message after each discarded message with the same ordering key. Each search stops at
+        // the key's next discarded message, so that discarding a long queue doesn't scan it once per message.
         let next_in_line = format!(
             "SELECT next.event_id FROM (
                  SELECT p.ordering_key, p.position,
@@ -54,7 +57,8 @@ impl OperatorsSql {
                 "SELECT pg_advisory_xact_lock(1768841839, {}::oid::int)",
                 regclass(pending)
             ),
-            // The opaque `LIMIT` makes the planner expect a single message, and so look up each one by primary key.
+            // The `LIMIT` cuts off nothing. It makes the planner expect a single message, and so look up each one by
+            // primary key.
             change: format!(
                 "WITH changed AS (
                      UPDATE {pending} p SET state = $5, is_behind = false,

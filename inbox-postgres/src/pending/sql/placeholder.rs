@@ -26,8 +26,10 @@ impl fmt::Display for Placeholder {
 }
 
 /// Declares a struct with a statement's argument values, and a matching struct with their placeholders. Both come from
-/// one field list, so their order can't diverge. Scan bounds follow these arguments, and the caller binds the ones that
-/// the statement uses.
+/// one field list, so their order can't diverge.
+///
+/// The placeholder struct has an extra field, `bounds`, for the first placeholder after the listed arguments. If the
+/// statement takes lower bounds for its index scans, they start there, and the caller binds them separately.
 macro_rules! arguments {
     ($values:ident, $placeholders:ident after $previous:ident { $($(#[$doc:meta])* $name:ident: $type:ty,)+ }) => {
         pub(crate) struct $values {

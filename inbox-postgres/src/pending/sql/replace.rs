@@ -6,17 +6,20 @@ use super::messages::REPLACE;
 use crate::schema::{Names, regclass};
 use crate::transaction::IDENTITY;
 
-/// `store` and `delete` return one row: the previous message (or NULLs), its position, a success flag (0 or 1), the
-/// table size, and the transaction's identity. The flag is 0 if another transaction inserted the row concurrently, and
-/// the caller must then retry.
+/// The statements that replace or delete a message. `store` and `delete` both return one row with:
+///
+/// - the previous message and its position, or NULLs
+/// - 1 on success, or 0 if another transaction inserted the row concurrently and the caller must retry
+/// - the table size
+/// - the [`IDENTITY`] columns, such as the transaction id
 #[derive(Debug)]
 pub(crate) struct ReplaceSql {
     /// Inserts or replaces the message. Further arguments: the token, original id, subject, origin, headers, payload,
     /// publication time, delay, and due time (or NULL).
     pub(crate) store: String,
     pub(crate) delete: String,
-    /// Hands an ordering key over to its next message (see `sql::take`). Arguments: the group, and the removed
-    /// message's ordering key and position.
+    /// After a message was removed, makes the next waiting message with its ordering key visible to dequeues (see
+    /// `sql::take`). Arguments: the group, and the removed message's ordering key and position.
     pub(crate) hand_over: String,
 }
 

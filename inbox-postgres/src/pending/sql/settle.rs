@@ -12,13 +12,13 @@ string_agg(uuid_send(event_id), '') FILTER (WHERE state = 'leased')";
 
 #[derive(Debug)]
 pub(crate) struct SettleSql {
-    /// Settles a single message. Returns the transaction's identity and the message's previous state, or no row if the
-    /// lease was lost.
+    /// Deletes one finished message. Returns the [`IDENTITY`] columns (such as the transaction id) and the message's
+    /// previous state, or no row if the lease was lost.
     pub(crate) one: String,
-    /// Settles a batch. Returns the transaction's identity, the ids that were `running`, and the ids that were
-    /// `leased`. Both lists are concatenated bytes.
+    /// Deletes a batch of finished messages. Returns the [`IDENTITY`] columns (such as the transaction id), and then
+    /// the deleted ids by previous state: `running`, then `leased`. Each list is a `bytea` of concatenated UUIDs.
     pub(crate) batch: String,
-    /// Deletes a batch without updating its records. Returns no rows.
+    /// Deletes a batch of messages without updating their deduplication records. Returns no rows.
     pub(crate) finish: String,
 }
 
@@ -26,8 +26,9 @@ impl SettleSql {
     pub(super) fn new(Names { table, pending, .. }: &Names) -> Self {
         let has_leased_id = has_id("lease.event_id");
         let delete = |leases| format!("DELETE FROM {pending} p USING {leases} WHERE {has_leased_id} AND {HAS_LEASE}");
-        // A running message already got its record when it was parked, so we only set `processed_at` to the time of
-        // this attempt. We use an upsert because, unlike `UPDATE`, it always finds the record by primary key.
+        // A running message got its deduplication record when it entered the pending table, so we only need to update
+        // the record's `processed_at`. We use an upsert because, unlike `UPDATE`, it always finds the record by primary
+        // key.
         let settle = |delete: &str, order: &str, columns: &str| {
             format!(
                 "WITH settled AS ({delete} RETURNING p.event_id, p.state), processed AS (

@@ -46,7 +46,7 @@ arguments! {
         interrupted: Vec<Uuid>,
         /// The dequeue's [`take_row::FIRST_DUE_AT`] column.
         first_due_at: Option<i64>,
-        /// 1 if the dequeue used scan bounds, and 0 otherwise.
+        /// 1 if the dequeue's index scans started at a lower bound to skip deleted rows, and 0 otherwise.
         has_bounds: i64,
     }
 }
@@ -70,8 +70,8 @@ columns! { take_row after leased_row {
     PREVIOUS_STATE,
     /// The number of waiting messages that the statement scanned.
     SCANNED,
-    /// How many scanned messages were skipped because they queue behind a waiting message, but aren't flagged
-    /// `is_behind` yet.
+    /// How many scanned messages couldn't run because an earlier message with their ordering key is waiting. Flagging
+    /// them `is_behind` would save later dequeues from scanning them again.
     UNHINTED,
     TABLE_SIZE,
     /// The due time of the first waiting message that the statement leased.
@@ -81,13 +81,13 @@ columns! { take_row after leased_row {
 columns! { probe_row {
     /// The state of the messages that may be due, or NULL if none is. `running` takes priority over `waiting`.
     DUE_STATE,
-    /// Whether any message has an ordering key. Always false while scan bounds are in use, because the check is
-    /// skipped.
+    /// Whether a waiting or running message has an ordering key. Always false if the probe was given scan bounds: the
+    /// table then has many deleted rows, which would make this check slow.
     HAS_KEYS,
 } }
 
 columns! { sweep_row {
-    /// The ordering key at which to resume, or NULL if the sweep has reached the last key.
+    /// The ordering key at which to resume the search for stuck messages, or NULL if it has reached the last key.
     NEXT_KEY,
     CLEARED_HINTS,
 } }

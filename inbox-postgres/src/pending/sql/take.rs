@@ -1,34 +1,49 @@
 //! Statements that find and lease due messages, at a cost that does not depend on the size of the backlog.
 //!
+//! # Skipping long queues
+//!
 //! Among messages with the same ordering key, only the first can run. The `take` statement checks for an earlier
-//! message itself, so ordering depends on nothing else. To avoid scanning a long queue on every dequeue, we set the
-//! `is_behind` flag (the *hint*) on the later messages, which removes them from the `ready` index. A flagged message at
+//! message itself, and that check alone guarantees the order.
+//!
+//! But if a key has a long queue, every dequeue would scan all of it. We therefore set the `is_behind` flag (the
+//! *hint*) on the later messages. That removes them from the `ready` index, which dequeues scan. A flagged message at
 //! the head of its queue would never run, so we maintain this invariant:
 //!
-//! **A message is flagged only while an earlier message with its key is waiting.** That earlier message is its
-//! *witness*.
+//! **A message is flagged only while an earlier message with its key is waiting.**
 //!
-//! - The flag is only set while nobody else can change the witness. `park` sets it when the witness is inserted by the
-//!   same statement, and so isn't visible to others yet. `set_hints` locks the witness and checks that it is unchanged.
-//! - A message stops waiting when it is dequeued or discarded. Both operations lock it first, and then *hand over* the
-//!   key by clearing the flag of the next waiting message. They do so **in a later statement** at READ COMMITTED, which
-//!   sees every flag that relied on the old witness. The next message becomes the witness for those behind it.
-//! - For a dequeue, that later statement is `hand_over` (called `give_way` in an SQL comment). It runs before the
-//!   caller gets the leases, and undoes them if it can't clear the flag. If the process crashes in between, nobody can
-//!   settle the messages, so they are dequeued again.
-//! - A discard also keeps the next message locked until it commits, because other transactions still see the discarded
-//!   message as a witness.
+//! Suppose that A, B and C have the same key and are waiting, in that order. B and C may then be flagged. We call A
+//! their *witness*.
 //!
-//! A handover also raises the next message's due time to at least that of the first message in the dequeue. This is why
-//! the scan [`Bounds`] can safely advance past a message while another one waits ahead of it.
+//! # Setting the flag
 //!
-//! Application and handler transactions take no part in this protocol: `enqueue`, `park` and `settle` neither read nor
-//! lock other messages with the same key. Their isolation level and commit time therefore don't matter, and the
-//! protocol never makes them wait. A message inserted without the flag is in the `ready` index, where the next dequeue
-//! finds it.
+//! We only flag B while nobody else can change A:
+//!
+//! - A batch insert flags B if it also inserts A, which other transactions can't see yet.
+//! - `set_hints` locks A and checks that it is unchanged.
+//!
+//! # Clearing the flag
+//!
+//! A stops waiting when it is dequeued or discarded. Both operations lock A, and then *hand over* the key by clearing
+//! B's flag. B becomes the witness for C. The handover is **a later statement** at READ COMMITTED, so it sees any flag
+//! that was set before A was locked.
+//!
+//! - For a dequeue, that statement is `hand_over` (called `give_way` in an SQL comment). It runs before the caller gets
+//!   the lease on A, and undoes the lease if it can't clear the flag. If the process crashes before the handover,
+//!   nobody can finish A, so A is dequeued again and the handover is repeated.
+//! - A discard keeps B locked until it commits. Other transactions still see A as waiting, and could otherwise flag B
+//!   again.
+//!
+//! A handover also raises B's due time to at least that of the first message in the dequeue. While B waits behind A,
+//! the scan [`Bounds`] can therefore advance past B's old due time without losing B.
 //!
 //! Older versions of this library and manual `DELETE`s can break the invariant. `sweep` clears the stale flags that
 //! they leave.
+//!
+//! # Application and handler transactions
+//!
+//! Inserting or finishing a message neither reads nor locks other messages with its key. The isolation level and commit
+//! time of such a transaction therefore don't matter, and it never waits for these messages. A message that is inserted
+//! without the flag is in the `ready` index, where the next dequeue finds it.
 //!
 //! [`Bounds`]: crate::pending::bounds::Bounds
 
@@ -47,29 +62,36 @@ use crate::transaction::HAS_STANDBYS;
 /// the result rows.
 #[derive(Debug)]
 pub(crate) struct TakeSql {
-    /// Cheaply checks whether any message is due. Arguments: the time bounds. Returns a `probe_row`.
+    /// Cheaply checks whether any message is due. Arguments: the earliest due times to scan, for waiting and for
+    /// running messages. Returns a `probe_row`.
     pub(crate) probe: String,
-    /// Returns a row if a waiting message is due and not locked by another transaction. Arguments: the time bounds.
+    /// Returns a row if a waiting message is due and not locked by another transaction. Arguments: the earliest due
+    /// times to scan, for waiting and for running messages.
     pub(crate) any_unlocked: String,
-    /// The general dequeue, which handles ordering keys. Arguments: `TakeArguments` and the scan bounds. Returns a
-    /// `take_row` per leased message.
+    /// The general dequeue, which handles ordering keys. Arguments: `TakeArguments`, then the [`LowerBounds`] at which
+    /// its index scans start. Returns a `take_row` per leased message.
     pub(crate) take: String,
     /// A cheaper dequeue of waiting messages. It leases nothing if the group has ordering keys, the batch exceeds the
-    /// byte limit, or a running message's lease has expired. Arguments: `WithoutKeysArguments` and the time bounds.
-    /// Returns a `without_keys_row` per leased message.
+    /// byte limit, or a running message's lease has expired.
+    ///
+    /// Arguments: `WithoutKeysArguments`, then the earliest due times to scan. Returns a `without_keys_row` per leased
+    /// message.
     pub(crate) waiting_without_keys: String,
     /// Like `waiting_without_keys`, but dequeues running messages whose lease has expired.
     pub(crate) interrupted_without_keys: String,
-    /// Sets `is_behind` on messages that queue behind a waiting message. Arguments: `HintsArguments` and the scan
-    /// bounds. Returns the number of messages flagged.
+    /// Sets `is_behind` on messages that queue behind a waiting message with their ordering key, so that later dequeues
+    /// don't scan them. Arguments: `HintsArguments`, then the [`LowerBounds`]. Returns the number of messages flagged.
     pub(crate) set_hints: String,
-    /// Hands ordering keys over to their next messages after a dequeue. Arguments: the new leases' ids and tokens, and
-    /// `HandOverArguments`. Returns the contended keys, whose new leases it has undone.
+    /// Runs after a dequeue, and makes the next message of each leased ordering key visible to later dequeues. If
+    /// another transaction is using a key, undoes the new leases for that key instead, and returns the key.
+    ///
+    /// Arguments: the new leases' ids and tokens, then `HandOverArguments`.
     pub(crate) hand_over: String,
-    /// Like `hand_over`, but with the position bounds as an additional argument. Requires the `running` index.
+    /// Like `hand_over`, but avoids scanning deleted rows. Its extra argument is the lowest position to scan for each
+    /// ordering key. Requires the `running` index.
     pub(crate) hand_over_within_bounds: String,
-    /// Clears stale `is_behind` flags. Arguments: the ordering key to start at, and the number of keys to check.
-    /// Returns a `sweep_row`.
+    /// Repairs stuck messages, which are first in line for their ordering key but still hidden from dequeues by the
+    /// `is_behind` flag. Arguments: the key to start at, and the number of keys to check. Returns a `sweep_row`.
     pub(crate) sweep: String,
 }
 
@@ -117,7 +139,7 @@ fn due(pending: &str, state: &str, limit: &str, lowest: &LowerBounds<'_>) -> Str
 }
 
 /// Returns a `FROM ... ORDER BY` fragment for the due messages `p` in `state`, in due order. It omits messages flagged
-/// `is_behind`.
+/// `is_behind`, which wait for an earlier message with their ordering key.
 fn due_now(pending: &str, state: &str, lowest: &LowerBounds<'_>) -> String {
     ready(pending, state, &lowest.time(state), "now()")
 }
@@ -131,8 +153,11 @@ fn lock_if(pending: &str, condition: &str, ctid: &str) -> String {
     )
 }
 
-/// Returns a query for the next waiting message after each `p` in `last_leased`. It only returns those that need
-/// updating, because they are flagged `is_behind` or due before `time`.
+/// Returns a query for the next waiting message of each ordering key that was just leased. `last_leased` is a `FROM`
+/// item `p` with each key's last leased message.
+///
+/// The query only returns messages that later dequeues could miss. Such a message is either hidden by its `is_behind`
+/// flag, or due before `time` and so possibly earlier than where their scans start.
 fn successors_behind(pending: &str, last_leased: &str, time: &str) -> String {
     let next = next_waiting(pending, "true");
     format!(
@@ -141,13 +166,15 @@ fn successors_behind(pending: &str, last_leased: &str, time: &str) -> String {
     )
 }
 
-/// Returns an expression that is true if a message in a state is due, and otherwise NULL.
+/// Returns an expression that is true if any message in `state` is due, and NULL otherwise.
 fn is_any_due(pending: &str, state: &str, lowest: &LowerBounds<'_>) -> String {
     format!("(SELECT true FROM {} LIMIT 1)", due_now(pending, state, lowest))
 }
 
-/// Returns an expression that is true if a waiting or running message has an ordering key, and NULL otherwise. Scan
-/// bounds can't speed up this search, so it is skipped (NULL) while they are in use.
+/// Returns an expression that is true if a waiting or running message has an ordering key, and NULL otherwise.
+///
+/// If `lowest` is set, the table has many deleted rows, and this search would have to scan past them. The expression
+/// then skips the search and is NULL.
 fn has_keys(pending: &str, lowest: &LowerBounds<'_>) -> String {
     let keyed = queue(pending, ">= ''");
     let is_cheap = lowest.is_absent();
@@ -249,11 +276,13 @@ fn take(pending: &str, lowest: &LowerBounds<'_>) -> String {
     )
 }
 
-/// Returns a dequeue statement for groups without ordering keys. It leases nothing unless all the comma-separated
-/// expressions in `obstacles` are NULL.
+/// Returns a dequeue statement for groups without ordering keys.
 ///
-/// The locked rows are checked for keys again, because a concurrent update may have given one a key since the statement
-/// began.
+/// `obstacles` is a comma-separated list of SQL checks, such as "some message has an ordering key". The statement
+/// leases nothing unless they are all NULL.
+///
+/// After locking its rows, the statement checks that none has an ordering key. A concurrent update may have added one
+/// since the statement began.
 fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &LowerBounds<'_>) -> String {
     let WithoutKeysPlaceholders {
         limit,
@@ -278,7 +307,8 @@ fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &Lower
 
 /// Returns a statement that leases the already locked rows at `ctids`, and returns a `leased_row` for each.
 ///
-/// The clock is read once rather than per row, which is safe because the statement already holds all its locks.
+/// The statement reads the clock once for all rows. It already holds all its locks by then, so no lock wait can make
+/// that time outdated.
 fn lease(pending: &str, micros: Placeholder, ctids: &str) -> String {
     let token = next_token(&format!("(SELECT {CLOCK})"));
     format!(
@@ -289,11 +319,12 @@ fn lease(pending: &str, micros: Placeholder, ctids: &str) -> String {
     )
 }
 
-/// Returns the statement that sets `is_behind` on scanned messages.
+/// Returns the statement that sets `is_behind` on due messages that queue behind a waiting message with their ordering
+/// key. Later dequeues don't scan flagged messages.
 ///
-/// For each ordering key, it first locks the witness, the waiting message that justifies the flags. That is the
-/// predecessor of the key's first scanned message if the predecessor is waiting, and otherwise the first scanned
-/// message itself.
+/// For each key, the statement first locks that earlier message (the `witness`). Otherwise, the witness could be
+/// dequeued before our flags are visible, and nobody would clear them. The witness is the predecessor of the key's
+/// first scanned message if that predecessor is waiting, and otherwise the first scanned message itself.
 fn set_hints(pending: &str, lowest: &LowerBounds<'_>) -> String {
     let HintsPlaceholders { scan_limit, .. } = HintsPlaceholders::ALL;
     format!(
@@ -327,8 +358,12 @@ fn running_among_all(pending: &str) -> String {
     )
 }
 
-/// Like [`running_among_all`], but looks up each key in the `running` index. This is used while deleted rows can't be
-/// vacuumed. A time bound can't skip deleted running messages, because their lease expiry is in the future.
+/// Like [`running_among_all`], but looks up each ordering key in the `running` index, starting at the key's lowest live
+/// position.
+///
+/// We use this while deleted rows can't be vacuumed, which makes scanning all running messages slow. Starting that scan
+/// at a later due time wouldn't help. A running message's due time is its lease expiry, which is usually still in the
+/// future when the message is deleted.
 fn running_by_key(names: &Names) -> String {
     let HandOverPlaceholders { keys, bounds, .. } = HandOverPlaceholders::ALL;
     format!(
@@ -341,13 +376,17 @@ fn running_by_key(names: &Names) -> String {
     )
 }
 
-/// Returns the statement that hands ordering keys over after a dequeue, and undoes the new leases of *busy* keys. A key
-/// is busy if:
+/// Returns the statement that runs after a dequeue, and makes the next message of each leased ordering key visible to
+/// later dequeues.
 ///
-/// - another of its messages has an unexpired lease or is being settled, or
-/// - its next message is locked, so we can't update it, and is flagged `is_behind` or may be below a scan bound.
+/// The statement undoes the new leases of a *busy* key, and returns that key. A key is busy in two cases:
 ///
-/// Expired leases on other messages with the leased keys are revoked by setting their token to 0.
+/// - Another consumer is working on one of the key's messages. That message's lease hasn't expired, or its row is
+///   locked.
+/// - The key's next message is locked, so we can't update it, and later dequeues could miss it without the update. The
+///   message is either flagged `is_behind`, or may be due earlier than where their scans start.
+///
+/// If another message with a leased key has an expired lease, the statement revokes it by setting its token to 0.
 fn hand_over(pending: &str, running: &str) -> String {
     let HandOverPlaceholders {
         keys,
@@ -383,7 +422,8 @@ fn hand_over(pending: &str, running: &str) -> String {
             &format!("(SELECT unnest({keys}::text[]) COLLATE \"C\" AS ordering_key, unnest({last_positions}::bigint[]) AS position) p"),
             &timestamp(&first_due_at.to_string()),
         ),
-        // Use the current time, because a scan bound may have advanced past the dequeue's due time by now.
+        // Make the next message due no earlier than now. `first_due_at` isn't enough, because other dequeues may
+        // already be starting their scans after that time.
         clear = update_unlocked(
             pending,
             &bring_forward("clock_timestamp()"),
@@ -392,8 +432,8 @@ fn hand_over(pending: &str, running: &str) -> String {
     )
 }
 
-/// Returns the statement that clears stale `is_behind` flags from the first message of each ordering key. It jumps from
-/// key to key with one index lookup each.
+/// Returns the statement that clears a leftover `is_behind` flag from the first message of each ordering key. The flag
+/// would hide that message from dequeues forever. The statement jumps from key to key with one index lookup each.
 fn sweep(pending: &str) -> String {
     let first_where = |comparison| {
         format!(

@@ -1,8 +1,11 @@
-//! Sends `NOTIFY` after this process's transactions that enqueued messages have ended.
+//! Wakes consumers with `NOTIFY` once a transaction in which this process enqueued messages has ended.
 //!
-//! A background task works in rounds, with a delay after each. If a round has a single new transaction, the task
-//! briefly waits on that transaction's advisory lock, so that the notification immediately follows the commit. For all
-//! other transactions, it polls the server to see which have ended.
+//! A background task watches these transactions. It works in rounds, with a delay after each, and has two ways to tell
+//! that a transaction has ended:
+//!
+//! - Each transaction holds an advisory lock. If a round has just one new transaction, the task briefly waits for that
+//!   lock, so that the notification immediately follows the commit.
+//! - For all other transactions, the task polls the server.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write;
@@ -40,7 +43,8 @@ const ROUND_DELAY: Duration = Duration::from_millis(40);
 /// be processed before it enqueues the next.
 const SHORT_DELAY: Duration = Duration::from_millis(20);
 
-/// The delay after the first round that follows a quiet period of at least twice [`ROUND_DELAY`].
+/// The delay after the first notification round of a burst. A burst begins after a quiet period of at least twice
+/// [`ROUND_DELAY`].
 const FIRST_DELAY: Duration = Duration::from_millis(10);
 
 /// The maximum interval between checks of whether an open transaction has ended, or whether the task can exit.
@@ -52,7 +56,7 @@ const LIFETIME: Duration = Duration::from_mins(2);
 /// The maximum number of enqueues buffered for the next round. Any beyond that get no notification.
 const CAPACITY: usize = 16_384;
 
-/// A transaction that has enqueued messages, and the topic to notify when it ends.
+/// A transaction that has enqueued messages, and the `NOTIFY` payload (`topic`) to send when it ends.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 struct Enqueuer {
     transaction: i64,
@@ -92,13 +96,14 @@ struct Task {
     /// The transactions that still need a notification, each with the time at which the task last received it.
     open: HashMap<Enqueuer, Instant>,
     conn: Option<SpareConnection>,
-    /// Whether we can wait for a transaction in a `DO` block. False if the role may not use `plpgsql`.
+    /// Whether we can wait for a transaction's advisory lock instead of polling. The wait uses a `DO` block, so this
+    /// becomes false if the role may not use `plpgsql`.
     can_wait: bool,
 }
 
 impl Task {
-    /// Runs the task. It keeps `wakeups` alive, so that short-lived stores, such as one per request, share the task and
-    /// its connection.
+    /// Runs the task. `wakeups` is the notification state that all stores on a pool share. Holding it here lets it
+    /// outlive short-lived stores, such as one per request, so that they reuse this task and its connection.
     async fn run(mut self, wakeups: Arc<Wakeups>) {
         let mut delay = ROUND_DELAY;
         let mut last_round = Instant::now();
