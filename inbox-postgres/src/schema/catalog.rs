@@ -40,8 +40,8 @@ pub(crate) fn saved_version(table: &str) -> String {
     format!("substring(obj_description({table}, 'pg_class') FROM '^{VERSION_COMMENT}([0-9]{{1,9}})')::bigint")
 }
 
-/// Returns a condition that holds if schema version 1 created the records table. That version wrote 1 or 2 into the
-/// table's comment.
+/// Returns a condition that holds if the records table was created by schema version 1, and is not migrated yet.
+/// Despite its number, that version wrote either 1 or 2 into the table's comment.
 pub(crate) fn has_old_records(names: &Names) -> String {
     format!("{} <= 2", saved_version(&names.table))
 }
@@ -73,8 +73,8 @@ pub(crate) fn has_running_index(names: &Names) -> String {
     any_running_index(names, "indisvalid")
 }
 
-/// Returns a condition that holds if the `running` index doesn't exist at all. An invalid index counts as existing,
-/// because `setup` would leave it in place.
+/// Returns a condition that holds if the index of running messages doesn't exist at all, so that `setup` can add it. An
+/// invalid index counts as existing, because `CREATE INDEX IF NOT EXISTS` would not replace it.
 pub(crate) fn lacks_running_index(names: &Names) -> String {
     format!("NOT {}", any_running_index(names, "true"))
 }

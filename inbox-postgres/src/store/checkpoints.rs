@@ -13,14 +13,16 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
         self.checkpoint_table().read(group, prefix).await
     }
 
-    /// Does not wait for synchronous standbys. Replication is ordered, so a standby that has the checkpoint also has
-    /// every earlier commit.
+    /// Does not wait for synchronous standbys. A checkpoint states which messages are processed, so it must not survive
+    /// a failover that loses their commits. Replication is ordered, so a standby that has the checkpoint also has those
+    /// earlier commits.
     async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
         self.checkpoint_table().swap(group, swap).await
     }
 
-    /// Commits without waiting for the WAL flush. This is safe because any checkpoint that relies on the new timestamp
-    /// comes later in the WAL.
+    /// Commits the record's new timestamp without waiting for the WAL flush, so a crash can lose the change. This is
+    /// safe: a checkpoint that refers to the new timestamp comes later in the WAL, so the crash loses that checkpoint
+    /// too.
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
         self.checkpoint_table().redate(key, expected, new).await
     }
@@ -29,8 +31,8 @@ impl<P: Pool> Checkpoints for PostgresInbox<P> {
         self.upkeep().recorded_ids(group, ids).await
     }
 
-    /// If the table lacks the [purge index](PostgresInbox::setup_sql), reads at most 500,000 records, and returns an
-    /// error instead of `false` when it finds no processed message.
+    /// Needs the [purge index](PostgresInbox::setup_sql) to return `false`. Without that index, this method reads at
+    /// most 500,000 records, and returns an error if none of them belongs to a processed message of the group.
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
         self.upkeep().finds_processed(group).await
     }

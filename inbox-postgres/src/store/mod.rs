@@ -81,8 +81,8 @@ pub(crate) struct Parts {
     pub(crate) churn: Mutex<ChurnWarning>,
 }
 
-// Only caches are mutated here, and no result depends on them. This impl ensures that a store's unwind safety depends
-// only on its pool type.
+// A panic can't leave harmful state behind: only caches are mutated here, and no result depends on them. With this
+// impl, a store can be used in `catch_unwind` whenever its pool type can.
 impl RefUnwindSafe for Parts {}
 
 impl<P: Pool> PostgresInbox<P> {

@@ -14,7 +14,7 @@ use crate::driver::{Pool, Transaction};
 use crate::pending::{CancelGuard, Cursor};
 use crate::transaction::PostgresTx;
 
-// Each batch method runs one or two statements, regardless of the number of messages.
+// The batch methods handle many messages per statement, instead of running a statement for each message.
 with_single_forms!(
     PostgresTx<P>,
     impl<P: Pool> Pending for PostgresInbox<P> {
@@ -148,9 +148,11 @@ impl<P: Pool> PostgresInbox<P> {
 /// Enqueues messages in a transaction that you began with your database driver. The messages go to the tables that the
 /// store's pool uses, regardless of the transaction's `search_path`.
 ///
-/// A failed or cancelled call can't cause a record to be committed without its message: either the call leaves no such
-/// record, or PostgreSQL rejects the whole transaction. Committing after a cancellation either stores the messages or
-/// fails.
+/// An enqueue writes two rows: the message, and the record that marks its id as seen. Even if the call fails or is
+/// cancelled, the record can't be committed without the message. Either the call leaves no such record, or PostgreSQL
+/// rejects the whole transaction.
+///
+/// If you commit after cancelling a call, the commit either stores the messages or fails.
 #[async_trait]
 impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
     async fn enqueue_in(&self, tx: &mut T, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {

@@ -78,8 +78,8 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     fn can_begin_early(&self) -> bool {
-        // Declaring the cursor that guards against a handler's `COMMIT` takes a snapshot, which a transaction that
-        // begins early must not have.
+        // To begin early means to begin while the previous transaction is still committing. A snapshot taken then would
+        // miss that commit. Strict transactions take a snapshot as they begin, because they declare a cursor.
         !self.db.guard.is_declared()
     }
 
@@ -101,15 +101,15 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     /// Takes one round trip for a new message, and two for a duplicate. If another open transaction has enqueued the
-    /// same message, waits for it regardless of the wait policy.
+    /// same message, waits for that transaction, regardless of the [`wait`](crate::Builder::wait) setting.
     async fn enqueue(&self, tx: &mut PostgresTx<P>, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         self.enqueue_batch(tx, &[(message, delay)]).await?.remove(0)
     }
 
     /// Takes one round trip, and one more if there are duplicates. Waits like [`enqueue`](Self::enqueue).
     ///
-    /// A batch of more than 30,000 messages or 16 MB takes additional round trips. If two batches of that size contain
-    /// the same messages, one of them can fail with [`ErrorKind::Conflict`].
+    /// A batch of more than 30,000 messages or 16 MB takes additional round trips. If two transactions concurrently
+    /// enqueue batches of that size with the same messages, one transaction can fail with [`ErrorKind::Conflict`].
     async fn enqueue_batch(
         &self,
         tx: &mut PostgresTx<P>,

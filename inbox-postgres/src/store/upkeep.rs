@@ -25,8 +25,11 @@ impl<P: Pool> PostgresInbox<P> {
 impl<P: Pool> Upkeep for PostgresInbox<P> {
     /// Creates any missing tables (and the schema, if one was set), or migrates them from an older version.
     ///
-    /// Then runs a test claim to detect existing tables that are incompatible. A table created by nats-outbox is
-    /// compatible. If the tables were moved without their sequence, also restores the order of pending messages.
+    /// Then claims a test message, to detect existing tables that are incompatible. A table created by the Python
+    /// library nats-outbox is compatible.
+    ///
+    /// Also restores the order of pending messages if the tables were copied without the sequence that numbers those
+    /// messages, as logical replication does.
     ///
     /// It is not an error if the role may not create the checkpoints table. Consumers then run without checkpoints.
     async fn setup(&self) -> Result<()> {
@@ -41,10 +44,14 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
         self.upkeep().schema_version().await
     }
 
-    /// Tries a claim and rolls it back. Also reports settings with which PostgreSQL or a failover can lose committed
-    /// data, missing privileges, row security that can hide rows, and a sequence that is behind its table. Warns about
-    /// writable foreign tables and about Citus setups in which effects can repeat. These warnings leave
-    /// [`Health::is_healthy`] true.
+    /// Claims a test message and rolls the claim back. Also reports:
+    ///
+    /// - settings with which PostgreSQL or a failover can lose committed data
+    /// - missing privileges, and row security that can hide rows
+    /// - a sequence that is behind its table's rows, which lets new messages overtake older ones
+    ///
+    /// Warns about writable foreign tables, and about Citus setups in which a handler's writes can be applied twice.
+    /// These warnings leave [`Health::is_healthy`] true.
     async fn check(&self) -> Result<Health> {
         self.upkeep().check(self).await
     }

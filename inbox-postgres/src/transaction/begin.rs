@@ -15,8 +15,9 @@ use crate::driver::{Connection, Pool, Query, Row};
 use crate::error;
 use crate::schema::Names;
 
-/// Planner settings that force index scans, for transactions that change pending messages. A backlog can grow faster
-/// than the table's statistics are updated, and an ordered index scan performs well at every table size.
+/// Planner settings that force index scans, for transactions that change pending messages. The pending table can grow
+/// faster than its statistics are updated, so the planner may wrongly treat it as small. An ordered index scan performs
+/// well at every table size.
 const PLAN_WITH_INDEXES: &str = "\
 SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off; SET LOCAL jit = off; \
 SET LOCAL plan_cache_mode = force_generic_plan";
@@ -28,7 +29,8 @@ pub(crate) struct Database<P> {
     pub(crate) spares: Arc<Spares>,
     pub(crate) names: Arc<Names>,
     pub(crate) setups: Arc<Setups>,
-    /// The initial protection of a handler's transaction against the handler's own `COMMIT`.
+    /// The state in which each handler's transaction starts. [`Guard`] tracks whether a `COMMIT` sent by the handler
+    /// itself is blocked.
     pub(crate) guard: Guard,
     /// The `idle_in_transaction_session_timeout` for the store's internal transactions.
     pub(crate) own_idle_limit: Duration,
@@ -36,7 +38,8 @@ pub(crate) struct Database<P> {
     pub(crate) chains_transactions: bool,
 }
 
-/// The statements to run after `BEGIN`, for each kind of transaction. Every variant creates the `inbox` savepoint.
+/// The statements to run after `BEGIN`, for each kind of transaction. All of them create a savepoint named `inbox`,
+/// which the store's commit and rollback expect to find.
 pub(crate) struct Setups {
     for_handlers: String,
     /// For internal transactions. Uses READ COMMITTED, so that each statement sees all earlier commits.
@@ -51,7 +54,8 @@ pub(crate) struct Setups {
     pub(crate) session: OnceLock<String>,
 }
 
-// Only caches are mutated here. This impl ensures that a store's unwind safety depends only on its pool type.
+// A panic can't leave harmful state behind, because only caches are mutated here. With this impl, a store can be used
+// in `catch_unwind` whenever its pool type can.
 impl RefUnwindSafe for Setups {}
 
 impl Setups {
@@ -78,8 +82,8 @@ impl Setups {
         })
     }
 
-    /// Returns the statements to run after `BEGIN`. The idle timeout is set before the savepoint, because a failed
-    /// statement reverts any setting made after the savepoint.
+    /// Returns the statements to run after `BEGIN`. The idle timeout must precede `options.setup`, which creates a
+    /// savepoint. Otherwise, a failed statement would revert the timeout, like any setting made after that savepoint.
     fn statements(&self, options: BeginOptions<'_>) -> String {
         let limit = options.idle_limit.map(|limit| self.server_limit.lower_to(limit));
         [&options.guard.begin(), &limit.unwrap_or_default(), options.setup].concat()
@@ -116,7 +120,8 @@ impl<P: Pool> Database<P> {
         begun.map_err(error::from_begin::<P::Connection>)
     }
 
-    /// Begins an internal transaction. `setup` must start with one of the strings in [`Setups`].
+    /// Begins a transaction for the store's own queries, and runs the SQL in `setup` right after `BEGIN`. `setup` must
+    /// start with one of the strings in [`Setups`], because those create a savepoint that commit and rollback need.
     pub(crate) async fn begin_with(&self, setup: &str) -> Result<PostgresTx<P>> {
         let options = BeginOptions {
             guard: Guard::NoMessage,

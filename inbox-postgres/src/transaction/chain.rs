@@ -9,11 +9,12 @@ use super::{Database, Guard, PostgresTx};
 use crate::driver::{Connection, Pool};
 use crate::error;
 
-/// The maximum number of transactions in a chain. Longer chains gain little.
+/// The maximum number of consecutive transactions on a connection before it returns to the pool. A higher limit gains
+/// little.
 const MAX_TRANSACTIONS: u32 = 16;
 
-/// The maximum duration of a chain. This limits the delay for waiters that our pool can't see, such as other PgBouncer
-/// clients.
+/// How long a connection may keep starting new transactions before it returns to the pool. Others may be waiting for
+/// the connection without our pool knowing, such as other PgBouncer clients. This limit bounds their delay.
 const MAX_DURATION: Duration = Duration::from_millis(100);
 
 /// Tracks how long a connection has been out of the pool, and how many transactions it has run.
@@ -59,14 +60,15 @@ impl<P: Pool> Database<P> {
             ErrorKind::TransactionEnded | ErrorKind::OutcomeUnknown => {
                 tx.finish(Err(error), identity).await.map(|()| None)
             }
-            // The error may come from a statement after `COMMIT`, so check whether the transaction really rolled back.
+            // We sent `COMMIT` and the next `BEGIN` in one request, so the commit may have succeeded before the error.
+            // Ask the server whether the transaction really rolled back.
             _ => Err(tx.prove_rollback(error, identity).await),
         }
     }
 
     fn may_chain(&self, tx: &PostgresTx<P>) -> bool {
-        // Chaining requires the transaction's identity. Without it, we know neither whether the server has synchronous
-        // standbys, nor how to look up the outcome of a failed commit.
+        // `identity` tells us whether the server has synchronous standbys. It also has the transaction id, which we
+        // need to look up the outcome of a failed commit. If `identity` is unknown, we therefore commit normally.
         let needs_no_standby = tx.identity.is_some_and(|identity| !identity.has_standbys);
         let is_plain_commit =
             needs_no_standby && tx.guard != Guard::Strict && !tx.broken && tx.enqueues.check().is_ok();

@@ -10,8 +10,11 @@ use super::{Identity, PostgresTx, replicas};
 use crate::driver::{Connection, Pool, Query};
 use crate::error;
 
-/// Rolls back a connection that has a stale prepared statement, but leaves a new transaction open. When we then
-/// disconnect, a pooler also closes its server connection, which is where the stale statement lives.
+/// The rollback for a connection whose prepared statement a migration has invalidated.
+///
+/// Behind a pooler, that statement lives on the pooler's server connection, which normally survives our disconnect.
+/// `AND CHAIN` leaves a new transaction open. We then disconnect in mid-transaction, which makes the pooler close its
+/// server connection too.
 const ROLLBACK_BEFORE_CLOSING: &str = "ROLLBACK TO SAVEPOINT inbox; ROLLBACK AND CHAIN";
 
 impl<P: Pool> PostgresTx<P> {
@@ -19,8 +22,8 @@ impl<P: Pool> PostgresTx<P> {
         if let Err(error) = self.enqueues.check() {
             return Box::pin(self.rollback()).await.and(Err(error));
         }
-        // Clear the identity, so that `Drop` never interrupts the commit. Interrupting its wait would make the commit
-        // visible before the standbys have it.
+        // Clear `identity`, or else `Drop` would terminate the backend if this future is cancelled. The backend may be
+        // waiting for synchronous standbys. Terminating it would make the commit visible before the standbys have it.
         let identity = self.identity.take();
         let commit = self.guard.commit();
         let ended = if identity.is_some_and(|identity| identity.has_standbys) {
@@ -67,8 +70,8 @@ impl<P: Pool> PostgresTx<P> {
                 Ok(was_committed) => Err(error::from_early_end::<P::Connection>(error, was_committed)),
                 Err(cause) => Err(error::from_unknown_early_end::<P::Connection>(&error, cause)),
             },
-            // The server seems to have rejected the handler's changes. But the error could also come from a proxy, or
-            // from a statement after `COMMIT`, so verify the rollback.
+            // The server seems to have rejected the handler's changes at commit. But the error could also come from a
+            // proxy, or from a statement that we sent after `COMMIT`. Ask the server whether it really rolled back.
             Err(error) if error.kind() == ErrorKind::Handler => Err(self.prove_rollback(error, identity).await),
             Err(error) if self.guard.is_declared() => Err(error::from_guarded_end(error)),
             ended => ended,
@@ -84,8 +87,10 @@ impl<P: Pool> PostgresTx<P> {
         }
     }
 
-    /// Asks the server whether this specific transaction committed. Checking for the message's record would prove
-    /// nothing: a failed statement releases our claims immediately, so another consumer may have written that record.
+    /// Asks the server, by transaction id, whether this transaction committed.
+    ///
+    /// Finding the message's record would not prove that. A failed statement immediately releases our lock on the
+    /// message id, so another consumer may have processed the message and written the record since.
     async fn was_committed(&mut self, identity: Option<Identity>) -> Result<bool, BoxError> {
         let Some(identity) = identity else { return Ok(false) };
         let is_committed = self.status(Some(identity)).await?.as_deref() == Some("committed");

@@ -1,46 +1,53 @@
-//! Prevents a handler's own `COMMIT` from storing the records of messages that aren't fully processed yet.
+//! Blocks a `COMMIT` that a handler sends itself. Such a commit could mark messages as processed before they are.
 //!
-//! At commit, the server runs the query of every open `WITH HOLD` cursor. The *guard* is such a cursor, whose query
-//! terminates the session. The store closes it before its own commit. An ordinary error would also abort the
-//! transaction, but if the handler ignored the error, its later statements would autocommit without a record.
+//! At commit, the server runs the query of every open `WITH HOLD` cursor. We declare such a cursor, the *guard*, with a
+//! query that terminates the session. The store closes the guard before its own commit, so only a handler's commit
+//! triggers it.
+//!
+//! Raising an ordinary error would not be enough. The handler could ignore the error, and its later writes would then
+//! autocommit although the message is not marked as processed.
 
-/// Declares the guard cursor. Its query turns on `exit_on_error` and then fails a cast, which terminates the session.
-/// Unlike signaling the backend, this works for every role. The server checks the privilege for `set_config` at
-/// declaration, so a guard that was declared successfully also works.
+/// Declares the guard, a cursor that terminates the session if a handler sends its own `COMMIT`.
 ///
-/// We close the cursor with `CLOSE ALL` instead of by name, because a rollback to a savepoint may have closed it
-/// already.
+/// The server runs the cursor's query at commit. The query turns on `exit_on_error` and then fails a cast. Unlike
+/// `pg_terminate_backend`, this works for every role. A missing privilege for `set_config` already fails the
+/// declaration, so it can't disable the guard unnoticed.
 pub(crate) const DECLARE_GUARD: &str = "\
 DECLARE inbox_guard NO SCROLL CURSOR WITH HOLD FOR \
 SELECT ('handlers must not send COMMIT' || left(pg_catalog.set_config('exit_on_error', 'on', true), 0))::int";
 
-/// Makes the session read-only by default, so that a handler can't write after its own `ROLLBACK`. We commit the
-/// setting first, because that rollback would otherwise revert it. The transaction started by `AND CHAIN` is still
-/// writable.
+/// Makes later transactions on this session read-only, so that a handler can't write after sending its own `ROLLBACK`.
+///
+/// That `ROLLBACK` would also revert an uncommitted `SET`, so we commit the setting at once. `AND CHAIN` then starts
+/// the handler's transaction, which inherits the previous transaction's read-write mode.
 const READ_ONLY_OUTSIDE: &str = "SET default_transaction_read_only = on; COMMIT AND CHAIN";
 
-/// Whether a transaction has the guard cursor, which blocks a handler's own `COMMIT`. By default, it is only declared
-/// once there are two messages, because the handler of a single message can harmlessly commit as its last step.
+/// Whether a transaction has the *guard*, a cursor that makes a `COMMIT` sent by the handler fail.
+///
+/// By default, we declare the guard once the transaction covers two messages. A `COMMIT` after the first message would
+/// then also mark the second as processed. With a single message, a `COMMIT` at the end of the handler is harmless.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Guard {
     NoMessage,
     OneMessage,
     Declared,
-    /// The cursor is declared when the transaction begins, and the session is [read-only outside
-    /// it](READ_ONLY_OUTSIDE).
+    /// For `strict_transactions`. The cursor that blocks a handler's `COMMIT` is declared as soon as the transaction
+    /// begins. If the handler sends `ROLLBACK`, the session [becomes read-only](READ_ONLY_OUTSIDE).
     Strict,
 }
 
-// Commit and rollback both start by using the `inbox` savepoint, which was created after `BEGIN`. That fails if the
-// handler has ended the transaction. `RELEASE` also fails after a failed statement, where a bare `COMMIT` would roll
-// back without reporting an error. Any error closes the connection, so a read-only session never returns to the pool.
+// Every transaction creates the `inbox` savepoint right after `BEGIN`. Our commit and rollback both start by using that
+// savepoint, so they fail if the handler has already ended the transaction.
+//
+// If a commit or rollback fails, we close the connection. A session that `Strict` made read-only therefore never
+// returns to the pool.
 impl Guard {
     pub(crate) const fn is_declared(self) -> bool {
         matches!(self, Self::Declared | Self::Strict)
     }
 
-    /// Returns the statements to run right after `BEGIN`, each ending in a semicolon. They can include a commit, so any
-    /// `SET LOCAL` must come after them.
+    /// Returns the statements to run right after `BEGIN`, each ending in a semicolon. Put any `SET LOCAL` after them:
+    /// for `Strict` they include `COMMIT AND CHAIN`, which would discard the setting.
     pub(crate) fn begin(self) -> String {
         match self {
             Self::NoMessage | Self::OneMessage => String::new(),
@@ -49,7 +56,11 @@ impl Guard {
         }
     }
 
-    /// Returns the statements that remove the guard and commit.
+    /// Returns the statements that commit, after closing the cursor that blocks a handler's own `COMMIT`.
+    ///
+    /// - `RELEASE` reports an error if an earlier statement has failed. A bare `COMMIT` would roll back silently.
+    /// - `CLOSE ALL` works even if a rollback to a savepoint has already closed the cursor. Closing it by name would
+    ///   fail.
     pub(crate) const fn commit(self) -> &'static str {
         match self {
             Self::NoMessage | Self::OneMessage => "RELEASE SAVEPOINT inbox; COMMIT",
@@ -62,7 +73,8 @@ impl Guard {
     pub(crate) const fn rollback(self) -> &'static str {
         match self {
             Self::NoMessage | Self::OneMessage | Self::Declared => "ROLLBACK TO SAVEPOINT inbox; ROLLBACK",
-            // The final `ROLLBACK` is there because drivers tell a rollback from a commit by the last statement.
+            // Roll back, then commit the `RESET` that makes the session writable again. The final `ROLLBACK` ends an
+            // empty transaction. It is there because drivers tell a rollback from a commit by the last statement.
             Self::Strict => {
                 "ROLLBACK TO SAVEPOINT inbox; ROLLBACK AND CHAIN; \
                  RESET default_transaction_read_only; COMMIT AND CHAIN; ROLLBACK"

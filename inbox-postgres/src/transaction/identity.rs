@@ -8,15 +8,16 @@ use crate::driver::Row;
 /// A SQL expression that is nonzero if the server is configured with synchronous standbys.
 pub(crate) const HAS_STANDBYS: &str = "octet_length(current_setting('synchronous_standby_names'))::bigint";
 
-/// The three columns of an [`Identity`]. Statements that claim, settle or park messages also return these columns,
-/// which avoids an extra round trip.
+/// The three columns of an [`Identity`]. Statements that write the inbox's tables also return these columns, so that we
+/// learn the identity without an extra round trip.
 pub(crate) const IDENTITY: &str = "\
 txid_current_if_assigned(), pg_backend_pid()::bigint, \
 octet_length(current_setting('synchronous_standby_names'))::bigint";
 
 columns! { identity_row { TRANSACTION, PROCESS, HAS_STANDBYS } }
 
-/// A transaction's id and backend PID. We need both, because a pooler can move a client to another backend.
+/// Identifies a transaction on the server. The backend PID alone is not enough, because behind a pooler that backend
+/// may be running another client's transaction by the time we use the PID.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Identity {
     pub(crate) transaction: i64,
@@ -25,9 +26,11 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// Reads an identity from the first columns of `row` into `known`. An identity that is already known is kept,
-    /// because a handler may since have begun a different transaction. If the transaction hasn't written anything, it
+    /// Reads an identity from the first columns of `row` into `known`. If the transaction hasn't written anything, it
     /// has no id yet, and `known` stays `None`.
+    ///
+    /// Never overwrites `known`. A handler may have ended our transaction and begun another, and we need the id of the
+    /// original transaction to look up its outcome.
     pub(crate) fn remember(known: &mut Option<Self>, row: &mut Row) -> Result<()> {
         Self::remember_from(known, row, 0)
     }

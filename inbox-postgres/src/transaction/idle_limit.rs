@@ -14,10 +14,11 @@ const SETTING: &str = "idle_in_transaction_session_timeout";
 /// How long we cache the server's setting, and so how long it can take to notice that an administrator has changed it.
 const CACHE_TTL: Duration = Duration::from_mins(5);
 
-/// A cache of the idle timeout that is already configured for the pool's connections, so that we never raise it.
+/// Caches the `idle_in_transaction_session_timeout` that the pool's connections already have. We compare our own
+/// timeout with this value, so that we only ever lower the setting.
 ///
-/// The server could compare the two timeouts itself, but that requires a query. A query is slower than `SET`, and would
-/// take a snapshot in a transaction that begins early, while its predecessor is still committing.
+/// Comparing on the server would take a `SELECT`, which is slower than `SET` and takes a snapshot. A consumer may begin
+/// a transaction while its previous one is still committing, and that snapshot would miss the commit.
 #[derive(Default)]
 pub(crate) struct ServerLimit(Mutex<Option<(Duration, Instant)>>);
 
@@ -26,8 +27,9 @@ impl ServerLimit {
         self.0.lock().is_some_and(|(_, read_at)| read_at.elapsed() < CACHE_TTL)
     }
 
-    /// Reads the setting into the cache. The store must not have overridden it in this transaction yet. Uses `SHOW`,
-    /// which takes no snapshot.
+    /// Reads the server's idle timeout into the cache. Call this before the store sets its own timeout in the
+    /// transaction, or we would cache our own value. Uses `SHOW`, because a `SELECT` would take the transaction's
+    /// snapshot too early.
     pub(crate) async fn read(&self, conn: &mut impl Connection) -> Result<(), BoxError> {
         let rows = conn.query(Query::unprepared(format!("SHOW {SETTING}"))).await?;
         let shown: String = single_row(rows)?.take(0)?;
@@ -47,8 +49,8 @@ impl ServerLimit {
     }
 }
 
-/// Returns a query that sets the idle timeout to `limit` unless the server's is stricter. This is for rare transactions
-/// that don't belong to a single store, and so have no [`ServerLimit`] cache.
+/// Returns a query that sets the idle timeout to `limit`, unless the server's timeout is stricter. Use this for rare
+/// transactions that all stores on a pool share. They can't use [`ServerLimit`], because that cache is per store.
 pub(crate) fn lower_by_query(limit: Duration) -> String {
     let limit = limit.as_millis();
     format!(

@@ -1,8 +1,10 @@
 //! Commits leases on a server with synchronous standbys.
 //!
-//! Publishing a message or running a pre-transaction step can't be undone, so the leased message must have reached the
-//! standbys first. But if the caller times out while the commit waits for them, each message loses an attempt. Wherever
-//! possible, this commit therefore fails fast instead of waiting.
+//! Once a worker has leased a message, it may do something irreversible, such as publish the message. The commit must
+//! therefore reach the standbys first, or a failover could lose the message afterwards.
+//!
+//! Waiting has a cost, though. Each lease uses up one of the message's attempts, even if the caller times out during
+//! the wait and never sees the message. Wherever possible, this commit therefore fails fast instead of waiting.
 
 use inbox_core::{Error, ErrorKind, Result};
 
@@ -15,8 +17,10 @@ impl<P: Pool> PostgresTx<P> {
     /// Commits, and waits until the synchronous standbys have the commit. The leases may be stored even if this returns
     /// an error.
     pub(crate) async fn commit_leases(mut self) -> Result<()> {
-        // Fail early (NULL) if too few standbys are connected. If the role can read their WAL positions, commit locally
-        // and wait in the confirmation instead, which has a timeout.
+        // A synchronous commit waits for standbys without a timeout, so this query avoids that wait where it can:
+        // - If too few standbys are connected, it returns NULL, and we fail at once.
+        // - If the role can read the standbys' WAL positions, it makes the commit local. `confirmed` below then polls
+        //   those positions, with a timeout.
         let prepare = format!(
             "SELECT CASE WHEN {} THEN NULL WHEN {CAN_READ_STANDBY_LSNS} AND {COMMITS_WAIT}
                  THEN set_config('synchronous_commit', 'local', true) ELSE '' END",
@@ -29,8 +33,8 @@ impl<P: Pool> PostgresTx<P> {
         }
         let commit = confirmed(self.guard.commit());
         let ended = P::end(self.conn(), &commit).await;
-        // No handler ran in this transaction, so treat errors like those of `BEGIN`: an unrecognized code is a proxy
-        // reporting an outage.
+        // No application code ran in this transaction, so we assume that an unrecognized error code comes from a proxy
+        // that reports an outage. `from_begin` classifies errors that way.
         ended.map_err(error::from_begin::<P::Connection>)?;
         if !self.broken {
             self.conn.release();

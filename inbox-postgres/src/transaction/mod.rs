@@ -30,7 +30,8 @@ pub(crate) use self::session::COPY_SESSION;
 use crate::connection::{Borrowed, Spares, rows, run_statements, single_row};
 use crate::driver::{Column, Connection, Pool, Query, Row};
 
-/// An empty statement, which the server accepts even in a failed transaction.
+/// An empty statement, for requests that must do nothing, such as a keepalive. The server accepts it even in a failed
+/// transaction.
 const NO_STATEMENT: &str = ";";
 
 /// If the driver [never shrinks its buffers](Pool::KEEPS_BUFFERS), we close a connection that has transferred a request
@@ -80,8 +81,8 @@ impl<P: Pool> PostgresTx<P> {
         self.run(NO_STATEMENT).await
     }
 
-    /// Records that the transaction has claimed or settled `count` more messages. Once it has more than one, declares
-    /// the [guard] cursor, which blocks a handler's own `COMMIT`.
+    /// Records that committing this transaction will mark `count` more messages as processed. Once the total exceeds
+    /// one, declares the [guard] cursor, which makes a `COMMIT` sent by the handler fail.
     pub(crate) async fn add_messages(&mut self, count: usize) -> Result<()> {
         self.guard = match (self.guard, count) {
             (Guard::Declared | Guard::Strict, _) | (_, 0) => return Ok(()),
@@ -149,8 +150,8 @@ impl<P: Pool> PostgresTx<P> {
         Ok(row)
     }
 
-    /// Marks the connection for closing after the transaction, so that the next attempt uses a different one, if
-    /// `result` is one of these errors:
+    /// Returns `result` unchanged. After either of these errors, also marks the connection for closing, so that the
+    /// next attempt uses a different connection:
     ///
     /// - `Unavailable`: the server is unresponsive or no longer the primary.
     /// - `Denied`: a handler may have left the session with a different role.
@@ -160,8 +161,8 @@ impl<P: Pool> PostgresTx<P> {
         result
     }
 
-    /// Returns whether `cause`, from a handler's error, reports a stale prepared statement. If so, marks the connection
-    /// for closing after the transaction.
+    /// Returns whether a handler's error `cause` means that a migration has invalidated a prepared statement. If so,
+    /// marks the connection for closing after the transaction, which discards its prepared statements.
     pub(crate) fn close_if_stale(&mut self, cause: &(dyn StdError + 'static)) -> bool {
         let is_stale = P::Connection::is_stale(cause);
         self.is_stale |= is_stale;

@@ -1,13 +1,17 @@
 //! Waits for synchronous standbys.
 //!
-//! A commit can be visible on the primary before a standby has it, either after the primary restarts or if someone
-//! cancels the commit's wait. In the second case, `COMMIT` even succeeds, with a warning that drivers hide. A failover
-//! would lose that commit. The store therefore *confirms* that the standbys have its commits, its leases, and the
-//! records of any duplicates it reports.
+//! A commit can become visible on the primary before a standby has it, and a failover would then lose it. This happens
+//! in two cases:
+//!
+//! - The primary restarts while the commit is waiting for the standby.
+//! - Someone cancels that wait. `COMMIT` then even succeeds, with a warning that drivers hide.
+//!
+//! The store therefore *confirms* that the standbys have caught up. It does so after it commits processed messages or
+//! leases, and before it reports a message as a duplicate.
 //!
 //! If the role can read the standbys' WAL positions, we compare them with the primary's, which is conclusive.
-//! Otherwise, we commit an empty transaction. That waits for all earlier commits to replicate, unless this wait is
-//! cancelled too.
+//! Otherwise, we commit a dummy transaction, which waits until all earlier commits have replicated. This fallback is
+//! weaker, because its wait can be cancelled too.
 
 use inbox_core::store::internal::IDLE_MARGIN;
 use inbox_core::{Error, ErrorKind, Result};
@@ -30,8 +34,9 @@ pub(crate) const REQUIRED_STANDBYS: &str = "\
 coalesce(substring(lower(current_setting('synchronous_standby_names')) \
                    FROM '^[[:space:]]*(?:any|first)?[[:space:]]*([0-9]+)[[:space:]]*[(]')::int, 1)";
 
-/// Writes a dummy WAL record, because a commit only waits for standbys if its transaction has written to the WAL. We
-/// roll the write back to a savepoint, so logical replication consumers never see it.
+/// Writes a dummy WAL record, because a commit only waits for standbys if its transaction has written to the WAL.
+/// Callers undo the write with `ROLLBACK TO SAVEPOINT`, so logical replication consumers never see it. The commit still
+/// waits.
 const WRITE_TO_WAL: &str = "pg_logical_emit_message(true, 'inbox', '')";
 
 pub(super) const NOT_CONFIRMED: &str =
@@ -39,8 +44,8 @@ pub(super) const NOT_CONFIRMED: &str =
 
 /// Counts the connected synchronous standbys. If the role can't see `sync_state`, every standby is counted.
 ///
-/// Like the confirmation after a commit, this calls `pg_stat_get_wal_senders` directly. The `pg_stat_replication` view
-/// omits WAL senders without a session, such as a hosting provider's background worker.
+/// We avoid the `pg_stat_replication` view, because it omits WAL senders without a session, such as a hosting
+/// provider's background worker.
 const STANDBYS: &str = "SELECT count(*) FROM pg_stat_get_wal_senders() WHERE sync_state IS DISTINCT FROM 'async'";
 
 /// Returns an expression that is true if a commit would wait for a standby that is not connected.
@@ -48,8 +53,9 @@ pub(crate) fn lacks_standbys() -> String {
     format!("CASE WHEN {COMMITS_WAIT} THEN {REQUIRED_STANDBYS} > ({STANDBYS}) END")
 }
 
-/// Returns a `DO` block that waits until the standbys have everything committed so far. If the role can't read their
-/// positions, the block instead writes to the WAL, so that the next commit waits.
+/// Returns a `DO` block that polls the standbys' WAL positions until they have everything committed so far. If the role
+/// can't read those positions, the block writes a dummy WAL record instead. The caller's next `COMMIT` then does the
+/// waiting.
 ///
 /// The block avoids the `pg_stat_replication` view, which wouldn't show a standby that connects during the transaction.
 pub(crate) fn confirmation() -> String {
@@ -90,8 +96,11 @@ pub(crate) async fn confirm<C: Connection>(spares: &Spares, conn: &mut C) -> Res
     }
 }
 
-/// Waits for the standbys by committing an empty transaction on a spare connection. Fails if that connection reaches a
-/// different server, which we detect by comparing its start time with `server`.
+/// Waits until the standbys have all earlier commits, by committing a dummy transaction on a connection outside the
+/// pool.
+///
+/// `server` is the start time of the server that the caller is connected to. Fails if our connection reaches a
+/// different server, because a commit there says nothing about the caller's server.
 async fn commit_on(spares: &Spares, server: i64) -> Result<()> {
     let setup = format!(
         "{}; SET LOCAL synchronous_commit = on; SET LOCAL lock_timeout = '1s'; SELECT pg_advisory_xact_lock({}); \

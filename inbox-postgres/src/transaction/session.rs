@@ -10,7 +10,8 @@ use crate::connection::{Borrowed, SingleQuery};
 use crate::driver::{Pool, Query, Row};
 use crate::schema::catalog::{schema_version, skipped_schema};
 
-/// How long an urgent query waits for a pooled connection before it falls back to a spare connection.
+/// How long a query that can't be delayed, such as a lease renewal, waits for a pooled connection. After that, it uses
+/// a dedicated connection outside the pool.
 const POOL_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// A query that generates a statement for copying this session's `search_path` and role to another transaction.
@@ -19,9 +20,10 @@ SELECT format('SELECT set_config(''search_path'', %L, true), set_config(''role''
               current_setting('search_path'), current_setting('role'))";
 
 impl<P: Pool> Database<P> {
-    /// Caches a pooled connection's `search_path` and role, so that urgent queries on a spare connection, such as lease
-    /// renewals, can use them. Pool hooks may have set these, and not all hooks can run on a spare connection. Call
-    /// this before the first lease.
+    /// Caches the `search_path` and role of a pooled connection. Call this before leasing a message.
+    ///
+    /// If the pool is exhausted, lease renewals use a connection outside the pool, and apply the cached settings to it.
+    /// That connection may lack the settings otherwise, because not all of the pool's connect hooks can run on it.
     pub(crate) async fn remember_session(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if self.setups.session.get().is_none() {
             let statement = tx.value(Query::unprepared(COPY_SESSION)).await?;
@@ -31,8 +33,8 @@ impl<P: Pool> Database<P> {
     }
 
     pub(crate) async fn version(&self, tx: &mut PostgresTx<P>) -> Result<Option<SchemaVersion>> {
-        // Applications check the version at startup, so this caches the settings before `enqueue` can need a spare
-        // connection.
+        // `enqueue` may need a connection outside the pool, and that connection needs the pool's `search_path` and
+        // role. Cache them here, because applications check the version at startup, before they enqueue.
         self.remember_session(tx).await?;
         let number: Option<i64> = tx.value(self.query(schema_version(&self.names))).await?;
         if number.is_none() {
@@ -46,8 +48,9 @@ impl<P: Pool> Database<P> {
         version.ok_or_else(|| self.names.tables_missing())?.require_current()
     }
 
-    /// Fails if the tables only appear to be missing because the role lacks USAGE on their schema. Otherwise `setup`
-    /// would create a second set of tables, in which every message would be new.
+    /// Fails if the tables only appear to be missing: the `search_path` silently skips a schema on which the role lacks
+    /// USAGE. Without this check, `setup` would create empty tables in another schema, and duplicates would no longer
+    /// be recognized.
     async fn require_usable_schema(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if self.names.schema.is_some() {
             return Ok(()); // The server reports that itself.
@@ -60,7 +63,8 @@ impl<P: Pool> Database<P> {
         Err(Error::new(ErrorKind::Denied, message))
     }
 
-    /// Like [`run`](Self::run), but falls back to a spare connection if the pool is exhausted.
+    /// Runs a query in its own transaction. If the pool is exhausted, uses a dedicated connection outside the pool
+    /// instead of waiting.
     pub(crate) async fn run_urgently(&self, query: Query<'_>) -> Result<Vec<Row>> {
         let setup = self.setups.server_limit.lower_to(self.own_idle_limit) + &self.setups.with_indexes;
         let mut single = SingleQuery {

@@ -1,9 +1,11 @@
-//! Finds the minute of a group's oldest remaining record, without rescanning the index entries of purged records each
-//! time.
+//! Finds where a purge should start: the minute in which a group's oldest purgeable record was written.
 //!
-//! While a long-lived snapshot (such as a backup) is open, the purge index keeps those entries, so we cache the minute
-//! and resume from it. Purgeable records can still appear before the cached minute, for example when a dead letter is
-//! discarded. We therefore scan from the start of the index whenever that is cheap, and periodically otherwise.
+//! While a long-lived snapshot (such as a backup) is open, vacuum can't remove the index entries of deleted records.
+//! Each scan from the start of the index would have to skip them all. If such a scan is slow, we therefore cache the
+//! minute that it found, and start there next time.
+//!
+//! An older record can still become purgeable later, for example when an operator discards its dead letter. To find
+//! such records, we periodically drop the cached minute and scan from the start again.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -17,26 +19,30 @@ use crate::pending::Cooldown;
 use crate::pending::sql::bounds::oldest_xid_row;
 use crate::transaction::PostgresTx;
 
-/// A scan from the start of the index that takes this long has skipped many rows, so its result is worth caching.
+/// If the search for a group's oldest record takes this long, it had to skip many index entries, such as those of
+/// deleted records. We then cache the result, so that the next search can start from there.
 const SLOW_SEARCH: Duration = Duration::from_millis(20);
 
-/// The cached first minute per group. Only groups whose scan was slow have an entry.
+/// For each group, the minute in which its oldest purgeable record was written. A group only has an entry if finding
+/// that minute was slow.
 #[derive(Default)]
 pub(crate) struct FirstMinutes(Mutex<HashMap<ConsumerGroup, CachedMinute>>);
 
 struct CachedMinute {
     minute: i64,
-    /// The cached minute is only valid while the timeline is unchanged, because a restore brings older records back.
+    /// A string that changes when the database is restarted or restored. If it changes, we discard `minute`, because a
+    /// restore can bring back older records.
     timeline: String,
     cooldown: Cooldown,
 }
 
 impl<P: Pool> Maintenance<'_, P> {
-    /// Returns the minute at which to start scanning for purgeable records (those without a pending message), or `None`
-    /// to scan from the start of the index.
+    /// Returns the minute in which the group's oldest purgeable record was written, so that scans can start there. A
+    /// record is purgeable if its message is not in the pending table. `None` means to scan from the start of the
+    /// index.
     ///
-    /// Acquires its own connection. Only an outage is returned as an error, because the role may lack the privileges
-    /// for this optimization.
+    /// This is only an optimization, and the role may lack the privileges for it. A failed query therefore also returns
+    /// `None`, unless the database is unavailable. Acquires its own connection.
     pub(crate) async fn first_minute(&self, group: &ConsumerGroup) -> Result<Option<i64>> {
         let mut tx = self.db.begin_in_index_order().await?;
         match self.find_first_minute(&mut tx, group).await {

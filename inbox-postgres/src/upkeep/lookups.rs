@@ -45,8 +45,10 @@ impl<P: Pool> Maintenance<'_, P> {
         self.ages_from(group, self.first_minute(group).await?).await
     }
 
-    /// Returns the age of the group's newest record. The query also looks for the oldest processed record, which would
-    /// scan the whole backlog, so we start that search far in the future.
+    /// Returns the age of the group's newest record.
+    ///
+    /// The query that we reuse also searches for the oldest processed record, which can mean skipping the records of
+    /// all pending messages. We don't need that result, so we start the search in the year 9999, where it ends at once.
     pub(crate) async fn newest_record_age(&self, group: &ConsumerGroup) -> Result<Duration> {
         const MINUTE_IN_YEAR_9999: i64 = 4_223_000_000;
         Ok(self.ages_from(group, Some(MINUTE_IN_YEAR_9999)).await?.newest)

@@ -12,8 +12,10 @@ use crate::transaction::PostgresTx;
 const MAX_CHECKED: i64 = 100_000;
 
 impl<P: Pool> Maintenance<'_, P> {
-    /// Returns whether an existing message has a position that the sequence hasn't reached. Scans at most `limit`
-    /// messages. This inserts a dummy row, so roll back `tx` afterwards.
+    /// Returns whether the sequence for the `position` column is behind the position of a stored message with an
+    /// ordering key. New messages would then overtake that message. Scans at most `limit` messages.
+    ///
+    /// Roll back `tx` afterwards, because this inserts a dummy row to get the sequence's next value.
     pub(crate) async fn is_sequence_behind(&self, tx: &mut PostgresTx<P>, limit: Option<i64>) -> Result<bool> {
         let query = Query::unprepared(&self.state.positions.are_ahead);
         tx.value(query.bind(Uuid::new_v4()).bind(limit)).await

@@ -1,9 +1,11 @@
 //! Deletes old records in steps, each of which resumes where the previous step ended.
 //!
-//! The purge index has one-minute resolution, so an index scan can't resume in the middle of a minute. Each step would
-//! rescan all entries of that minute that earlier steps kept or deleted. But the records of a busy minute are
-//! physically close together, so steps continue through the table by `ctid`, and return to the index when they find no
-//! more. The index scan picks up anything they missed.
+//! The purge index stores times truncated to the minute, so an index scan can only resume at the start of a minute. If
+//! a minute has many records, each step would rescan the index entries that earlier steps already handled.
+//!
+//! The records of a busy minute are physically close together, though. Within such a minute, steps therefore walk the
+//! table by `ctid` instead. When they find no more records, the purge returns to the index, which picks up any records
+//! that the walk missed.
 
 use inbox_core::{Purge, PurgeCursor, Purged, Result};
 
@@ -17,8 +19,8 @@ use crate::transaction::PostgresTx;
 /// Where the next purge step starts. This is the decoded form of a [`PurgeCursor`].
 #[derive(Clone, Copy)]
 enum Next {
-    /// Delete expired pending rows, and then start at the oldest record. `round` only makes the cursor change, which
-    /// shows the caller that the purge is making progress.
+    /// Delete expired rows from the pending table, and then scan from the oldest record. This step can repeat. `round`
+    /// counts the repeats, so that the caller sees the cursor change and knows that the purge isn't stuck.
     Start { round: u128 },
     /// Scan the purge index from the start of `minute`.
     Index { minute: i64 },
@@ -136,8 +138,8 @@ impl<P: Pool> Maintenance<'_, P> {
                 let first_minute = first_minute.filter(|_| messages == 0);
                 let (removed, next) = self.purge_by_index(&mut tx, step, first_minute, scan_limit).await?;
                 let is_unfinished = step.is_full(messages as u64) && (purge.follows_cursors || removed > 0);
-                // If more discarded messages remain, start over next time, because their records can be anywhere in the
-                // index.
+                // If the pending table has more expired rows, repeat `Start` next time. Deleting those rows makes their
+                // records purgeable, and those records can lie before the point that the index scan has reached.
                 let again = Next::Start {
                     round: round.wrapping_add(1),
                 };
@@ -157,7 +159,8 @@ impl<P: Pool> Maintenance<'_, P> {
         tx.value(Query::unprepared(&self.state.purge.has_index)).await
     }
 
-    /// Deletes one step's worth of old records without a cursor, and lets the planner choose how to find them.
+    /// Deletes up to `step.size` old records. Doesn't resume from an earlier position, and lets the planner choose how
+    /// to find the records.
     async fn purge_anywhere(&self, step: Step<'_>) -> Result<Purged> {
         let mut tx = self.db.begin_read_committed().await?;
         tx.rows(step.query(&self.state.purge.pending)).await?;
@@ -193,8 +196,8 @@ impl<P: Pool> Maintenance<'_, P> {
         minute: i64,
         after: Ctid,
     ) -> Result<(u64, Option<Next>)> {
-        // Limit the scan to a range of blocks. A block holds about 130 records, so the range fills a step as long as
-        // the group wrote at least one record in 30.
+        // Scan only about `step.size / 4` blocks. A block holds about 130 records, so that is roughly 30 times as many
+        // records as we want to delete. This finds enough of them if at least one record in 30 belongs to our group.
         let end = Ctid {
             block: after.block.saturating_add(2 + step.size / 4),
             row: 0,

@@ -14,9 +14,10 @@ use crate::driver::{Connection, Pool, Query};
 use crate::error;
 use crate::transaction::PostgresTx;
 
-/// The range of lock timeouts for a setup step. Other queries queue behind DDL that is waiting for a table lock, so a
-/// step waits briefly, backs off to let them through, and retries with a doubled timeout. The maximum exceeds the one
-/// second after which autovacuum yields its lock.
+/// The range of lock timeouts for a setup step. Other queries queue behind DDL that is waiting for a table lock. A step
+/// therefore waits briefly, backs off to let them through, and retries with a doubled timeout.
+///
+/// The maximum exceeds one second, because autovacuum only gives up its lock after it has blocked us for that long.
 const MIN_LOCK_WAIT: Duration = Duration::from_millis(50);
 const MAX_LOCK_WAIT: Duration = Duration::from_millis(1_500);
 
@@ -56,7 +57,8 @@ impl<P: Pool> Maintenance<'_, P> {
             self.complete(&self.state.positions.repair, STEP_TIMEOUT, progress)
                 .await?;
         }
-        // The checkpoints table and the `running` index are optional, so setup can succeed without them.
+        // The store works without the checkpoints table and without the index of running messages, so setup can succeed
+        // even if it cannot create them.
         if !has_checkpoints && let Err(error) = self.complete(&sql.create_checkpoints, STEP_TIMEOUT, &|_| {}).await {
             if error.is_retryable() {
                 return Err(error);

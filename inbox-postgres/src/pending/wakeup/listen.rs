@@ -143,9 +143,10 @@ async fn open(pool: &dyn AnyPool, opener: Option<Arc<dyn OpenListener>>) -> Resu
     Ok(Some(conn))
 }
 
-/// Tests whether notifications reach `conn`, using a throwaway channel. We can't test with the real channel: a pooler
-/// in transaction mode would pass the listening session to other clients, which would then receive all our
-/// notifications.
+/// Tests whether notifications reach `conn`. They don't if it goes through a pooler in transaction mode.
+///
+/// The test uses a throwaway channel, because such a pooler would hand the listening session to other clients. With the
+/// real channel, those clients would then receive all our notifications.
 async fn gets_notifications(pool: &dyn AnyPool, conn: &mut dyn Listener) -> Result<bool> {
     let channel = format!("inbox_probe_{}", Uuid::new_v4().simple());
     let Some(mut other) = with_timeout(pool, pool.open_spare()).await? else {
@@ -155,8 +156,8 @@ async fn gets_notifications(pool: &dyn AnyPool, conn: &mut dyn Listener) -> Resu
     with_timeout(pool, other.run(&format!("NOTIFY {channel}"))).await?;
     drop(other);
     let has_arrived = next(pool, conn, Duration::from_secs(2)).await?.is_some();
-    // On a direct connection, the notification arrives before the response to `UNLISTEN`, however slow the server is.
-    // One short wait afterwards is therefore enough.
+    // The two seconds above may have expired just because the server is slow. Without a pooler, the server always sends
+    // the notification before its response to `UNLISTEN`, so one short wait afterwards settles the question.
     with_timeout(pool, conn.run(&format!("UNLISTEN {channel}"))).await?;
     Ok(has_arrived || next(pool, conn, Duration::from_millis(100)).await?.is_some())
 }

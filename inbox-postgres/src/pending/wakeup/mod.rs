@@ -26,8 +26,8 @@ use crate::transaction::Identity;
 /// The channel for all notifications. The payload is a [`Topic`].
 const CHANNEL: &str = "inbox_wakeups";
 
-/// Each pool's notification state, keyed by the address of the pool's [`Spares`]. An entry keeps its `Spares` alive, so
-/// the address can't be reused.
+/// Each pool's notification state. The key is the memory address of the pool's [`Spares`], an object that exists once
+/// per pool. An entry keeps that object alive, so another pool can't get the same address.
 static BY_POOL: Registry<usize, Wakeups> = Registry::new();
 
 /// The state for sending and receiving notifications, shared by all stores on a pool.
@@ -53,11 +53,14 @@ impl<P: Pool> PendingTable<'_, P> {
         self.state.wakeups.is_some()
     }
 
-    /// Notifies the group's consumers once the transaction has ended. The transaction must have evaluated
-    /// [`HOLD_LOCK`], and `self` must use the schema-qualified statements, because the topic includes the table's
-    /// qualified name.
+    /// Notifies the group's consumers once the transaction in `identity` has ended. Requirements:
+    ///
+    /// - The transaction has run [`HOLD_LOCK`]. That takes an advisory lock, whose release tells us that the
+    ///   transaction has ended.
+    /// - `self` has schema-qualified table names, because listeners expect a hash of the qualified name.
     pub(crate) fn announce(&self, identity: Option<Identity>, group: &ConsumerGroup) {
-        // Record the notification locally right away, because consumers in this process don't wait for the `NOTIFY`.
+        // Consumers in this process are woken directly, before any `NOTIFY` arrives. Note now that the group has a new
+        // message, so that their next dequeue knows to expect one.
         self.state.groups.note_notification(group);
         if let Some((identity, wakeups)) = identity.zip(self.state.wakeups.as_ref()) {
             let topic = Topic::of(&self.sql.names, group);
@@ -84,8 +87,9 @@ impl<P: Pool> PendingTable<'_, P> {
 struct Topic(u64);
 
 impl Topic {
-    /// Hashes with FNV-1a, which is stable across builds. Quotes in the table name are ignored, because names resolved
-    /// by the server are only quoted where necessary.
+    /// Hashes with FNV-1a, which is stable across builds. Quotes in the table name are ignored, so that
+    /// `"inbox_pending"` and `inbox_pending` hash alike. We always quote names, but the server only does so where
+    /// necessary.
     fn of(qualified: &Names, group: &ConsumerGroup) -> Self {
         let table = qualified.pending.bytes().filter(|&byte| byte != b'"');
         let bytes = table.chain([0]).chain(group.as_str().bytes());

@@ -16,8 +16,8 @@ fn row_security_problem(table: &str) -> String {
 }
 
 impl<P: Pool> Maintenance<'_, P> {
-    /// Checks the privileges that a single claim doesn't exercise, by parking and settling an empty batch and running
-    /// the commit guards. Roll back `tx` afterwards.
+    /// Checks the privileges that a consumer needs beyond claiming a message. Runs the pending table's insert and
+    /// delete statements with an empty batch, and then [`try_guards`](Self::try_guards). Roll back `tx` afterwards.
     pub(crate) async fn try_privileges(&self, tx: &mut PostgresTx<P>, has_standbys: bool) -> Result<()> {
         let group = ConsumerGroup::new("inbox check")?;
         self.messages.park_chunk(tx, &group, &[]).await?;
@@ -25,16 +25,21 @@ impl<P: Pool> Maintenance<'_, P> {
         self.try_guards(tx, has_standbys).await
     }
 
-    /// Checks that the role can declare the guard cursor, query a transaction's status, and wait for standbys. `tx`
-    /// must not have the cursor yet. Roll it back afterwards.
+    /// Checks that the role may run the statements that protect a commit:
+    ///
+    /// - declaring the cursor that blocks a handler's own `COMMIT` (`tx` must not have that cursor yet)
+    /// - querying a transaction's status
+    /// - waiting for standbys
+    ///
+    /// Roll back `tx` afterwards.
     pub(crate) async fn try_guards(&self, tx: &mut PostgresTx<P>, has_standbys: bool) -> Result<()> {
         let confirmation = has_standbys.then(replicas::confirmation).unwrap_or_default();
         let status = "SELECT pg_catalog.txid_status(txid_current_if_assigned())";
         tx.run(&format!("{DECLARE_GUARD}; {status}; {confirmation}")).await
     }
 
-    /// Reports the access problems that a test claim wouldn't reveal: hidden rows, a missing DELETE privilege, and
-    /// roles with unintended write access.
+    /// Reports access problems that cause no error when a message is claimed: rows hidden by row security, a missing
+    /// DELETE privilege, and roles with unintended write access.
     pub(crate) fn report_access(&self, catalog: &mut Row, health: &mut Health) -> Result<()> {
         let names = &self.db.names;
         for table in &take_list(catalog, catalog_row::WITH_HIDDEN_ROWS)? {

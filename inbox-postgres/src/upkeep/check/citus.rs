@@ -1,4 +1,4 @@
-//! Warns about Citus setups in which effects can repeat or transactions fail.
+//! Warns about Citus setups in which a handler's writes can be applied twice, or transactions fail.
 
 use std::sync::atomic::Ordering;
 
@@ -10,10 +10,11 @@ use crate::driver::Pool;
 use crate::transaction::PostgresTx;
 use crate::upkeep::Maintenance;
 
-/// Cannot fail, so callers add it to a query that they send anyway.
+/// A condition that holds if Citus is installed. It cannot fail, so callers add it to a query that they send anyway.
 pub(super) const HAS_CITUS: &str = "to_regclass('pg_catalog.pg_dist_partition') IS NOT NULL";
 
-/// `citus_is_coordinator` is also false on a single server on which no nodes are registered yet.
+/// Returns a row if the server is a Citus worker. The `EXISTS` rules out a standalone server with no registered nodes,
+/// on which `citus_is_coordinator` is also false.
 const IS_WORKER: &str = "\
 SELECT 'worker'::text
 WHERE NOT pg_catalog.citus_is_coordinator() AND EXISTS (SELECT FROM pg_catalog.pg_dist_node)";
@@ -22,12 +23,14 @@ const PROPAGATES_SET: &str =
     "SELECT 'local'::text WHERE current_setting('citus.propagate_set_commands', true) = 'local'";
 
 impl<P: Pool> Maintenance<'_, P> {
-    /// Call this only if Citus is installed, and before `tx` writes anything.
+    /// Adds warnings about the Citus setup to `health`. Call this only if Citus is installed. `tx` must not have
+    /// written anything yet, because a failed query here rolls it back.
     pub(super) async fn check_citus(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
         if probe(tx, "the Citus node's role", IS_WORKER).await?.is_empty() {
             check_triggers(&self.db.names, tx, health).await?;
         } else {
-            // Triggers would not help here, and their SQL must not run on a worker.
+            // This is a worker, so skip `check_triggers`. Its advice to install triggers would not help, and the SQL
+            // that it suggests must not run on a worker.
             health.warning(
                 "the connection goes to a Citus worker: each node has separate inbox tables, so a message can be \
                  processed once per node",
@@ -43,8 +46,8 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(())
     }
 
-    /// Logs the findings of [`check_citus`](Self::check_citus). Only a store's first call sends queries, because
-    /// readiness probes also come here.
+    /// Logs the findings of [`check_citus`](Self::check_citus), once per store. Later calls send no queries, because
+    /// every readiness probe calls this method.
     pub(super) async fn warn_of_citus(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if self.state.has_checked_citus.swap(true, Ordering::Relaxed) {
             return Ok(());

@@ -1,5 +1,5 @@
-//! Warns if a `CONNECTION LIMIT` is exhausted, or too low for the pool plus our dedicated connections. The only other
-//! symptom is a pool timeout.
+//! Warns if a `CONNECTION LIMIT` is exhausted, or too low for the pool plus our dedicated connections. Without this
+//! warning, the user would only see pool timeouts.
 
 use std::sync::atomic::Ordering;
 

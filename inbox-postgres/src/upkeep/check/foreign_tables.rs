@@ -8,10 +8,11 @@ use crate::connection::values;
 use crate::driver::Pool;
 use crate::transaction::PostgresTx;
 
-/// Reads only `pg_class`, which the check needs anyway.
+/// A condition that holds if the database has foreign tables. It reads only `pg_class`, which the health check needs
+/// anyway.
 pub(super) const HAS_FOREIGN_TABLES: &str = "EXISTS (SELECT FROM pg_class WHERE relkind = 'f')";
 
-/// A privilege on a partitioned table also lets the role write its foreign partitions.
+/// Lists the foreign tables that this role can write, either directly or through a partitioned parent table.
 ///
 /// Read-only tables are recognized by their options. `pg_relation_is_updatable` would lock each table, so a migration
 /// could make the check time out.
@@ -34,7 +35,8 @@ ORDER BY 1";
 
 const MAX_NAMED: usize = 5;
 
-/// Call this before `tx` writes anything.
+/// Warns about writable foreign tables. `tx` must not have written anything yet, because a failed query here rolls it
+/// back.
 pub(super) async fn check_foreign_tables<P: Pool>(tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
     let mut tables: Vec<String> = values(probe(tx, "foreign tables", WRITABLE).await?)?;
     if tables.is_empty() {

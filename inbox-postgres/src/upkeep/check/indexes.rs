@@ -12,7 +12,8 @@ pub(super) fn report_indexes(names: &Names, catalog: &mut Row, health: &mut Heal
     let suffixes = take_list(catalog, catalog_row::UNUSABLE_INDEXES)?;
     let mut unusable = Index::ALL.to_vec();
     unusable.retain(|index| suffixes.iter().any(|suffix| suffix == index.suffix()));
-    // Tables created by older releases lack the `running` index and work well without it, so only add a note.
+    // Older releases didn't create the index of running messages, and the store works well without it. If that is the
+    // only problem, add a note instead of a warning.
     if unusable == [Index::Running] && catalog.take(catalog_row::LACKS_RUNNING_INDEX)? {
         health.note(format!(
             "{} lacks the index of running messages, so ordering keys slow down during a backup; call `setup` as the \

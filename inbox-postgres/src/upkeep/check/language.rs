@@ -34,10 +34,12 @@ impl<P: Pool> Maintenance<'_, P> {
         }
         let mut tx = self.db.begin_read_committed().await?;
         let provoked = tx.run("RELEASE SAVEPOINT inbox_checks_the_language").await;
-        // If the error above was really a lost connection, the rollback fails too and reports that.
+        // The statement above is meant to fail. If it failed because the connection was lost, this rollback fails too,
+        // and we return that error.
         tx.rollback().await?;
         match provoked {
-            // This is the code that tells the store that a handler has replaced its transaction.
+            // The driver recognized the missing savepoint. The store relies on this very error to notice that a handler
+            // has ended its transaction and begun another.
             Err(error) if error::has_code::<P::Connection>(&error, code::UNDEFINED_SAVEPOINT) => Ok(true),
             // Other recognized errors, such as a cancelled statement, tell us nothing about the language.
             Err(error) if error.kind() != ErrorKind::Store => Err(error),

@@ -86,8 +86,8 @@ fn rules() -> [Rule; 8] {
             remedy: "grant EXECUTE on pg_cancel_backend and pg_terminate_backend to the role that logs in".into(),
         },
         Rule {
-            // The `LISTEN` connection sends a keepalive after ten idle seconds. We query `pg_settings` because the
-            // setting doesn't exist before PostgreSQL 14.
+            // The `LISTEN` connection only sends a keepalive after ten idle seconds, so the timeout must be comfortably
+            // longer. We query `pg_settings` because the setting doesn't exist before PostgreSQL 14.
             condition: "EXISTS (SELECT FROM pg_settings WHERE CASE name WHEN 'idle_session_timeout'
                                 THEN setting::bigint BETWEEN 1 AND 14999 END)"
                 .into(),
@@ -149,8 +149,8 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(health)
     }
 
-    /// Runs the checks that need a transaction. Returns the key of the test claim's record, or `None` if the test claim
-    /// was skipped.
+    /// Runs the checks that need a transaction, one of which claims a made-up message. Returns that message's key, so
+    /// that the caller can verify its rollback. Returns `None` if the claim was skipped.
     async fn examine(
         &self,
         store: &impl Pending<Tx = PostgresTx<P>>,
@@ -158,7 +158,8 @@ impl<P: Pool> Maintenance<'_, P> {
         health: &mut Health,
     ) -> Result<Option<Key>> {
         let mut catalog = self.check_settings(tx, health).await?;
-        // Before the version check: on a Citus worker, its advice to call `setup` would create a second inbox.
+        // Check Citus before the schema version. On a Citus worker, the version check fails and advises calling
+        // `setup`. The user must be warned that this would create a second set of tables there.
         if catalog.take(catalog_row::HAS_CITUS)? {
             self.check_citus(tx, health).await?;
         }
@@ -184,11 +185,11 @@ impl<P: Pool> Maintenance<'_, P> {
                 "too few synchronous standbys are connected: commits wait until they are back",
                 "start the standbys in synchronous_standby_names",
             );
-            // Skip the test claim, which would also block on the missing standbys.
+            // Stop here. `write_test_message` below would block, waiting for the missing standbys.
             return Ok(None);
         }
-        // Check these privileges before the test claim, which would misreport a missing privilege as unresponsive
-        // standbys.
+        // `try_guards` checks, among other things, the privileges needed to wait for standbys. Run it first, because
+        // `write_test_message` also waits for them, and would misreport a missing privilege as unresponsive standbys.
         self.try_guards(tx, catalog.take(catalog_row::HAS_STANDBYS)?).await?;
         let record = write_test_message(store, tx).await?;
         self.check_positions(tx, health).await?;

@@ -1,8 +1,11 @@
 //! Checks the triggers that force two-phase commit on Citus, and builds the SQL that installs them.
 //!
-//! Citus skips two-phase commit if a transaction writes only one worker, and does not count the inbox's local tables.
-//! The worker then commits the effect before the coordinator commits the record. The triggers run a `DELETE` on an
-//! empty helper table that is in Citus's metadata, which makes the coordinator a second participant.
+//! A handler may write to a Citus worker, while the inbox's tables are on the coordinator. Citus doesn't count writes
+//! to those local tables, so it sees a single participant and skips two-phase commit. The worker commits first. If the
+//! coordinator's commit then fails, the message is retried, and the handler's write is applied twice.
+//!
+//! To prevent this, a trigger on the inbox's tables runs a `DELETE` on an empty helper table. That table is registered
+//! with Citus, so the coordinator counts as a second participant.
 
 use inbox_core::{Health, Result};
 
@@ -12,12 +15,14 @@ use crate::driver::{Pool, Row};
 use crate::schema::{Names, literal, regclass, sibling};
 use crate::transaction::PostgresTx;
 
-/// The name of both triggers, and the suffix of the helper table and its function.
+/// The name of the trigger on the records table and on the pending table. Also the name suffix of the trigger's
+/// function, and of the helper table that the function writes to.
 const NAME: &str = "two_phase";
 
 columns! { broken_row { SCHEMA, TABLE, HAS_TRIGGER, HAS_HELPER, WRITERS } }
 
-/// Call this only if Citus is installed, and before `tx` writes anything.
+/// Warns if an inbox table lacks the trigger that forces Citus to use two-phase commit. Call this only if Citus is
+/// installed. `tx` must not have written anything yet, because a failed query here rolls it back.
 pub(super) async fn check_triggers<P: Pool>(names: &Names, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
     let mut rows = probe(tx, "the two-phase triggers", &broken_tables(names)).await?;
     let Some(first) = rows.first_mut() else {
@@ -51,11 +56,13 @@ pub(super) async fn check_triggers<P: Pool>(names: &Names, tx: &mut PostgresTx<P
     Ok(())
 }
 
-/// Returns the statements that must precede the triggers. Without the grant, the triggers would make every claim fail.
+/// Returns the statements that create the trigger function, and the empty `helper` table on which the function runs a
+/// `DELETE`. They also grant DELETE to the inbox's writers, whose writes would otherwise fail in the trigger.
 fn create_helper(helper: &str, row: &mut Row) -> Result<Vec<String>> {
     let mut statements = Vec::new();
     if !row.take::<bool>(broken_row::HAS_HELPER)? {
-        // Without a primary key, a publication for all tables would make PostgreSQL reject the triggers' DELETE.
+        // The trigger function deletes from this table. If a `FOR ALL TABLES` publication exists, PostgreSQL rejects a
+        // DELETE on a table without a replica identity, so the table needs a primary key.
         statements.push(format!("CREATE TABLE IF NOT EXISTS {helper} (unused int PRIMARY KEY);"));
         statements.push(format!(
             "SELECT citus_add_local_table_to_metadata({});",
@@ -73,11 +80,15 @@ fn create_helper(helper: &str, row: &mut Row) -> Result<Vec<String>> {
     Ok(statements)
 }
 
-/// Returns a query with a [`broken_row`] for each inbox table that lacks a working trigger. It has no rows unless a
-/// table is distributed.
+/// Returns a query with a [`broken_row`] for each inbox table that lacks a working trigger to force two-phase commit.
+/// The query returns nothing if the database has no distributed tables.
 ///
-/// A trigger works if it is enabled, fires for each INSERT, UPDATE and DELETE statement (`tgtype`), and its function
-/// has the name of a table in Citus's metadata. Several inboxes can therefore share a helper table.
+/// A trigger counts as working if:
+///
+/// - it is enabled,
+/// - it fires for each INSERT, UPDATE and DELETE statement (`tgtype`), and
+/// - its function has the same name as a table in Citus's metadata, which we take to be the table that it writes to.
+///   Any such table is accepted, so that several inboxes can share one.
 fn broken_tables(names: &Names) -> String {
     let tables = format!("ARRAY[{}, {}]::oid[]", regclass(&names.table), regclass(&names.pending));
     format!(
@@ -104,7 +115,9 @@ fn is_in_metadata(schema_id: &str, name: &str) -> String {
 }
 
 /// Returns a query for the quoted, comma-separated roles that can write one of the `tables`, including their owners.
-/// The current role is not enough: an operator may run the check, and producers may enqueue with roles of their own.
+///
+/// All these roles fire our trigger, so all need a grant on the table that the trigger writes to. Granting to the
+/// current role is not enough: an operator may be running this check, and producers may have their own roles.
 fn writers(tables: &str) -> String {
     format!(
         "SELECT string_agg(DISTINCT CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END, ', ')

@@ -9,7 +9,8 @@ pub(crate) struct AccessSql {
     pub(crate) with_hidden_rows: String,
     /// A condition that holds if this role may delete records.
     pub(crate) may_purge: String,
-    /// Returns the roles whose write access to the inbox's tables may be unintended.
+    /// Returns the roles that can write to the inbox's tables through a blanket grant (PUBLIC or default privileges),
+    /// which may be unintended.
     pub(crate) unintended_writers: String,
 }
 
@@ -28,11 +29,12 @@ impl AccessSql {
 /// Returns a query for the roles that can write to one of the `tables` through a grant to PUBLIC or through default
 /// privileges.
 ///
-/// Roles that the current role inherits from are omitted, since they may be the source of its own access. That doesn't
-/// apply if it owns the table: an owner needs no grant, yet can be a member of every role.
+/// The query omits:
 ///
-/// With row-level security enabled, a role only counts if a policy lets it write. A role that can bypass row-level
-/// security is assumed to be trusted.
+/// - Roles that the current role inherits from, because it may depend on their grants. They are still listed if the
+///   current role owns the table: an owner needs no grant, and may inherit from every role.
+/// - Roles that no policy allows to write, if row-level security is enabled. Such a role might be able to bypass
+///   row-level security, but then we assume that it is trusted.
 fn unintended_writers(tables: &str) -> String {
     format!(
         "SELECT DISTINCT CASE held.grantee WHEN 0 THEN 'PUBLIC' ELSE held.grantee::regrole::text END

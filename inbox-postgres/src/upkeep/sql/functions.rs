@@ -94,10 +94,12 @@ END
     )
 }
 
-/// The PL/pgSQL equivalent of the statements in `pending::sql::enqueue`. Any error also rolls back the record.
+/// The PL/pgSQL equivalent of the statements in `pending::sql::enqueue`. It inserts a record of the message id, and
+/// then the message. An error rolls back both.
 ///
-/// For a duplicate, the function locks the existing record. The row lock is written to the WAL, which makes the
-/// caller's commit wait until the synchronous standbys have that record.
+/// If the record already exists, the message is a duplicate. A failover could still lose that record if it hasn't
+/// reached the synchronous standbys, so the function locks it. The row lock is written to the WAL, which makes the
+/// caller's commit wait for the standbys.
 fn enqueue_body() -> String {
     format!(
         "

@@ -55,8 +55,9 @@ impl Index {
         format!("DROP INDEX IF EXISTS {schema}.{}; {create}", names.index(self.suffix()))
     }
 
-    /// Returns a word that must appear in the index's `WHERE` clause. We can't compare the whole clause, because
-    /// servers format it differently, and the `due` index had none in early releases.
+    /// Returns a word that an existing index's `WHERE` clause must contain to count as this index. We can't compare the
+    /// whole clause, because servers format it differently. `Due` requires no word, because early releases created that
+    /// index without a `WHERE` clause.
     const fn predicate_keyword(self) -> &'static str {
         match self {
             Self::Due | Self::List => "",

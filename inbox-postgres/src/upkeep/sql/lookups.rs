@@ -45,8 +45,8 @@ impl LookupsSql {
                 "DELETE FROM {pending} WHERE consumer_group = $1 AND event_id = $2 AND state = 'discarded'
                  RETURNING event_id"
             ),
-            // Keeps the record of a pending message. Without it, a redelivery would be new, and the message would be
-            // processed twice.
+            // Deletes a record, unless its message is still in the pending table. Without the record, a redelivery
+            // would count as new, and would be processed in addition to the pending message.
             forget: format!(
                 "DELETE FROM {table} WHERE consumer_group = $1 AND event_id = $2
                      AND NOT EXISTS (SELECT FROM {pending} WHERE consumer_group = $1 AND event_id = $2)

@@ -7,8 +7,11 @@ use crate::schema::Names;
 
 #[derive(Debug)]
 pub(crate) struct PositionsSql {
-    /// Returns whether a message with an ordering key has a position that the sequence hasn't reached. Arguments: an
-    /// unused id for the dummy row, and the maximum number of messages to scan (NULL for all). Must be rolled back.
+    /// Returns whether a message with an ordering key has a `position` that the column's sequence hasn't reached yet.
+    /// The query inserts a dummy row to get the sequence's next value, so roll it back.
+    ///
+    /// - `$1`: an unused id for the dummy row
+    /// - `$2`: the maximum number of messages to scan, or NULL for all
     pub(crate) are_ahead: String,
     pub(crate) repair: Step,
 }
@@ -16,8 +19,8 @@ pub(crate) struct PositionsSql {
 impl PositionsSql {
     pub(crate) fn new(Names { pending, .. }: &Names) -> Self {
         const NIL: &str = "'00000000-0000-0000-0000-000000000000'";
-        // Concurrent inserts can't cause a false positive, because a statement only sees rows that got their position
-        // before it began.
+        // Matches messages whose position is not below the sequence's next value. A concurrent insert can draw a higher
+        // position than `next`, but can't match: our statement's snapshot is older than that row.
         const IS_AHEAD: &str = "ordering_key IS NOT NULL AND position >= (SELECT position FROM next)";
         let next = |id| {
             format!(
@@ -31,8 +34,10 @@ impl PositionsSql {
                      SELECT FROM (SELECT ordering_key, position FROM {pending} LIMIT $2) AS p WHERE {IS_AHEAD})::text",
                 next("$1"),
             ),
-            // Shifts the positions of the replicated messages below 1, ahead of anything the sequence assigns. Just
-            // advancing the sequence would leave messages that arrived after the move in front of them.
+            // Suppose that logical replication copied messages with positions 900 to 1000, and the sequence starts over
+            // at one. We shift those positions to the range from -100 to 0, so that the copied messages come first.
+            // Advancing the sequence would not be enough, because new messages may already have taken positions 1, 2
+            // and so on.
             repair: Step {
                 name: "restoring the order of pending messages",
                 is_needed: "true".into(),

@@ -24,26 +24,39 @@ pub(crate) struct PurgeSql {
     pub(crate) has_index: String,
     /// Returns a group that has records to delete. Its only argument is the age.
     pub(crate) find_group: String,
-    /// Deletes old discarded messages and long-expired leases, and returns their ids.
+    /// Deletes old rows from the pending table, and returns their ids. These are messages that an operator discarded,
+    /// and leases that expired long ago.
     pub(crate) pending: String,
     /// Deletes old records without requiring the purge index, and returns how many it deleted.
     pub(crate) anywhere: String,
-    /// Deletes old records in purge index order. `$4` is the minute to start at, or NULL. `$5` is the number of records
-    /// to scan, or NULL for no limit. That limit is rounded up to the end of a minute.
+    /// Deletes old records, oldest minute first, using the purge index. Additional arguments:
     ///
-    /// Returns a [`by_index_row`]: the number of deleted records, their latest minute, and the last minute scanned
-    /// (NULL if the scan reached the end). If all deleted records are from one minute and the server supports `ctid`
-    /// range scans (PostgreSQL 14 and later), also returns their highest `ctid`.
+    /// - `$4`: the minute to start at, or NULL to start at the beginning
+    /// - `$5`: the number of records to scan, or NULL for no limit. The scan then continues to the end of that minute.
+    ///
+    /// Returns a [`by_index_row`]:
+    ///
+    /// - the number of deleted records
+    /// - the minute of the newest deleted record
+    /// - the minute at which `$5` limits the scan, or NULL if the scan can reach the end
+    /// - the highest deleted `ctid`, from which a table scan can continue. It is NULL unless all deleted records are
+    ///   from one minute and the server has `ctid` range scans (PostgreSQL 14 and later).
     pub(crate) by_index: String,
-    /// Deletes old records of minute `$4` between the `ctid`s `$5` and `$6`. It considers at most one step's worth of
-    /// records, and deletes from a single partition. Returns the number deleted, and the last `ctid` if it found a full
-    /// step.
+    /// Deletes old records that were written in minute `$4` and lie between the `ctid`s `$5` and `$6`. Examines at most
+    /// `$3` such records, and deletes from a single partition.
+    ///
+    /// Returns the number of deleted records. If it reached the limit of `$3`, also returns the last `ctid` examined,
+    /// where the next call continues.
     pub(crate) by_ctid: String,
-    /// Returns the minute of the oldest record without a pending message, or the previous minute if there is none.
-    /// Arguments: the group, and the minute to start at or NULL.
+    /// Returns the minute of the oldest record whose message is not in the pending table. If there is no such record,
+    /// returns the current minute minus one.
+    ///
+    /// `$1` is the group. `$2` is the minute at which to start searching, or NULL.
     pub(crate) first_minute: String,
-    /// Returns the ages of the oldest and newest records. Arguments: the group, and the minute at which to start
-    /// looking for the oldest, or NULL.
+    /// Returns two ages: that of the oldest record whose message is not in the pending table, and that of the newest
+    /// record.
+    ///
+    /// `$1` is the group. `$2` is the minute at which to start searching for the oldest record, or NULL.
     pub(crate) ages: String,
 }
 
@@ -51,12 +64,12 @@ impl PurgeSql {
     pub(crate) fn new(Names { table, pending, .. }: &Names) -> Self {
         let has_no_pending = has_no_pending(pending);
         let last_old_minute = format!("date_trunc('minute', {CUTOFF} AT TIME ZONE 'UTC')");
-        // Conditions on the minute can use the index. This condition adds the exact cutoff.
+        // The index only has times truncated to the minute, so queries also need this check of the exact cutoff.
         let is_old = format!("processed_at < (SELECT {CUTOFF})");
         let minute = "(timestamp 'epoch' + $4 * interval '1 minute')";
         let from_minute = format!("consumer_group = $1 AND {MINUTE} >= coalesce({minute}, '-infinity')");
-        // `IS TRUE` keeps the planner from using an index here. The subqueries make the server compute each bound once
-        // instead of per row.
+        // This filter is for the scan by `ctid` range, so `IS TRUE` keeps the planner from choosing an index instead.
+        // The subqueries make the server compute the start and end of the minute once, instead of per row.
         let is_of_minute = format!(
             "(consumer_group = $1 AND processed_at >= (SELECT {minute} AT TIME ZONE 'UTC')
               AND processed_at < (SELECT ({minute} + interval '1 minute') AT TIME ZONE 'UTC')) IS TRUE"
@@ -77,8 +90,8 @@ impl PurgeSql {
                                            OR available_at >= now() - $1 * interval '1 microsecond'))
                  LIMIT 1 FOR UPDATE SKIP LOCKED"
             ),
-            // Deletes old discarded messages first, which makes their records purgeable. Then deletes the expired
-            // leases of messages that were never redelivered.
+            // `ORDER BY state` puts discarded messages first. Their records can only be purged once these rows are
+            // gone. The `leased` rows are expired leases of messages that the broker never redelivered.
             pending: format!(
                 "DELETE FROM {pending} p USING {} RETURNING event_id",
                 by_id(&format!(
@@ -123,8 +136,8 @@ impl PurgeSql {
                 last_minute = number(&format!("max({MINUTE})")),
                 bound = number("minute"),
             ),
-            // A `ctid` is unique within a partition, so restricting the delete to one partition avoids a join, which
-            // would double the run time.
+            // A `ctid` is only unique within a partition. Deleting from several partitions would need a join on
+            // `(tableoid, ctid)`, which doubles the run time, so this statement handles a single partition.
             by_ctid: format!(
                 "WITH seen AS (
                      SELECT count(*), max(ctid) AS last, min(tableoid) AS part FROM (
@@ -156,8 +169,10 @@ fn has_no_pending(pending: &str) -> String {
     )
 }
 
-/// Like [`has_no_pending`], but if the pending table is small, reads it once instead of doing a lookup per record. The
-/// size check includes deleted rows. `unnest` makes the planner expect few ids, so that it always hashes them.
+/// Returns a condition that holds if `record` has no pending message. If the pending table is small, the condition
+/// reads it once instead of doing a lookup per record. "Small" refers to its size on disk, including deleted rows.
+///
+/// `unnest(ARRAY(...))` makes the planner expect few ids, so that it always uses a hash table for `NOT IN`.
 fn has_no_pending_in_bulk(pending: &str) -> String {
     const BYTES_PER_RECORD: u32 = 500;
     format!(

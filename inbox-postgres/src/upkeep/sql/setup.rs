@@ -1,7 +1,7 @@
 //! The table definitions, and the steps that create the tables or migrate them from older schema versions.
 //!
-//! Each step is one transaction, and checks the catalog to decide whether it is needed. Both `setup` and the
-//! `setup_sql` script can therefore be interrupted, repeated, and run concurrently.
+//! Each step checks the catalog to decide whether it is needed, and makes its schema changes in one transaction. Both
+//! `setup` and the `setup_sql` script can therefore be interrupted, repeated, and run concurrently.
 
 use std::fmt::Write as _;
 
@@ -21,7 +21,7 @@ pub(crate) struct SetupSql {
     pub(crate) steps: Vec<Step>,
     /// Creates the checkpoints table. This step is optional: the store works without the table.
     pub(crate) create_checkpoints: Step,
-    /// Creates the `running` index. This step is optional: the store works without the index.
+    /// Creates the index of running messages. This step is optional: the store works without the index.
     pub(crate) index_running: Step,
     /// All steps as a SQL script that can be run with a database client.
     pub(crate) script: String,
@@ -48,8 +48,8 @@ impl SetupSql {
             create_pending(names),
             add_hint(names),
             move_dead_letters(names),
-            // This step comes last, so that the records table is locked only briefly even if the whole script runs in
-            // one transaction.
+            // This step locks the records table until commit. It comes last, so that the lock is brief even if the user
+            // runs the whole script in one transaction.
             add_answers(names),
         ]);
         let mut script = block(&format!(
@@ -112,8 +112,10 @@ fn create_schema(schema: &str) -> Step {
 
 /// Creates the records table and its purge index.
 ///
-/// The column order minimizes padding, and the "C" collation compares groups bytewise. The index truncates times to the
-/// minute, because PostgreSQL stores equal index keys only once. That takes 7 bytes per record instead of 30.
+/// The column order minimizes padding, and the "C" collation compares group names bytewise.
+///
+/// The purge index, which finds old records, truncates times to the minute. Many records then share an index key, which
+/// PostgreSQL stores only once. The index takes 7 bytes per record instead of 30.
 fn create_records(names: &Names, partitions: u16) -> Step {
     let table = &names.table;
     let purge_index = names.index("purge");
@@ -148,14 +150,17 @@ CREATE INDEX IF NOT EXISTS {purge_index} ON {table}
     }
 }
 
-/// Creates the pending table. `position` is the order in which messages were stored. The `order` index is only used by
-/// applications built for schema version 2.
+/// Creates the table of pending messages, and its indexes.
 ///
-/// Dequeuing a message adds a second entry for it to the `list` index, so that index has a low fill factor.
+/// - The `position` column is the order in which messages were stored.
+/// - The `order` index is only used by applications built for schema version 2.
+/// - The `list` index has a low fill factor. Dequeuing a message updates its row, which adds a second index entry.
 ///
-/// Tables created by earlier releases have slightly different indexes, which only affects performance: `list` has the
-/// default fill factor, `due` also covers waiting and running messages, and `order` also covers messages without an
-/// ordering key.
+/// Tables created by earlier releases have slightly different indexes, which only affects performance:
+///
+/// - `list` has the default fill factor.
+/// - `due` also covers waiting and running messages.
+/// - `order` also covers messages without an ordering key.
 fn create_pending(names: &Names) -> Step {
     let pending = &names.pending;
     let order_index = names.index("order");
@@ -195,8 +200,9 @@ CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_
             due_index = Index::Due.create(names),
             list_index = Index::List.create(names),
             indexes_for_take = indexes_for_take(names),
-            // Create this index now. Built later, it would see the rolled-back test rows from `setup`, and record
-            // statistics that tell the planner that the table stays empty.
+            // Create this index now, although a later step would add it. In between, `setup` inserts test rows and
+            // rolls them back. Building an index after that would update the table's statistics, and the planner would
+            // assume that the table stays empty.
             index_running = index_running(names).statements,
             save_version = save_version(pending),
         ),
@@ -241,8 +247,12 @@ fn index_running(names: &Names) -> Step {
     }
 }
 
-/// Migrates from schema version 2 by adding the `is_behind` column and the dequeue indexes. Dequeues set the flag
-/// later, as they encounter messages. Also shortens long ordering keys as `stored_ordering_key` does.
+/// Migrates the pending table from schema version 2:
+///
+/// - Adds the `is_behind` flag, for messages that wait behind another with the same ordering key. It starts as false,
+///   and consumers set it later as they encounter such messages.
+/// - Adds the indexes that consumers use to find due messages.
+/// - Shortens long ordering keys, in the same way as `stored_ordering_key`.
 fn add_hint(names: &Names) -> Step {
     let pending = &names.pending;
     Step {
@@ -263,8 +273,11 @@ UPDATE {pending}
     }
 }
 
-/// Migrates from schema version 1 by adding the `answer` column. It has no default, so only the catalog changes. The
-/// updated version comment makes applications built for version 1 reject the table.
+/// Migrates the records table from schema version 1 by adding the `answer` column. The column has no default, so the
+/// table isn't rewritten.
+///
+/// Also writes the new schema version into the table's comment. Applications built for version 1 read that comment, and
+/// then reject the table.
 fn add_answers(names: &Names) -> Step {
     let table = &names.table;
     Step {
@@ -278,15 +291,18 @@ fn add_answers(names: &Names) -> Step {
     }
 }
 
-/// Migrates from schema version 1, which kept dead letters in a separate table. Whether a dead letter may be retried
-/// depends on its record:
+/// Migrates from schema version 1 by moving dead letters from their own table into the pending table.
+///
+/// A message must not become retryable if it has already been processed. Its row in the records table tells us:
 ///
 /// | old state | record | result |
 /// | --- | --- | --- |
-/// | any | none | a dead letter with a new record, so that a redelivery and a retry cannot both run |
-/// | `dead` | written with the dead letter | a dead letter |
-/// | `dead` | written later | discarded, because the message was processed after its first record was deleted |
-/// | `on trial`, `putting back` | any | nothing, because the message was processed |
+/// | any | missing | Moved. We add a record, so that a redelivery and a retry cannot both run. |
+/// | `dead` | not newer than the dead letter | Moved. |
+/// | `dead` | newer than the dead letter | Moved, but marked as discarded, because a later delivery was processed. |
+/// | `on trial` (last attempt), `putting back` (being retried) | exists | Dropped, because the message was processed. |
+///
+/// A record can be newer if the original record was deleted, and the message was then delivered again.
 fn move_dead_letters(names: &Names) -> Step {
     let Names { table, pending, .. } = names;
     let dead_letters = names.other_table("dead_letters");
