@@ -18,19 +18,20 @@ use crate::fetch::subscription::{Standby, Subscription};
 use crate::message::properties::MESSAGE_ID_HEADER;
 use crate::settings::queue::Queue;
 
-/// How often an ordered consumer on standby checks whether it can take over the queue.
+/// With ordering keys, only one instance consumes from a queue at a time. This is how often the other instances check
+/// whether they can take over.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The default prefetch of an ordered consumer. **Never lower this value.**
+/// The default prefetch of a consumer that uses ordering keys. **Never lower this value.**
 ///
-/// A quorum queue can redeliver messages out of order when a consumer has a lower prefetch than its predecessor. For
-/// the same reason, this default is a constant rather than derived from the batch size.
+/// If a consumer with a lower prefetch takes over from one with a higher prefetch, a quorum queue can redeliver
+/// messages out of order. The default therefore doesn't depend on the batch size, which users may lower.
 const ORDERED_PREFETCH: u16 = 500;
 
 /// Connects a RabbitMQ queue to a [`Consumer`](inbox_consumer::Consumer), and reconnects when necessary.
 ///
-/// The broker subscribes only once the consumer asks for messages, so restarting during a database outage does not
-/// increase delivery counts.
+/// The broker subscribes only once the consumer asks for messages. If your application restarts repeatedly during a
+/// database outage, it therefore receives no messages, and their delivery counts do not increase.
 ///
 /// With [ordering keys](inbox_consumer::Consumer::in_order_of), the broker subscribes only if the queue has no other
 /// consumer. If another ordered inbox consumer is active, the broker waits on standby. Any other kind of consumer on
@@ -45,9 +46,10 @@ pub struct RabbitMq {
     is_ordered: AtomicBool,
     state: Mutex<State>,
     idle_lock: Mutex<IdleLockDetector>,
-    /// A connection that `ping` opens to check that the server is reachable while `state` has no live connection.
-    /// `ping` must not reconnect `state` itself: only a fetch does that, because it also reports why the old connection
-    /// was lost.
+    /// A separate connection that `ping` opens to check the server while the main connection in `state` is down.
+    ///
+    /// `ping` must not replace the main connection. We leave that to the next fetch, which also reports why the
+    /// connection was lost.
     ping_connection: parking_lot::Mutex<Option<NodeConnection>>,
 }
 
@@ -100,8 +102,9 @@ impl RabbitMq {
     /// Sets the maximum number of unacknowledged messages that the server sends to this process. The minimum is 1. All
     /// of these messages are held in memory, regardless of their size.
     ///
-    /// The default is four times the consumer's batch size or prefetch, whichever is greater, and at least 100. The
-    /// value should exceed the batch size times the concurrency. Lower it for large messages or slow handlers.
+    /// The default is four times the [`Consumer`](inbox_consumer::Consumer)'s batch size or its own `prefetch` setting,
+    /// whichever is greater, and at least 100. The value should exceed the batch size times the concurrency. Lower it
+    /// for large messages or slow handlers.
     ///
     /// With ordering keys, the default is 500. **On a quorum queue, give all ordered consumers the same prefetch, and
     /// lower it only while the queue is empty.** Otherwise, redeliveries can arrive [out of
@@ -112,7 +115,8 @@ impl RabbitMq {
         self
     }
 
-    /// Connects if necessary, then subscribes, or goes on standby if another ordered consumer holds the queue's lock.
+    /// Connects if necessary, and subscribes to the queue. With ordering keys, only one consumer may be subscribed, so
+    /// this returns `StandingBy` instead if another consumer is active.
     async fn subscribe(&self, state: State, limit: FetchLimit) -> Result<State> {
         if self.ids.as_ref().is_some_and(IdSource::is_position) {
             let text = "messages in RabbitMQ have no position; take their ids from a property, a header or the payload";

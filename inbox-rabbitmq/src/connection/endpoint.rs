@@ -113,8 +113,8 @@ impl Endpoint {
             let text = format!("cannot {action} with TLS; begin the URL with amqps://");
             return Err(Error::new(ErrorKind::InvalidInput, text));
         }
-        // Leave lapin's automatic recovery off, so that a delivery tag refers to the same message for a channel's
-        // lifetime.
+        // Leave lapin's automatic reconnection off. Delivery tags start over on a reopened channel, so an ack with an
+        // old tag could acknowledge a different message.
         let properties = ConnectionProperties::default().with_connection_name(name.into());
         let tls = self.tls.clone().unwrap_or_default();
         let observed = Arc::default();
