@@ -83,10 +83,11 @@ impl Builder {
         self
     }
 
-    /// Sets how long Redis keeps a record. The default is 7 days.
+    /// Sets how long Redis keeps the record that marks a message as processed. The default is 7 days.
     ///
-    /// For [pending messages](inbox_core::Pending), the retention period starts when they are processed or discarded. A
-    /// consumer configured with a longer retention overrides this setting for its own group.
+    /// For a [pending message](inbox_core::Pending), such as a retry or a dead letter, this period starts only when the
+    /// message is processed or discarded. A consumer configured with a longer retention overrides this setting for its
+    /// own group.
     ///
     /// **Keep records for longer than the broker can redeliver a message**, including replays and dead letters. If a
     /// message's record is deleted, the next delivery is processed again.
@@ -113,9 +114,15 @@ impl Builder {
     ///
     /// By default, the store does not wait. This setting overrides the `replicas` parameter of the [URL](Servers).
     ///
-    /// Reporting a duplicate, reading a stored answer, dequeuing messages and acquiring a lease also wait, because data
-    /// is visible on the primary before it is replicated. On a timeout, a commit returns [`ErrorKind::OutcomeUnknown`],
-    /// and the other operations return [`ErrorKind::Unavailable`].
+    /// Data is visible on the primary before it is replicated, so a failover could also lose data that the store has
+    /// only read. These operations therefore wait too:
+    ///
+    /// - Reporting a message as a duplicate.
+    /// - Reading a stored answer, which is the response saved for a processed message.
+    /// - Dequeuing messages, and acquiring a lease.
+    ///
+    /// If the wait times out, a commit returns [`ErrorKind::OutcomeUnknown`]. The other operations return
+    /// [`ErrorKind::Unavailable`].
     ///
     /// **Wait for every replica that can become the primary.** Otherwise, Redis can promote a replica that lacks a
     /// commit.

@@ -15,7 +15,7 @@ use crate::store::RedisInbox;
 use crate::transaction::RedisTx;
 use crate::upkeep::check::Fsync;
 
-/// How soon the server must fsync a commit to pass the health check.
+/// How soon Redis must be configured to fsync a commit. The health check reports a server that takes longer.
 #[deprecated(note = "set `appendfsync always`, or filter `Health::findings`")]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Flushed {

@@ -6,8 +6,9 @@ use redis::{RedisError, ServerErrorKind, Value as Reply};
 pub(crate) const SAME_HASH_TAG: &str = "in a cluster, use the same hash tag in the inbox's prefix and in the keys of \
                                         your effects; `RedisTx::tagged` adds it";
 
-/// The error code that `checkpoints.lua` returns if it cannot get the run id and replication id from `INFO` because of
-/// a server limitation. A missing permission returns `NOPERM` instead.
+/// The error code that `checkpoints.lua` returns if the server does not let scripts read the run id and replication id
+/// from `INFO`. We need these ids to detect restarts and failovers. If the user merely lacks the `INFO` permission, the
+/// code is `NOPERM` instead.
 pub(crate) const NO_TIMELINE: &str = "NOTIMELINE";
 pub(crate) const NO_TIMELINE_REMEDY: &str = "for checkpoints, use a server that gives scripts the whole answer of INFO";
 
@@ -67,14 +68,14 @@ pub(crate) fn is_auth_error(error: &RedisError) -> bool {
     error.kind() == redis::ErrorKind::AuthenticationFailed || matches!(error.code(), Some("NOAUTH" | "WRONGPASS"))
 }
 
-/// Returns whether the error code does not identify a cause. Such an error may come from a proxy, or may be specific to
-/// one command.
+/// Returns whether this is an error that we cannot classify, such as a generic `ERR`. It could mean that one command is
+/// invalid, or that a proxy in front of Redis is failing.
 pub(crate) fn is_unknown(error: &RedisError) -> bool {
     kind_of(error) == ErrorKind::Store && !matches!(error.code(), Some(NO_SCRIPT | EXEC_ABORTED))
 }
 
-/// Converts an [unknown](is_unknown) error to an I/O error, so that it counts as an outage. Use this when the failure
-/// is known to come from the connection rather than from a particular command.
+/// Converts an error that we [cannot classify](is_unknown) to an I/O error, so that callers treat it as an outage and
+/// retry. Use this when the connection is known to be at fault, rather than a particular command.
 pub(crate) fn into_connection_error(error: RedisError) -> RedisError {
     if !is_unknown(&error) {
         return error;

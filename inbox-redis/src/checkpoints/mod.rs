@@ -1,8 +1,13 @@
-//! Stores checkpoints (the log positions that a group has finished) in the same hash slot as the records.
+//! Stores checkpoints, which record how far a consumer group has processed a broker's log.
 //!
-//! Each checkpoint row is a string at `inbox:checkpoint:NAME:GROUP`, and the sorted set `inbox:checkpoints:GROUP`
-//! indexes the row names. Neither key expires. Keeping all rows in a single hash would require commands that the store
-//! uses nowhere else, and that the Redis user's ACL may therefore not allow.
+//! A group's checkpoint data is a set of named strings, called rows. The keys never expire, and are in the same hash
+//! slot as the records of processed messages:
+//!
+//! - `inbox:checkpoint:NAME:GROUP` holds one row.
+//! - `inbox:checkpoints:GROUP` is a sorted set of the row names.
+//!
+//! We do not keep all rows in one hash. That would require commands that the store uses nowhere else, so the Redis
+//! user's ACL might not allow them.
 
 use std::time::{Duration, Instant, SystemTime};
 
@@ -22,8 +27,8 @@ pub(crate) async fn read(db: &Database, group: &ConsumerGroup, prefix: &str) -> 
     let read = db.script(SCRIPT, group).arg(("read", prefix));
     let (now, timeline, rows): (_, String, Vec<(String, String)>) = db.call(&read, "read the checkpoints").await?;
     db.pool.note_timeline(&timeline);
-    // Evictions are normally checked when a transaction begins. An idle consumer begins none, but it keeps reading its
-    // checkpoints, so check here too.
+    // We normally check whether Redis has evicted keys when a transaction begins. An idle consumer begins no
+    // transactions, but it keeps reading its checkpoints, so check here too.
     db.poll_evictions().await;
     Ok(CheckpointRows::new(rows, record::time(now), timeline))
 }
@@ -42,7 +47,10 @@ pub(crate) async fn redate(db: &Database, key: &Key, expected: SystemTime, new: 
     db.call(&call, "change the time of a record").await
 }
 
-/// Returns whether the group has processed any message, by scanning for a record that has no pending message.
+/// Returns whether the group has processed any message, by scanning the group's records.
+///
+/// A record alone is no proof, because a message that is still pending, such as a retry, has a record too. We therefore
+/// look for a record whose message is not pending.
 pub(crate) async fn has_processed_messages(db: &Database, group: &ConsumerGroup) -> Result<bool> {
     let start = Instant::now();
     let mut scan = Scan::starting_with(db, &db.keys.prefix).await?;

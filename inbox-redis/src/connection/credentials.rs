@@ -14,8 +14,8 @@ type Provided = Result<(String, String), BoxError>;
 
 /// An application callback that supplies the username and password for each new connection.
 ///
-/// We cannot use the driver's credentials provider, because it applies neither to pub/sub connections nor to the
-/// connection on which the Sentinel client verifies the primary's role.
+/// The driver has its own credentials provider, but does not use it for every connection. It skips pub/sub connections,
+/// and the connection on which its Sentinel client checks that a server is the primary.
 #[derive(Clone)]
 pub(crate) struct Credentials(Arc<dyn Fn() -> BoxFuture<'static, Provided> + Send + Sync>);
 

@@ -15,7 +15,8 @@ use crate::schema::{Keys, OldKeys, Script, ScriptCall};
 pub(crate) struct Database {
     pub(crate) pool: Arc<Pool>,
     pub(crate) keys: Keys,
-    /// This store's key names in schema version 1, or `None` if the prefix was not possible in that version.
+    /// Builds the key names that this store had in schema version 1, whose key layout was different. `None` if that
+    /// layout cannot express the store's key prefix, in which case no version 1 keys exist.
     pub(crate) v1_keys: Option<OldKeys>,
     /// Whether lookups must also read schema version 1 keys. `None` until the stored version has been validated.
     pub(crate) record_lookup: Mutex<Option<RecordLookup>>,
@@ -87,10 +88,11 @@ impl Database {
         u64::try_from(retention.unwrap_or(self.retention).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Polls `INFO` for key evictions, if the poll interval has elapsed.
+    /// Runs `INFO` to check whether Redis has evicted keys, and logs any evictions. Does nothing until the next poll is
+    /// due.
     ///
-    /// Errors are ignored: `Upkeep::check` reports a missing `INFO` permission, and an outage will also fail the
-    /// caller's next command.
+    /// Errors are ignored, because they surface elsewhere. The health check (`Upkeep::check`) reports a missing `INFO`
+    /// permission, and an outage also fails the caller's next command.
     pub(crate) async fn poll_evictions(&self) {
         let is_due = self.evictions.lock().try_start_poll();
         if is_due && let Ok(info) = Box::pin(self.run(&cmd("INFO"), "look for evictions")).await {

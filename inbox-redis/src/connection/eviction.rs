@@ -1,6 +1,7 @@
 //! [`EvictionMonitor`], which logs when the server's `maxmemory-policy` allows evictions, and when keys were evicted.
 //!
-//! Evictions would otherwise go unnoticed, because a claim cannot tell an evicted record from one that never existed.
+//! If Redis evicts the record of a processed message, a redelivery looks new and is processed again. No error occurs,
+//! so this would go unnoticed without these logs.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,8 @@ use redis::InfoDict;
 /// How often to poll `INFO` while the server's memory policy allows evictions.
 const POLL_INTERVAL_AT_RISK: Duration = Duration::from_secs(1);
 
-/// How often to poll `INFO` by default. Also applies right after evictions were logged, which rate-limits that error.
+/// How often to poll `INFO` for evicted keys by default. We also wait this long after logging evictions, so that
+/// ongoing evictions do not flood the log.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Returns the server's `maxmemory-policy`, or `None` if the server is known never to evict keys. The string is empty
@@ -34,8 +36,8 @@ struct MemoryInfo {
 }
 
 impl EvictionMonitor {
-    /// Returns `true` to a single caller once a poll is due. That caller must pass `INFO` to
-    /// [`observe`](Self::observe).
+    /// Returns whether a poll is due. If so, also schedules the next poll, so that only one caller gets `true`. That
+    /// caller must run `INFO` and pass the reply to [`observe`](Self::observe).
     pub(crate) fn try_start_poll(&mut self) -> bool {
         let now = Instant::now();
         let is_due = self.next_poll.is_none_or(|next| next <= now);
@@ -45,7 +47,8 @@ impl EvictionMonitor {
         is_due
     }
 
-    /// Logs a warning if the memory policy has become unsafe, and an error if keys were evicted since the last poll.
+    /// Logs a warning when we first see a `maxmemory-policy` that allows evictions. Logs an error if keys were evicted
+    /// since the last poll.
     pub(crate) fn observe(&mut self, info: &InfoDict, prefix: &str) {
         let memory = MemoryInfo {
             run_id: info.get("run_id"),

@@ -11,8 +11,11 @@ use tokio::time::{Instant, timeout};
 
 const MAX_CONNECTIONS: usize = 32;
 
-/// If no waiter gets a permit for this long, one request proceeds without a permit. This prevents a deadlock when the
-/// permits are held by futures that are not polled until the waiting request completes, as in a buffered stream.
+/// If no waiting request has obtained a connection for this long, we let one request exceed the connection limit.
+///
+/// This prevents a deadlock. For example, the futures in a buffered stream may hold all the connections, while the loop
+/// that reads the stream awaits a request of its own. The loop does not poll those futures while it waits, so they
+/// would never release a connection.
 const MAX_STALL: Duration = Duration::from_millis(100);
 
 pub(crate) struct ConnectionLimiter {
@@ -29,8 +32,10 @@ impl ConnectionLimiter {
         }
     }
 
-    /// Waits up to `limit` for a permit, which the caller must hold while it uses the connection. Returns `None` if the
-    /// request may proceed without a permit (see [`MAX_STALL`]).
+    /// Waits up to `limit` for a semaphore permit, which the caller must hold while it uses a connection.
+    ///
+    /// Returns `None` if no waiter has made progress for [`MAX_STALL`]. The caller then proceeds without a permit, to
+    /// break a possible deadlock.
     pub(super) async fn acquire(&self, limit: Duration) -> Result<Option<OwnedSemaphorePermit>> {
         if let Ok(permit) = Arc::clone(&self.free).try_acquire_owned() {
             return Ok(Some(permit));

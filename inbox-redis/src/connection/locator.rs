@@ -1,8 +1,9 @@
 //! [`Locator`], which discovers and connects to the primary that serves the store's keys.
 //!
-//! The driver's cluster connection is shared between tasks and reconnects automatically, and either behavior would
-//! silently cancel a `WATCH`. We therefore use Sentinel or `CLUSTER SLOTS` only to find the primary's address, and open
-//! plain connections to it.
+//! Our transactions rely on `WATCH`, whose state belongs to one connection. The driver's cluster connection could
+//! silently lose that state: it reconnects automatically, and it is shared, so another task's `EXEC` would cancel our
+//! `WATCH`. We therefore use Sentinel or `CLUSTER SLOTS` only to find the primary's address, and open plain connections
+//! to that address.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -29,8 +30,8 @@ pub(crate) struct Locator {
     pub(super) slot: Slot,
     /// Set for a cluster URL, and also when a single-server URL turns out to point at a cluster node.
     is_cluster: AtomicBool,
-    /// The sentinels or cluster nodes that we query for the primary's address. We rotate through them, because a
-    /// partitioned node keeps reporting the old primary.
+    /// The sentinels or cluster nodes that we ask for the primary's address. Each lookup starts with a different node,
+    /// because a node that is cut off by a network partition keeps reporting the old primary.
     known: Mutex<VecDeque<ConnectionInfo>>,
     timeout: Duration,
 }

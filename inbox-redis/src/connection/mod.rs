@@ -39,10 +39,11 @@ use crate::schema::ScriptCall;
 /// How often to retry a request while the store's hash slot is migrating to another node.
 const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A connection that follows failovers and slot migrations **only until its first reply**.
+/// A task's exclusive connection to the primary.
 ///
-/// After that, it is bound to its socket and fails rather than reconnecting, because watched keys, `SCAN` cursors and
-/// `WAIT` do not carry over to a new socket.
+/// **Only the first request may reconnect**, for example to reach the new primary after a failover. Later requests fail
+/// if the socket is lost. They may depend on watched keys, a `SCAN` cursor or a write to `WAIT` for, and none of these
+/// carry over to a new socket.
 pub(crate) struct Connection {
     /// `None` if the socket broke, or was connected to the wrong server.
     socket: Option<Socket>,
@@ -69,7 +70,8 @@ pub(crate) enum Purpose {
     /// Commands that watch no keys.
     Commands,
     Transaction,
-    /// A transaction whose socket never enters the pool, such as the application's own.
+    /// A transaction whose socket must not be put into the pool afterwards, for example because the application
+    /// supplied the socket.
     Unpooled,
 }
 
@@ -81,7 +83,8 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Checks out a connection without a [`ConnectionLimiter`] permit. The caller must limit concurrency itself.
+    /// Gets a connection from the pool, bypassing the [`ConnectionLimiter`]. The caller must limit the number of
+    /// concurrent connections itself.
     pub(crate) async fn open(pool: &Arc<Pool>, purpose: Purpose) -> Result<Self> {
         let socket = pool
             .take()
@@ -182,8 +185,9 @@ impl Connection {
             match replies.as_deref().map(|replies| self.rejection(replies)) {
                 // The pooled socket may have broken while it was idle, so retry on a new one.
                 Err(error) if is_free && !is_new_socket && error.is_io_error() => {}
-                // Wait for the slot migration to finish instead of following an `ASK` redirect, because a transaction
-                // needs all of the slot's keys on one node.
+                // Our hash slot has moved, or is moving, to another cluster node. Retry until the migration is
+                // complete. We do not follow `ASK` redirects: the keys are split between two nodes during a migration,
+                // and a transaction needs them all on one node.
                 Ok(Some(Rejection::SlotMoved | Rejection::SlotMoving)) if is_free => {
                     if first_redirect.get_or_insert_with(Instant::now).elapsed() > self.pool.timeout {
                         return replies;
@@ -231,8 +235,10 @@ impl Connection {
         replies
     }
 
-    /// Returns the error in a reply, if any. A redirect for a hash slot other than the store's becomes a `CROSSSLOT`
-    /// error, because it means that the caller used a key with the wrong hash tag.
+    /// Returns the error in a reply, if any.
+    ///
+    /// If the cluster redirects us for a hash slot that is not the store's, the caller has used a key with the wrong
+    /// hash tag. We report that redirect as a `CROSSSLOT` error.
     pub(crate) fn error_in(&self, reply: &Reply) -> Option<RedisError> {
         let error = server_error(reply)?;
         match error.redirect_node() {

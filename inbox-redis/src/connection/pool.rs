@@ -20,14 +20,15 @@ use crate::schema::Keys;
 /// How long to wait before reconnecting after we reached a server that is not the primary.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
 
-/// How often a background task closes the sockets that have been idle for at least this long.
+/// The interval of the background task that closes surplus idle sockets. A socket must also have been idle for this
+/// long to count as surplus.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The number of idle sockets to keep open, so that infrequent messages do not have to wait for a new connection.
 const MIN_IDLE: usize = 2;
 
-/// The next sweep closes an idle socket that has carried more than this many bytes in one round trip. The driver's
-/// buffers never shrink, so this is the only way to free their memory.
+/// If a socket has carried more than this many bytes in one round trip, the periodic cleanup of idle sockets closes it.
+/// The driver's buffers never shrink, so closing the socket is the only way to free their memory.
 const LARGE_BUFFERS: usize = 256 << 10;
 
 /// A socket that has carried more than this many bytes in one round trip is closed instead of pooled, to free its
@@ -87,7 +88,8 @@ impl Pool {
         }
         let opened = Instant::now();
         // Box the connect future, which is large and rarely needed, so that it does not inflate every transaction's
-        // future. Boxing also erases its type, which on Windows exceeds the compiler's recursion limit in callers.
+        // future. Boxing also erases its deeply nested type. Otherwise, callers would exceed the compiler's recursion
+        // limit on Windows.
         let driver = self.locator.connect().boxed().await;
         Ok(Socket::new(driver.map_err(error::into_connection_error)?, opened))
     }
@@ -100,10 +102,12 @@ impl Pool {
         }
     }
 
-    /// Records the server's timeline (its run id and replication id), and stops reusing existing sockets if it changed.
+    /// Records the server's run id and replication id (its `timeline`). A change means a restart or failover, so we
+    /// then stop reusing the sockets that were opened earlier.
     ///
-    /// After a failover, those sockets may still reach the old primary, which accepts commits for a few more seconds
-    /// and then loses them. A checkpoint written on the new primary must not cover such commits.
+    /// Those sockets may still reach the old primary, which accepts commits for a few more seconds and then loses them.
+    /// The consumer could then save its progress (a checkpoint) on the new primary, and count the messages of the lost
+    /// commits as processed.
     pub(crate) fn note_timeline(&self, timeline: &str) {
         let (known, changed) = &mut *self.timeline.lock();
         if !known.is_empty() && known != timeline {

@@ -47,7 +47,8 @@ impl<'a> Scan<'a> {
         Ok(Some(names.collect()))
     }
 
-    /// Reads those of `keys` that are records, and returns each with its timestamp. Skips records that have expired.
+    /// Reads the records of processed messages among `keys`, and returns each record's key and timestamp. Skips other
+    /// kinds of keys, and records that have expired.
     pub(crate) async fn records(&mut self, keys: &[String]) -> Result<Vec<(Key, SystemTime)>> {
         let parse = |name: &String| self.db.keys.parse_record(name);
         let records = keys.iter().filter_map(|name| Some((name, parse(name)?)));

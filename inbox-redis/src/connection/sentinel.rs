@@ -5,9 +5,11 @@ use redis::{ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisResult, Tl
 
 use super::servers::Servers;
 
-/// Returns a client that asks `sentinels` for the primary `name`, and then checks the primary's role with `login`.
+/// Returns a client that asks `sentinels` for the address of the primary called `name`. The client then connects to
+/// that address with the credentials in `login`, to verify that the server really is a primary.
 ///
-/// We use `SentinelClientBuilder` because no other driver API applies custom TLS certificates to the role check.
+/// We use `SentinelClientBuilder` because no other driver API applies custom TLS certificates to that second
+/// connection.
 pub(super) fn client(
     servers: &Servers,
     sentinels: &[ConnectionInfo],

@@ -109,7 +109,8 @@ impl Servers {
                 ..self
             })
         }
-        // A TLS URL only gets this far without our feature if the application enabled TLS on the `redis` crate itself.
+        // This crate was built without TLS support, so it cannot load certificates. The driver has still accepted the
+        // TLS URL, because the application enabled TLS directly on the `redis` crate.
         #[cfg(not(feature = "tls-no-provider"))]
         Err(invalid(
             "`ssl_ca_certs` and `ssl_certfile` need the `redis-tls` feature (in inbox-redis: `tls`)",

@@ -1,8 +1,12 @@
 //! Detects the schema version of the stored data.
 //!
-//! Versions 2 and 3 use the same keys, so a store works without `setup`. Version 3 only adds the `PREFIX:schema` hash,
-//! which records that no version 1 keys remain. Until that hash exists, every record lookup also reads the record's
-//! version 1 key.
+//! - Version 1 used different key names.
+//! - Version 2 introduced the current key names. It stores no version number.
+//! - Version 3 has the same key names. `setup` migrates any version 1 keys, and then stores the version number in the
+//!   `PREFIX:schema` hash.
+//!
+//! A store also works if `setup` has never run. Version 1 keys may then remain, so each lookup of a message's record
+//! reads both the current key and the version 1 key.
 
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, SchemaVersion};
 use redis::cmd;
@@ -11,8 +15,9 @@ use super::{Database, RecordLookup};
 use crate::schema::OldKeys;
 
 impl Database {
-    /// Returns the schema version 1 key names if record lookups must still read those keys. Fails if the stored schema
-    /// is too new or is split into shards.
+    /// Returns the builder of schema version 1 key names, or `None` if lookups need not read such keys.
+    ///
+    /// Fails if the stored schema is too new, or if the data is sharded but this store was opened without shards.
     pub(crate) async fn old_keys(&self) -> Result<Option<&OldKeys>> {
         let known = *self.record_lookup.lock();
         let record_lookup = match known {
@@ -37,8 +42,9 @@ impl Database {
                 let any = old.record(&ConsumerGroup::new("check")?, MessageId::new("check")?);
                 match self.run(cmd("MGET").arg(any), "look up an old record").await {
                     Ok(()) => RecordLookup::BothKeys,
-                    // This Redis user has no access to version 1 keys, so it cannot have written any. If another user
-                    // did, `Setup::search_old_keys` fails when it tries to read them.
+                    // This Redis user may not access version 1 keys, so it cannot have written any, and we skip them.
+                    // Another user might have written some. `Setup::search_old_keys` detects that case: it finds the
+                    // keys with `SCAN`, and fails when it tries to read them.
                     Err(error) if error.kind() == ErrorKind::Denied => RecordLookup::CurrentKey,
                     Err(error) => return Err(error),
                 }
@@ -53,8 +59,8 @@ impl Database {
 /// The contents of the hash `PREFIX:schema`.
 pub(crate) struct StoredSchema {
     pub(crate) version: Option<SchemaVersion>,
-    /// The number of shards, if the inbox was opened with `connect_shards`. With several shards, each keeps its records
-    /// under its own prefix.
+    /// The number of shards that the data is split into, each with its own key prefix. `None` unless `connect_shards`
+    /// has been called for this inbox.
     pub(crate) shards: Option<u16>,
 }
 
@@ -67,7 +73,10 @@ impl StoredSchema {
     }
 }
 
-/// Returns the stored schema version. Fails if that version is too new, or if the inbox has several shards.
+/// Returns the stored schema version, and fails if it is too new.
+///
+/// Also fails if the data under this key prefix was split into several shards. Each shard has a prefix of its own, so
+/// `db` would not find the shards' records.
 pub(crate) async fn accepted_version(db: &Database) -> Result<Option<SchemaVersion>> {
     let StoredSchema { version, shards } = StoredSchema::read(db).await?;
     require_shards(db, shards.unwrap_or(1), 1)?;

@@ -1,7 +1,7 @@
-//! [`Confirmations`], which waits for a new lease and its message to be replicated before the lease is handed out.
+//! [`Confirmations`], which waits until a new lease on a message is replicated before a consumer gets the lease.
 //!
-//! Without this, a primary that is partitioned from its replicas could hand out messages that will not exist after the
-//! failover.
+//! A primary that is cut off from its replicas may hold messages that the replicas never received. Without this wait, a
+//! consumer could process such a message, although the message disappears in the coming failover.
 
 use std::sync::Arc;
 
@@ -12,10 +12,11 @@ use crate::connection::{Connection, Database};
 use crate::schema::{ScriptCall, lua};
 use crate::transaction::{Guards, WaitFor};
 
-/// Tracks the script calls that undo leases whose replication was not confirmed.
+/// Waits for new leases to reach the replicas, and releases the leases if that wait fails. The script call that
+/// releases them is called an undo.
 ///
-/// We keep each undo until it has been replicated too, because a promoted replica may have received the lease but not
-/// its undo.
+/// We keep repeating an undo until it has been replicated too. Otherwise, a failover could promote a replica that
+/// received the lease but not the undo.
 #[derive(Default)]
 pub(crate) struct Confirmations {
     undos: Mutex<Vec<Arc<ScriptCall>>>,
@@ -24,7 +25,8 @@ pub(crate) struct Confirmations {
 /// The operation's description in "could not ..." error messages.
 const UNDO: &str = "undo leases that the replicas have not confirmed";
 
-/// Starts building the script call that undoes leases. The caller appends the leases.
+/// Starts building the script call that releases new leases if the replicas do not confirm them. The caller appends the
+/// leases as arguments.
 pub(super) fn undo_leases(db: &Database, group: &ConsumerGroup) -> ScriptCall {
     db.script(lua!("undo_leases"), group).arg(&db.keys.probe)
 }
@@ -45,16 +47,17 @@ impl Confirmations {
         drop(connection);
         let undo = Arc::new(undo);
         self.undos.lock().push(Arc::clone(&undo));
-        // Try the undo now, in case the process exits. Errors can be ignored, because `finish_undos` repeats the call
-        // and reports them.
+        // Release the leases now, in case the process exits before it can retry. Errors can be ignored, because
+        // `finish_undos` repeats this call before we acquire the next lease, and reports them then.
         let _: Result<()> = db.call(&undo, UNDO).await;
         Err(error)
     }
 
-    /// Reruns all outstanding undos and waits for their replication.
+    /// Reruns the outstanding undos (script calls that release unreplicated leases), and waits until they are
+    /// replicated.
     ///
-    /// Call this before acquiring new leases. It fails while the replicas are still unreachable, which keeps more undos
-    /// from piling up.
+    /// Call this before acquiring new leases. While the replicas are unreachable, this call fails, so we do not acquire
+    /// more leases that we would only have to release again.
     pub(super) async fn finish_undos(&self, guards: &Guards) -> Result<()> {
         let Some(wait_for) = guards.wait_for else { return Ok(()) };
         let undos = self.undos.lock().clone();

@@ -9,7 +9,8 @@ use super::PendingStore;
 use crate::schema::{lua, record};
 use crate::transaction::{NewRecord, RedisTx};
 
-/// The maximum number of messages per round trip. The server blocks other clients while it runs `WATCH` on their keys.
+/// The maximum number of message ids that we look up and `WATCH` in one round trip. A large `WATCH` blocks all other
+/// clients of the server.
 const CHUNK_SIZE: usize = 500;
 
 /// The maximum number of new messages per transaction. Each adds two watched keys, and `WATCH` takes quadratic time in
@@ -20,7 +21,8 @@ const MAX_NEW: usize = 5_000;
 enum Found {
     Record(String),
     Lease,
-    /// The id has neither a record nor a live lease. Holds the server time of the lookup.
+    /// The id is new: no record of it exists, and no consumer holds an unexpired lease on it. Contains the server time
+    /// of the lookup.
     Nothing(SystemTime),
 }
 
@@ -55,8 +57,9 @@ impl PendingStore {
         self.require_slot_of(tx)?;
         let mut ids: Vec<MessageId> = messages.iter().map(|(pending, _)| pending.message.id).collect();
         self.guards.finish_undos(group, &ids).await?;
-        // Look up the ids without `WATCH` first, and then watch only the new ones. If we watched a duplicate, a
-        // consumer finishing that message would make our commit fail.
+        // Look up the ids without `WATCH` first, and then watch only the new ones. A duplicate id may belong to a
+        // message that a consumer is processing right now. Finishing that message changes its keys, which would abort
+        // our commit if we watched them.
         let mut found = self.find_ids(tx, group, &ids, false).await?;
         ids.retain(|id| matches!(found.get(id), Some(Found::Nothing(_))));
         if tx.enqueued + ids.len() > MAX_NEW {

@@ -1,7 +1,7 @@
-//! Uses pub/sub to notify consumers when another process commits a due message.
+//! Uses pub/sub to wake consumers when another process stores a message that is ready to be processed.
 //!
-//! The scripts notify with `PUBLISH`, which propagates to replicas and to all cluster nodes. A listener therefore does
-//! not need to follow failovers or slot migrations, as long as its server stays responsive.
+//! Our Lua scripts notify with `PUBLISH`, which Redis forwards to replicas and to all cluster nodes. A listener can
+//! therefore stay on its server after a failover or hash slot migration, as long as that server responds.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -38,8 +38,8 @@ pub(crate) struct Listeners(tokio::sync::Mutex<Weak<Subscriber>>);
 /// The pub/sub connection shared by a store's listeners. It closes when the last listener stops.
 struct Subscriber {
     sink: PubSubSink,
-    /// The reader task holds the strong reference. When that task exits, the `watch` senders are dropped, which tells
-    /// every listener that the connection has closed.
+    /// The `watch` senders that wake the listeners, by channel name. Only the `reader` task holds a strong reference.
+    /// When the connection closes, that task exits and drops the senders, so every listener notices.
     channels: Weak<Channels>,
     reader: JoinHandle<()>,
 }
@@ -85,7 +85,8 @@ impl Subscriber {
             match timeout(reply_timeout.max(MIN_KEEPALIVE_INTERVAL), notifications.changed()).await {
                 Ok(Ok(())) => wake(),
                 Ok(Err(_)) => return Err(closed()),
-                // Resubscribe as a keepalive. Unlike `PING`, this needs no additional ACL permission.
+                // Nothing has arrived for a while, so subscribe again to check that the connection is alive. `PING`
+                // would need an additional ACL permission.
                 Err(_) => self.subscribe(channel, reply_timeout).await?,
             }
         }
@@ -152,8 +153,8 @@ impl Listeners {
                 Err(failed(closed()))
             }
             Err(refusal) if error::kind_of(&refusal) != ErrorKind::Unavailable => {
-                // Either `SUBSCRIBE` is not allowed, or a proxy cannot reach Redis, which can produce any error code.
-                // In the second case this `GET` fails too, and we return its error.
+                // Either the server forbids `SUBSCRIBE`, or a proxy cannot reach Redis. The error code cannot tell us
+                // which, because a proxy may use any code. Test with a `GET`: if that fails too, return its error.
                 let _: Option<String> = db.run(cmd("GET").arg(&db.keys.absent), LISTEN).await?;
                 tracing::debug!(%group, %refusal, "the server rejects SUBSCRIBE, so consumers only poll");
                 Ok(())
@@ -163,7 +164,7 @@ impl Listeners {
     }
 }
 
-/// Adds a warning to `health` if the Redis user cannot publish or subscribe to due-message notifications.
+/// Adds a warning to `health` if the Redis user may not use the pub/sub channel that wakes consumers for new messages.
 pub(crate) async fn check(db: &Database, health: &mut Health) -> Result<()> {
     let ask = db.script(lua!("wake", "may_wake"), &ConsumerGroup::new("check")?);
     if !db.call::<bool>(&ask, "check the permissions for channels").await? {

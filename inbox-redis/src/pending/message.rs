@@ -20,11 +20,13 @@ pub(crate) fn micros(duration: Duration) -> i64 {
     duration_to_ticks(duration, MICROSECOND)
 }
 
-/// The state name that the scripts accept for a dead letter that blocks its ordering key.
+/// The state name that tells our Lua scripts to dead-letter a message and also hold back later messages with the same
+/// ordering key.
 pub(crate) const BLOCKING: &str = "blocking";
 
-/// Appends a message to `call`, in the argument format of the Lua `park` function. If `created_at` is `None`, the
-/// script assigns a timestamp that sorts after all existing messages of the group.
+/// Appends a message to the arguments of `call`, in the format expected by `park`, the Lua function that stores a
+/// pending message. If `created_at` is `None`, the script assigns a timestamp that sorts after all existing messages of
+/// the group.
 pub(crate) fn write(
     call: ScriptCall,
     pending: &PendingMessage,

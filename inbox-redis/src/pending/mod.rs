@@ -7,22 +7,28 @@
 //! | --- | --- | --- |
 //! | `inbox:waiting:GROUP` | waiting messages | when they are due |
 //! | `inbox:running:GROUP`, `inbox:leased:GROUP` | messages with a lease | when the lease ends |
-//! | `inbox:dead:GROUP` | dead letters | when they were parked |
+//! | `inbox:dead:GROUP` | dead letters | when they were stored |
 //! | `inbox:discarded:GROUP` | discarded messages | when they were discarded |
-//! | `inbox:created:GROUP` | all of these | when they were parked |
-//! | `inbox:created-STATE:GROUP` | messages in this state | when they were parked |
-//! | `inbox:order:LENGTH:KEY:GROUP` | the queue of this ordering key | when they were parked |
-//!
-//! An ordering key's queue holds its waiting and running messages, and any dead letters that block the key. Queue
-//! membership is the only marker of a blocking dead letter, so older library versions also keep the key blocked. Only
-//! the head of a queue can be due. The messages behind it have negated scores in `inbox:waiting` and `inbox:running`.
+//! | `inbox:created:GROUP` | all of these | when they were stored |
+//! | `inbox:created-STATE:GROUP` | messages in this state | when they were stored |
+//! | `inbox:order:LENGTH:KEY:GROUP` | the queue of the ordering key `KEY`, of `LENGTH` bytes | when they were stored |
 //!
 //! The set `inbox:groups` contains the groups that have pending messages.
 //!
-//! The hash of a discarded message expires together with its record. The sorted sets are cleaned up later.
+//! The hash of a discarded message expires together with the message's deduplication record. The sorted sets are
+//! cleaned up later.
 //!
 //! Transactions `WATCH` the message's hash. A lease's expiry is stored only in a sorted set, so renewing the lease does
 //! not modify the hash or abort those transactions.
+//!
+//! # Ordering keys
+//!
+//! Messages with the same ordering key are processed in order. The key's queue holds its waiting and running messages,
+//! and only the first of them can be due. The others have negated scores in `inbox:waiting` and `inbox:running`, so a
+//! search for due messages does not find them.
+//!
+//! A dead letter can block its key, which it does simply by staying in the queue. There is no separate flag, so older
+//! library versions also keep the key blocked.
 
 pub(crate) mod confirm;
 mod enqueue;
@@ -133,9 +139,12 @@ impl PendingStore {
             let Some(pending) = pending else { continue };
             tx.pending.insert(pending.key(), None);
             let mut new_record = String::new();
-            // Only a running message needs an undo in case the commit partly fails: it was acked and recorded when it
-            // was parked, so we must restore the pending entry. A leased message is still at the broker, and its
-            // redelivery counts as new once the record is removed.
+            // Redis cannot roll back. If one of the handler's commands fails in the commit, the pending message is
+            // still deleted, so prepare a script call (`undo`) that restores it.
+            //
+            // Only a `Running` message needs this, because it was already acked at the broker and would be lost. A
+            // `Leased` message is still at the broker, which redelivers it. The failed commit's record is removed, so
+            // that redelivery counts as new.
             if pending.state == PendingState::Running {
                 new_record.extend(record.map(|record| record::with_time(&record, now)));
                 let undo = self.db.script_for(lua!("undo_settle"), &pending.key()).arg(&new_record);
@@ -150,8 +159,10 @@ impl PendingStore {
         Ok(states)
     }
 
-    /// Deletes finished messages without reading their payloads. Avoids `MULTI`, because a server that is out of memory
-    /// would reject the transaction.
+    /// Deletes finished messages without reading their payloads.
+    ///
+    /// Runs a plain script instead of a `MULTI` transaction. A server that is out of memory rejects the transaction,
+    /// but still lets a script delete keys.
     pub(crate) async fn finish(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         for chunk in leases.chunks(MAX_CLAIMS) {
             let finish = self.db.script(lua!("finish"), group);
@@ -219,8 +230,11 @@ impl PendingStore {
         tx.change(park.with_text(), Vec::new());
     }
 
-    /// Ends a lease after a failed attempt. `next` is either the retry delay in microseconds, or `dead` or `blocking`
-    /// to dead-letter the message.
+    /// Ends a lease after a failed attempt. `next` says what happens to the message:
+    ///
+    /// - A number: retry it after that many microseconds.
+    /// - `dead`: dead-letter it.
+    /// - `blocking`: dead-letter it, and hold back later messages with the same ordering key.
     async fn end_attempt(&self, key: &Key, token: i64, error: &str, next: &str) -> Result<bool> {
         self.guards.finish_undos(key.group(), &[key.id()]).await?;
         let fail = self.db.script_for(lua!("drain", "fail"), key).arg((token, error, next));
@@ -241,8 +255,10 @@ impl PendingStore {
         self.db.call(&release, "release leases").await
     }
 
-    /// Appends each lease's message id and fencing token to `call`. First runs any undos that a partly failed commit
-    /// left outstanding for these messages.
+    /// Appends each lease's message id and fencing token to `call`.
+    ///
+    /// Redis cannot roll back, so an earlier failed commit may have left changes to these messages behind. Reverts any
+    /// such changes first.
     async fn with_leases(&self, call: ScriptCall, group: &ConsumerGroup, leases: &[Lease]) -> Result<ScriptCall> {
         let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
         self.guards.finish_undos(group, &ids).await?;
@@ -266,10 +282,10 @@ impl PendingStore {
         tx.connection.call(Some(watch), &read, "look up pending messages").await
     }
 
-    /// Runs a script that changes messages, and waits for the replicas.
+    /// Runs a script that changes messages, and waits for the replicas if the store is configured to.
     ///
-    /// Renewing, failing and releasing a lease skip this wait, because losing such a write in a failover only causes
-    /// the message to be dequeued again.
+    /// The methods that renew or release a lease, or record a failed attempt, do not use this function. If a failover
+    /// loses one of their writes, the message is merely dequeued again.
     pub(crate) async fn change_durably<T: FromRedisValue>(
         &self,
         group: &ConsumerGroup,
@@ -301,7 +317,7 @@ impl PendingStore {
     /// Rejects payloads that exceed the server's request size limits. Redis would respond to them by closing the
     /// connection, which we would mistake for an outage.
     pub(crate) async fn check_size(&self, messages: &[(&PendingMessage, Duration)]) -> Result<()> {
-        /// The minimum that Redis allows for either size limit, so smaller payloads need no check.
+        /// Redis does not allow its request size limits to be set below this, so smaller payloads need no check.
         const MEGABYTE: usize = 1 << 20;
         let sizes = messages.iter().map(|(pending, _)| largest_field(pending));
         let largest = sizes.max().unwrap_or(0);
@@ -321,7 +337,10 @@ impl PendingStore {
     }
 }
 
-/// Copies only the fields needed to return this message from a later `replace` in the same transaction.
+/// Returns a partial copy of a message that a transaction is about to store, without the payload.
+///
+/// The transaction keeps this copy. If it later calls `replace` for the same id, `replace` returns the copy as the
+/// previous message.
 fn without_payload(pending: &PendingMessage) -> PendingMessage {
     let mut message = Message::new(pending.message.id, []);
     message.headers = pending.message.headers.clone();
@@ -330,8 +349,9 @@ fn without_payload(pending: &PendingMessage) -> PendingMessage {
     PendingMessage::new(pending.group.clone(), message, pending.state)
 }
 
-/// Returns the size in bytes of the message's largest hash field. This is normally the payload, but the headers can be
-/// larger if they hold the message's original payload.
+/// Returns the size in bytes of the message's largest hash field, which is normally the payload.
+///
+/// If an operator has replaced the payload, a header holds the original payload, so the headers can be larger.
 fn largest_field(pending: &PendingMessage) -> usize {
     let headers = pending
         .original_payload()

@@ -34,8 +34,9 @@ impl PendingStore {
         let set = state.map_or("created".into(), |state| format!("created-{state}"));
         let start = page.after.map(position);
         let limit = page.limit as usize;
-        // Resume at the previous page's last timestamp rather than after it. Timestamps are unique only within a shard,
-        // and that page may have ended with a message from another shard.
+        // Include messages with the same timestamp as the previous page's last message. In a sharded inbox, that
+        // message may have come from another shard, and this shard may have an unlisted message with the same
+        // timestamp. The loop below skips messages that were already listed.
         let mut after = start.map_or(0, |(time, _)| time - 1);
         let mut found = Vec::new();
         while found.len() < limit {
