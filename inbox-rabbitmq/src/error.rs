@@ -49,8 +49,8 @@ pub(crate) fn cannot(action: &str, error: lapin::Error) -> Error {
 
 /// Reclassifies an error from subscribing to a queue that we already declared successfully at startup.
 ///
-/// [`ErrorKind::Broker`] stops a running consumer, so we use it only if the queue has become unsuitable. The consumer
-/// treats the other errors as an outage and retries.
+/// [`ErrorKind::Broker`] stops a running consumer, whereas the consumer retries other errors. We therefore return
+/// `Broker` only for `PRECONDITION_FAILED`, which means, for example, that the queue now has different arguments.
 pub(crate) fn subscribe_error(error: Error) -> Error {
     let cause = error.source().and_then(|source| source.downcast_ref());
     match cause.and_then(reply_code) {

@@ -17,8 +17,9 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
     static PROPERTY: LazyLock<IdSource> = LazyLock::new(|| IdSource::header(MESSAGE_ID_HEADER));
 
     let mut message = content(&receipt);
-    // If the message has no id, one is derived from this origin (subscription and delivery tag). A content hash would
-    // not work, because two distinct messages with the same content would count as duplicates.
+    // A message without an id becomes a dead letter, which still needs an id to be stored under. `identify` derives
+    // that id from `origin`, which is unique to this delivery. With a content hash instead, two distinct messages with
+    // the same content would count as duplicates.
     message.origin = origin(subscription, receipt.tag());
     let mut fetched = ids.unwrap_or(&PROPERTY).identify(message, receipt);
 
@@ -48,8 +49,9 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
         fetched.deliveries = earlier.unwrap_or(1).saturating_add(1);
         fetched.is_suspect = earlier.is_none();
         if let Some(cause) = fetched.invalid.take_if(|_| !has_id) {
-            // Without an id, we cannot tell whether an earlier delivery of this message was already dead-lettered. Flag
-            // this dead letter, because retrying both would apply the effect twice.
+            // This message has no id, so each of its deliveries becomes a separate dead letter, and an earlier one may
+            // already exist. Retrying both would process the message twice. Flag this dead letter, so that an operator
+            // has to check it before a retry.
             let duplicate = Error::new(cause.kind(), "this redelivery may be a copy of another dead letter");
             fetched.invalid = Some(duplicate.with_source(cause).with_possible_effects());
         }
@@ -58,8 +60,8 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
     fetched
 }
 
-/// Copies the delivery's content into a [`Message`]. The receipt keeps the original, so that a nack can redeliver it
-/// from memory.
+/// Copies the delivery's content into a [`Message`]. The receipt keeps the original, because after a nack we redeliver
+/// the message ourselves instead of returning it to RabbitMQ.
 fn content(receipt: &Receipt) -> Message {
     let delivery = &receipt.delivery;
     let unreadable = receipt.unreadable.as_deref();

@@ -19,9 +19,9 @@ use crate::message::withheld::Unreadable;
 
 /// The maximum number of individual acks that we send without delay.
 ///
-/// When a batch finishes before an earlier one, a cumulative ack is not possible yet, so each message needs its own
-/// ack, which a quorum queue writes to its log. Above this many, we wait up to [`ACK_DELAY`] for the earlier batch, so
-/// that one cumulative ack can cover both.
+/// A cumulative ack covers all earlier deliveries, so we cannot use one while an earlier batch is still in progress.
+/// Individual acks are costly, because a quorum queue writes each one to its log. If we would need more than this many,
+/// we wait up to [`ACK_DELAY`] for the earlier batch to finish, so that one cumulative ack can cover both batches.
 const MAX_SINGLE_ACKS: usize = 32;
 const ACK_DELAY: Duration = Duration::from_millis(50);
 
@@ -36,7 +36,8 @@ pub struct Receipt {
     owner: Weak<Deliveries>,
     pub(crate) delivery: Arc<Delivery>,
     pub(crate) unreadable: Option<Arc<Unreadable>>,
-    /// How many times the delivery has been nacked and redelivered from memory.
+    /// How many times the consumer has nacked this delivery. We redeliver nacked messages from memory, so RabbitMQ's
+    /// delivery count does not include these.
     pub(crate) nacks: u32,
 }
 
@@ -90,11 +91,14 @@ impl Deliveries {
         self.channel.status().connected()
     }
 
-    /// Registers deliveries as in progress. **Every** delivery on the channel must be registered, in order, before a
-    /// fetch returns it. Otherwise, a cumulative ack for a later delivery would ack it too.
+    /// Registers deliveries as in progress, so that no cumulative ack covers them until they are finished.
+    ///
+    /// **Every** delivery on the channel must be registered, in order, before a fetch returns it. If tag 5 were
+    /// missing, finishing tag 6 could send a cumulative ack that also acks the unprocessed tag 5.
     pub(crate) fn open<'a>(&self, receipts: impl Iterator<Item = &'a Receipt>) {
         let mut tags = self.tags.lock();
-        // Skip redeliveries from memory. They were registered the first time, and may have been acked since.
+        // Skip nacked messages that we are redelivering from memory. Their tags were registered on the first delivery,
+        // and may have been acked since. Registering such a tag again could ack it twice.
         for receipt in receipts.filter(|receipt| receipt.nacks == 0) {
             tags.open(receipt.tag());
         }
@@ -112,8 +116,8 @@ impl Deliveries {
     pub(crate) async fn ack(self: Arc<Self>, tags: Vec<DeliveryTag>) -> Result<()> {
         let last = self.tags.lock().finish(tags);
         self.send_acks(MAX_SINGLE_ACKS).await?;
-        // If any of these acks were deferred, flush them after a delay. Deferred acks are sent lowest tag first, so
-        // checking the highest tag is enough.
+        // `send_acks` may have held back some of these acks, to combine them later. Send them after `ACK_DELAY` at the
+        // latest. Acks go out lowest tag first, so if the highest tag (`last`) was sent, all of them were.
         if let Some(last) = last.filter(|last| self.tags.lock().is_ack_pending(*last)) {
             tokio::spawn(async move {
                 sleep(ACK_DELAY).await;
@@ -142,8 +146,8 @@ impl Deliveries {
         sent.map(drop).map_err(|error| cannot("acknowledge a message", error))
     }
 
-    /// Schedules a redelivery from memory after `delay`. We avoid `basic.nack` because it supports no delay and counts
-    /// toward the queue's delivery limit.
+    /// Keeps a nacked delivery in memory, so that a fetch returns it again after `delay`. We do not return it to
+    /// RabbitMQ with `basic.nack`, which supports no delay and counts toward the queue's delivery limit.
     pub(crate) fn redeliver_after(&self, mut receipt: Receipt, delay: Duration) {
         receipt.nacks = receipt.nacks.saturating_add(1);
         let due = Instant::now() + delay.min(YEAR);

@@ -45,8 +45,10 @@ impl Tags {
 
     /// Removes and returns the acks to send now.
     ///
-    /// One cumulative ack covers all finished tags below the lowest open tag. Each finished tag above it needs an
-    /// individual ack. If there are more than `max_single` of those, they are all deferred.
+    /// A cumulative ack must not cover a delivery that is still being processed (open). For example, suppose that tag 3
+    /// is open, and 1, 2, 4 and 5 are finished. A cumulative ack of 2 covers 1 and 2, but 4 and 5 need individual acks.
+    ///
+    /// If more than `max_single` individual acks are needed, all of them are left for a later call.
     pub(crate) fn take_acks(&mut self, max_single: usize) -> Vec<Ack> {
         let after = self.open.first().map(|first| self.finished.split_off(first));
         let before = mem::replace(&mut self.finished, after.unwrap_or_default());

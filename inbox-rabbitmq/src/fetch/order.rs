@@ -1,11 +1,14 @@
-//! Ensures that only one ordered consumer at a time subscribes to a queue.
+//! A lock that lets only one consumer at a time subscribe to a queue. Ordered consumers, which must process messages in
+//! order, acquire it before they subscribe.
 //!
-//! A queue with a single consumer preserves order, because it redelivers a lost connection's messages before any newer
-//! ones. [`ReorderDetector`] detects the exceptions.
+//! With a single consumer, a queue preserves order: after a lost connection, it redelivers the unacked messages before
+//! any newer ones. [`ReorderDetector`] detects the cases in which RabbitMQ still reorders messages.
 //!
-//! RabbitMQ's built-in mechanisms are not usable here: quorum queues ignore the exclusive consumer flag, and
-//! `x-single-active-consumer` can neither be read from an existing queue nor added to it. Instead, the lock is an empty
-//! exclusive queue, which the server deletes when the holder's connection closes.
+//! The lock is an empty exclusive queue, `NAME.inbox-lock`. Only one connection can declare it, and the server deletes
+//! it when that connection closes.
+//!
+//! RabbitMQ's built-in mechanisms are not usable here. Quorum queues ignore the exclusive consumer flag, and
+//! `x-single-active-consumer` can neither be read from an existing queue nor added to it.
 
 use std::mem;
 use std::time::Duration;
@@ -22,10 +25,12 @@ use crate::error::{RESOURCE_LOCKED, cannot, reply_code, short_string, unavailabl
 use crate::message::properties::delivery_count;
 use crate::settings::queue::{Kind, Queue};
 
-/// After acquiring the lock, we poll up to this many times for the previous holder's subscription to end.
+/// After acquiring the queue's single-consumer lock, we check up to this many times whether the previous holder's
+/// subscription has ended.
 const MAX_HANDOVER_POLLS: usize = 50;
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// How long another connection may hold the lock without subscribing before we report an outage.
+/// How long another connection may hold the queue's single-consumer lock without subscribing. Nobody consumes the queue
+/// meanwhile, so after this long we report an outage.
 const IDLE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The highest message priority that a quorum queue with two priority levels treats as normal rather than high.
@@ -33,12 +38,13 @@ const NORMAL_PRIORITY: u8 = 4;
 
 /// Detects deliveries that may have arrived out of order. There are two causes.
 ///
-/// A quorum queue puts requeued messages behind those that were requeued earlier. If a consumer prefetches only some of
-/// the requeued messages and then requeues them again, they move behind the rest. Delivery counts reveal this: while
-/// the order is intact, no message has a higher count than a message delivered before it.
+/// **Requeuing.** A quorum queue puts requeued messages behind those that were requeued earlier. Suppose that A and B
+/// were requeued, and the next consumer prefetches only A and then disconnects. The order is now B, A, and A has the
+/// higher delivery count. We therefore flag any message whose count is higher than that of a message before it.
 ///
-/// Priorities reorder messages without leaving any trace. However, order is preserved within each priority, so the
-/// priority must change somewhere between two swapped messages. We flag every such change.
+/// **Priorities.** A message with a high priority overtakes others, and nothing in the delivery shows that it did.
+/// Messages with the same priority stay in order, though. We therefore flag any message whose priority differs from the
+/// previous message's.
 #[derive(Debug)]
 pub(crate) struct ReorderDetector {
     queue: String,
@@ -54,7 +60,7 @@ pub(crate) struct ReorderDetector {
 enum Priorities {
     None,
     Two,
-    /// Every priority is its own level. Holds the default for messages that have no priority.
+    /// The queue distinguishes every priority value. The field is the priority assumed for a message that has none.
     Many(u8),
 }
 
@@ -114,7 +120,8 @@ impl ReorderDetector {
         let count = match self.kind {
             _ if !delivery.redelivered => 0,
             Kind::Classic => 1,
-            // A producer could have set the count header itself, but at worst that causes a false out-of-order report.
+            // The `x-delivery-count` header might come from the producer rather than from RabbitMQ. At worst, we then
+            // wrongly report a message as out of order.
             Kind::Quorum | Kind::Unknown => delivery_count(&delivery.properties).unwrap_or(1),
         };
         self.lowest_count = self.lowest_count.min(count);
@@ -127,15 +134,15 @@ impl ReorderDetector {
 pub(crate) enum QueueAccess {
     Granted,
     HeldByOther,
-    /// Another connection holds the lock, but the queue has no consumer. This normally lasts only a moment, unless the
-    /// lock belongs to a connection on a node that is down.
+    /// Another connection holds the queue's single-consumer lock, but has not subscribed. This normally lasts only a
+    /// moment. It can persist if that connection was on a cluster node that is now down.
     LockIdle,
 }
 
-/// Tries to become the queue's only consumer by acquiring its lock.
+/// Tries to acquire the lock that makes us the queue's only consumer.
 ///
-/// A failed lock attempt is costly, because the server logs it and closes our channel. If the queue already has a
-/// consumer, we therefore assume that it holds the lock, and try the lock only if `verify_holder` is set.
+/// A failed attempt is costly, because the server logs it and closes our channel. If the queue already has a consumer,
+/// we therefore assume that this consumer holds the lock, and do not try. Set `verify_holder` to try anyway.
 ///
 /// Fails if we get the lock but the queue still has a consumer. That consumer may be another application, so
 /// subscribing alongside it could break the order.

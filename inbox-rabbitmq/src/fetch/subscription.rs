@@ -25,20 +25,21 @@ use crate::settings::queue::{Kind, Queue};
 /// How long a fetch waits for its first message.
 const FETCH_WAIT: Duration = Duration::from_millis(100);
 
-/// The server pushes messages one at a time. To fill its batch, a fetch sleeps for [`LINGER`] up to this many times
-/// while messages keep arriving.
+/// How many times a fetch may sleep for [`LINGER`] to let more messages arrive. The server pushes messages one at a
+/// time, so a fetch that returned immediately would not fill its batch.
 const MAX_LINGER_ROUNDS: usize = 5;
 const LINGER: Duration = Duration::from_millis(1);
 
-/// Once a fetch has this many messages, we assume that the queue has a backlog. The fetch then keeps waiting even if
-/// nothing arrived during a [`LINGER`] interval, because the server is probably just busy.
+/// A fetch normally stops waiting for more messages once a [`LINGER`] sleep brings none. If it has already collected
+/// this many, it keeps waiting: the queue probably holds more messages, and the server is just busy.
 const BACKLOG_THRESHOLD: usize = 32;
 
 /// How often to check whether the server has cancelled the subscription or closed its channel.
 const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a standby trusts a consumer count that may be stale before it tries the lock again. A failed attempt forces
-/// a reconnect, so the interval is long.
+/// How often a standby instance tries to acquire the queue's single-consumer lock although the queue reports an active
+/// consumer. Before RabbitMQ 4, that consumer may no longer exist. The interval is long because a failed attempt forces
+/// a reconnect.
 const CONSUMER_RECHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A connection that has declared the queue but has not subscribed yet.
@@ -61,8 +62,9 @@ impl Standby {
         })
     }
 
-    /// Returns whether it is time to verify that the queue's reported consumer still exists. Before RabbitMQ 4, a
-    /// quorum queue can keep counting a consumer whose node is down.
+    /// Returns whether it is time to try the queue's single-consumer lock although the queue reports an active
+    /// consumer. Before RabbitMQ 4, a quorum queue can keep counting a consumer whose node is down, so we could
+    /// otherwise stay on standby for as long as that node is down.
     pub(crate) fn should_verify_consumer(&self, queue: &Queue) -> bool {
         let version = self.conn.observed.version();
         let may_miscount = queue.kind != Kind::Classic && version < Some(Version::COUNTS_LIVE_CONSUMERS);
@@ -102,10 +104,10 @@ impl Standby {
     }
 }
 
-/// Closes an ordered consumer's connection, which releases its lock, once the server closes the channel or cancels the
-/// subscription.
+/// Waits until the server closes the channel or cancels the subscription, and then closes the connection. This releases
+/// the queue's single-consumer lock, so that another instance can take over.
 ///
-/// A fetch would normally detect this, but the consumer does not fetch during a database outage.
+/// The next fetch would also notice and close the connection, but the consumer does not fetch during a database outage.
 async fn close_with_subscription(conn: Weak<NodeConnection>, channel: ChannelStatus) {
     while channel.connected() && conn.upgrade().is_some_and(|conn| !conn.observed.is_cancelled()) {
         sleep(CANCEL_POLL_INTERVAL).await;
@@ -161,8 +163,9 @@ impl Subscription {
             self.receive_arrived(limit.messages, ids)?;
         }
         if !self.deliveries.is_connected() {
-            // The channel has closed, so the server has requeued our buffered messages. Drain the stream to reach the
-            // error that follows them, and discard the buffer.
+            // The channel has closed, so the server has requeued the messages in `ready`, and we must discard them.
+            // First read the rest of the stream: the error that explains the closure comes after any prefetched
+            // messages.
             self.receive_arrived(usize::MAX, ids)?;
             self.ready.clear();
         }
@@ -226,8 +229,9 @@ impl Subscription {
     pub(crate) async fn close(self) -> Result<()> {
         let failed = |error| cannot("end the subscription", error);
         self.deliveries.flush().await?;
-        // Cancel the subscription before closing the channel. The server's channel buffers acks while a quorum queue is
-        // busy, and drops them on close. `basic.cancel` waits for the queue, so the acks get through.
+        // Cancel the subscription before closing the channel, so that our last acks are not lost. While a quorum queue
+        // is busy, the server buffers acks in the channel, and closing the channel would drop them. `basic.cancel`
+        // waits for the queue to respond, which gives the acks time to get through.
         let cancel = self
             .channel
             .basic_cancel(self.stream.tag(), BasicCancelOptions::default());

@@ -113,8 +113,8 @@ fn to_bytes(value: &AMQPValue) -> Cow<'_, [u8]> {
         AMQPValue::LongString(text) => text.as_bytes().into(),
         AMQPValue::ByteArray(bytes) => bytes.as_slice().into(),
         value => Cow::Owned(match to_json(value) {
-            // Use an empty value rather than "null". If this header is the id source, "null" would be a valid id, and
-            // all messages with a void value would be duplicates of each other.
+            // Use an empty value rather than "null". If the application reads message ids from this header, "null"
+            // would be a valid id, and all messages with a null header would count as duplicates of each other.
             Value::Null => Vec::new(),
             Value::String(text) => text.into(),
             json => json.to_string().into(),
@@ -161,8 +161,8 @@ fn content_type(headers: &Headers) -> Option<&str> {
 
 /// Builds the AMQP properties for publishing `message`.
 pub(crate) fn from_message(message: &Message) -> Result<BasicProperties> {
-    // If the original id does not fit in a short string, send its UUID instead. The receiving inbox derives the same
-    // message id from either form.
+    // `message.id` is a UUID derived from the application's id, `original_id`. If the original does not fit in an AMQP
+    // short string (255 bytes), send the UUID instead. A receiving inbox maps both to the same UUID.
     let id = if is_sendable_short_string(&message.original_id) {
         message.original_id.clone()
     } else {

@@ -1,5 +1,7 @@
-//! Best-effort decoding of the parts of a delivery that the [frame filter](crate::connection::wire) withheld from
-//! lapin.
+//! Decodes as much as possible of a delivery that lapin, the AMQP client, might fail to parse.
+//!
+//! A parse failure would close the connection, so the [frame filter](crate::connection::wire) removes the risky parts
+//! from the byte stream before lapin sees them. This module receives those raw parts.
 
 use std::fmt::{self, Write};
 
@@ -65,7 +67,8 @@ pub(crate) struct Unreadable {
 }
 
 impl Withheld {
-    /// Restores the decodable properties to `delivery`. Returns the undecodable parts, or `None` if there are none.
+    /// Decodes the raw properties that were hidden from lapin, and puts the valid ones back into `delivery`. Returns
+    /// the parts that cannot be decoded, or `None` if there are none.
     pub(crate) fn restore(self, delivery: &mut Delivery) -> Option<Unreadable> {
         let mut unreadable = Unreadable {
             route: self.route.map(|route| route.map(|name| escaped(&name))),
@@ -102,11 +105,13 @@ pub(crate) fn is_readable(bytes: &[u8]) -> bool {
     skip_common_properties(bytes).is_some_and(<[u8]>::is_empty) || decode(bytes).is_some()
 }
 
-/// A fast path for [`is_readable`] that validates the most common property encodings without decoding them. Returns the
-/// remaining bytes, or `None` if the input is invalid or needs the full decoder.
+/// A fast path for [`is_readable`] that validates the encoded properties without building their values. Returns the
+/// bytes that follow the properties. Returns `None` if the input is invalid or has an uncommon header type, and the
+/// caller then runs the full decoder.
 fn skip_common_properties(bytes: &[u8]) -> Option<&[u8]> {
     let (flags, mut rest) = bytes.split_first_chunk()?;
-    // The two lowest flag bits do not correspond to any property, so leave such input to the full decoder.
+    // Each of the 14 highest flag bits says whether a property is present. If either of the two lowest bits is set,
+    // leave the input to the full decoder.
     let flags = Some(u16::from_be_bytes(*flags)).filter(|flags| flags.trailing_zeros() >= 2)?;
     for (field, _) in present_fields(flags) {
         match field {
@@ -141,8 +146,10 @@ fn decode(bytes: &[u8]) -> Option<BasicProperties> {
     rest.is_empty().then_some(properties)
 }
 
-/// Splits partly invalid properties into those that lapin can represent and the rest, which become raw headers. Returns
-/// `None` if the bytes cannot be split into fields.
+/// Recovers what it can from encoded properties that lapin cannot decode as a whole.
+///
+/// Returns the valid properties, and a header with the raw value of each entry that lapin cannot represent, such as a
+/// property that is not UTF-8. Returns `None` if the bytes are too malformed to split into fields.
 fn salvage(bytes: &[u8]) -> Option<(BasicProperties, Headers)> {
     let (&flags, mut rest) = bytes.split_first_chunk()?;
     let flags = u16::from_be_bytes(flags);
@@ -181,7 +188,8 @@ fn salvage_table(mut rest: &[u8], others: &mut Headers) -> Option<FieldTable> {
             rest = after;
             value
         } else {
-            // Only an array (`A`) or a table (`F`) can have undecodable contents. Keep those as raw bytes.
+            // The value failed to parse. If its type byte says array (`A`) or table (`F`), a length follows, so we can
+            // keep the contents as raw bytes and continue. For any other type, give up.
             rest.split_off_first().filter(|kind| b"AF".contains(kind))?;
             AMQPValue::ByteArray(take_long_string(&mut rest)?.into())
         };

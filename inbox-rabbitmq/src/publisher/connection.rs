@@ -32,7 +32,8 @@ impl LazyConnection {
             _ => {}
         }
         let connected = connect.await.map(Arc::new).map_err(|error| match error.kind() {
-            // Report a configuration error as an outage, because `InvalidInput` would dead-letter the messages.
+            // The outbox would take `InvalidInput` to mean that the messages are invalid, and dead-letter them. Here
+            // our configuration is at fault, so report an outage, which keeps the messages in the outbox.
             ErrorKind::InvalidInput => unavailable("the publisher's settings are invalid").with_source(error),
             _ => error,
         });

@@ -21,7 +21,8 @@ use crate::error::timed_out;
 /// The timeout for one `publish` call.
 const PUBLISH_TIMEOUT: Duration = Duration::from_secs(14);
 
-/// How long a subject is published on the secondary connection after a publish to it timed out.
+/// After a publish times out, we send messages with the same subject (routing key) on a second connection for this
+/// long. This keeps an unresponsive queue from delaying other subjects.
 const QUARANTINE_DURATION: Duration = Duration::from_mins(10);
 
 /// Publishes outbox messages to RabbitMQ, and reconnects when necessary.
@@ -47,8 +48,8 @@ pub struct RabbitMqPublisher {
     exchange: String,
     is_single_node: bool,
     main: LazyConnection,
-    /// The connection for quarantined subjects. It moves to the next node after each timeout, without disrupting the
-    /// traffic on `main`.
+    /// The connection for subjects whose publishes recently timed out. After each further timeout, it reconnects to the
+    /// next cluster node, without disrupting the other subjects on `main`.
     secondary: LazyConnection,
     /// The subjects whose publishes timed out, each with the time of its latest timeout.
     quarantined: Mutex<HashMap<String, Instant>>,
@@ -75,8 +76,12 @@ impl RabbitMqPublisher {
         self
     }
 
-    /// Declares that the server is not part of a cluster, which a client cannot detect. RabbitMQ 3.10 and earlier are
-    /// then treated like later versions: an unroutable message becomes a dead letter.
+    /// Declares that the server is not part of a cluster, which a client cannot detect. This matters only for RabbitMQ
+    /// 3.10 and earlier.
+    ///
+    /// In a cluster of those versions, a message can be unroutable just because its queue's node is down, so the
+    /// publisher keeps unroutable messages in the outbox. With this setting they become dead letters, as with later
+    /// versions.
     #[must_use]
     pub const fn single_node(mut self) -> Self {
         self.is_single_node = true;
@@ -112,8 +117,8 @@ impl RabbitMqPublisher {
                 .map_err(|_| timed_out())??;
             let completed_batches = sender.completed_batches();
             let Ok(sent) = timeout_at(deadline, sender.send(&rest[..size])).await else {
-                // A memory or disk alarm blocks publishers across the whole cluster. In that case, the timeout is no
-                // reason to quarantine these subjects or to switch nodes.
+                // After a timeout, move these subjects to the secondary connection and prefer another node. Skip this
+                // if a memory or disk alarm has blocked us: an alarm affects the whole cluster, so neither would help.
                 if !sender.is_blocked() {
                     self.quarantine(&rest[..size]);
                     self.endpoint.skip_node(sender.node());

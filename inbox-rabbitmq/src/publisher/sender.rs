@@ -22,8 +22,10 @@ const HEADER_OVERHEAD: usize = 11;
 /// The number of bytes reserved in the header frame for the message id and for headers that the server adds.
 const FRAME_RESERVE: usize = 1_024;
 
-/// The maximum number of unconfirmed messages per channel. An unresponsive queue stalls its channel, and if more
-/// messages than this back up behind that channel, the server may stop reading from the whole connection.
+/// The maximum number of unconfirmed messages per channel.
+///
+/// If a queue is unresponsive, the server stops processing the channel that publishes to it. If too many messages then
+/// pile up on that channel, the server may stop reading from the whole connection, which stalls the other channels too.
 const MAX_UNCONFIRMED: usize = 200;
 
 #[derive(Debug)]
@@ -132,8 +134,9 @@ impl Sender {
 
     /// Publishes a batch and returns one result per message.
     ///
-    /// The whole batch fails if any confirm is missing. lapin can attach a `basic.return` to a different message's
-    /// confirm, so a missing confirm could hide that another message was unroutable.
+    /// If any publisher confirm is missing, the whole batch fails, including the confirmed messages. The server
+    /// confirms even an unroutable message, and reports the problem in a separate `basic.return`. lapin may attach that
+    /// return to another message's confirm, so a missing confirm could hide that a confirmed message was never queued.
     pub(super) async fn send(&self, messages: &[&Message]) -> Result<Vec<Result<()>>> {
         if self.is_blocked() {
             return Err(unavailable(
@@ -155,8 +158,8 @@ impl Sender {
             return Err(cannot(&action, error.clone()));
         }
         let outcomes: Vec<_> = outcomes.into_iter().flatten().collect();
-        // Do not reuse a channel after a nack. The server caches a quorum queue's leader per channel, and a stale
-        // leader may have caused the nack.
+        // Do not reuse the channel if the server nacked a message. For each channel, the server caches which node leads
+        // a quorum queue. An outdated entry may have caused the nack, and a new channel looks up the leader again.
         if !outcomes
             .iter()
             .any(|outcome| matches!(outcome, PublishOutcome::Confirmed { is_ack: false, .. }))
@@ -214,8 +217,9 @@ impl Sender {
 }
 
 fn results(outcomes: &[PublishOutcome], routing: DownQueueRouting) -> Vec<Result<()>> {
-    // Match returned messages by routing key and id. lapin attaches a `basic.return` to whichever confirm arrives next,
-    // which may belong to a different message.
+    // The server reports an unroutable message by sending it back in a `basic.return`. lapin attaches that return to
+    // whichever confirm arrives next, which may belong to a different message. We therefore collect all returns, and
+    // match them to messages by routing key and id.
     let returns = outcomes.iter().filter_map(|outcome| match outcome {
         PublishOutcome::Confirmed { returned, .. } => returned.as_ref(),
         PublishOutcome::Invalid(_) => None,

@@ -11,7 +11,8 @@ use lapin::types::AMQPValue;
 use super::queue::{Kind, Queue};
 use crate::message::properties::{PERSISTENT, delivery_count};
 
-/// The delivery count at which we warn about the delivery limit. It is half of RabbitMQ 4's default limit.
+/// When a message has been delivered this many times, we warn that a quorum queue deletes messages that reach its
+/// delivery limit. RabbitMQ 4's default limit is 20.
 const MANY_DELIVERIES: u32 = 10;
 
 pub(crate) fn warn_about_arguments(queue: &str, arguments: &BTreeMap<String, AMQPValue>) {

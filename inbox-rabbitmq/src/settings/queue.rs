@@ -48,8 +48,8 @@ impl Queue {
 
     /// A durable classic queue.
     ///
-    /// Classic queues do not count deliveries, so any redelivered message may have crashed a process. The consumer
-    /// therefore moves each redelivered message into the store, which counts its attempts.
+    /// Classic queues do not count deliveries, so a message that crashes the process could be redelivered forever. The
+    /// consumer therefore moves each redelivered message into the inbox's database, and counts its attempts there.
     pub fn classic(name: impl Into<String>) -> Self {
         Self::new(name.into(), Kind::Classic)
     }
@@ -67,8 +67,9 @@ impl Queue {
 
     /// Like [`existing`](Self::existing), for a queue that is known to be a quorum queue.
     ///
-    /// The consumer trusts the queue's delivery counts. After a restart, it therefore does not need to move every
-    /// redelivered message into the store to count its attempts.
+    /// A quorum queue counts deliveries, which lets the consumer detect a message that keeps crashing the process. With
+    /// `existing`, the consumer cannot trust those counts, and moves every redelivered message into the inbox's
+    /// database to count its attempts. This constructor avoids that work after a restart.
     pub fn existing_quorum(name: impl Into<String>) -> Self {
         Self {
             kind: Kind::Quorum,

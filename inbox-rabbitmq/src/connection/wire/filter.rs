@@ -44,7 +44,8 @@ impl Observed {
         self.is_cancelled.load(Ordering::Relaxed)
     }
 
-    /// Takes the parts that the filter removed from the delivery with this tag, if any.
+    /// Returns and forgets the raw parts of this delivery that the [`Filter`] hid from lapin, if any. The filter hides
+    /// parts that lapin might fail to decode.
     pub(crate) fn take_withheld(&self, tag: DeliveryTag) -> Option<Withheld> {
         self.withheld.lock().remove(&tag)
     }
@@ -147,8 +148,9 @@ impl Filter {
     fn content_header(&mut self, payload: &[u8], frame_length: usize) -> Option<Vec<u8>> {
         let tag = self.delivery.take()?;
         let (before, properties) = payload.split_at_checked(PROPERTIES_OFFSET)?;
-        // Also withhold large headers: RabbitMQ sends them in one frame even if that exceeds the negotiated
-        // `frame_max`. A frame of up to `FRAME_MIN_SIZE` bytes is valid under any negotiated limit.
+        // Hide the properties from lapin if it cannot decode them, or if their frame may be too large. RabbitMQ sends
+        // all properties in one frame, even if that exceeds the negotiated `frame_max`. Only a frame of up to
+        // `FRAME_MIN_SIZE` bytes is valid under every possible `frame_max`.
         if frame_length <= FRAME_MIN_SIZE as usize && is_readable(properties) {
             return None;
         }

@@ -1,9 +1,12 @@
 //! Intercepts the bytes that the server sends before lapin, the AMQP client, parses them.
 //!
-//! lapin closes the connection when it cannot decode a message, but RabbitMQ accepts such messages and keeps
-//! redelivering them. lapin also does not expose the server version, and reports a cancelled subscription only after
-//! all prefetched messages have been read. We therefore pass the input through a [`Filter`], which removes the
-//! undecodable parts and records them, the version and any cancellation in [`Observed`].
+//! A [`Filter`] reads those bytes to work around three limitations of lapin, and saves its findings in [`Observed`]:
+//!
+//! - lapin closes the connection when it cannot decode a message, but RabbitMQ accepts such messages and keeps
+//!   redelivering them. The filter removes the undecodable parts and saves them.
+//! - lapin does not expose the server version. The filter reads it from the handshake.
+//! - lapin reports a cancelled subscription only after all prefetched messages have been read. The filter notices the
+//!   cancellation immediately.
 
 mod filter;
 mod reactor;
@@ -38,7 +41,8 @@ pub(crate) async fn connect(
     let open = async move |node: AMQPUri, _| {
         let limit = node.query.connection_timeout().unwrap_or(Duration::MAX);
         let socket = timeout(limit, node.connect_with_config_async(tls.as_ref(), &sockets)).await;
-        // `Plain` only stops lapin from adding its own TLS layer. `socket` already handles TLS, below the filter.
+        // `Plain` does not disable TLS. It only stops lapin from adding a second TLS layer: `socket` already handles
+        // TLS, so that the filter sees decrypted bytes.
         Ok(AsyncTcpStream::Plain(FilteredSocket {
             socket: socket.map_err(io::Error::from)??,
             filter: Filter::new(Arc::clone(&observed)),

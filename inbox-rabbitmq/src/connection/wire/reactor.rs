@@ -1,5 +1,5 @@
-//! A tokio runtime adapter whose socket type is [`FilteredSocket`]. We need it because lapin takes its socket type from
-//! the runtime.
+//! Lets lapin, the AMQP client, use our own socket type, [`FilteredSocket`]. lapin takes the socket type from its async
+//! runtime's `Reactor` trait, so we wrap tokio in a runtime that names our type.
 
 use std::future::ready;
 use std::io;
