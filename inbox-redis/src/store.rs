@@ -56,8 +56,8 @@ pub struct RedisInbox {
 impl RedisInbox {
     /// Returns the key of a message's record. With the `inbox` prefix, this is `inbox:ID:GROUP`.
     ///
-    /// The fixed-length id comes before the group, which ensures that keys with different prefixes or groups never
-    /// collide.
+    /// Keys with different prefixes or groups never collide, even if the names contain colons, because the fixed-length
+    /// id separates the prefix from the group.
     pub fn key(&self, group: &ConsumerGroup, id: MessageId) -> String {
         self.db.keys.record(group, id)
     }
@@ -139,8 +139,10 @@ impl Transactions for RedisInbox {
         tx.rollback().await
     }
 
-    /// Deletes finished pending messages, even if the server is out of memory. Their records keep the original
-    /// timestamps, but their retention period starts now.
+    /// Deletes finished pending messages. Works even if the server is out of memory.
+    ///
+    /// Each message's deduplication record is kept, with its timestamp unchanged. The record had no TTL while the
+    /// message was pending, and now expires after a full retention period.
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         self.pending.finish(group, leases).await
     }
@@ -291,8 +293,10 @@ with_single_forms!(
 
 #[async_trait]
 impl Checkpoints for RedisInbox {
-    /// Reads the group's checkpoints. Requires the `INFO` command, which is the only way to detect that the server has
-    /// restarted or was replaced.
+    /// Reads the group's checkpoints (its progress in the broker's log).
+    ///
+    /// Requires the `INFO` command. A server that has restarted or was replaced may have lost commits, and `INFO` is
+    /// the only way to detect either event.
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
         checkpoints::read(&self.db, group, prefix).await
     }
@@ -305,7 +309,8 @@ impl Checkpoints for RedisInbox {
         Ok(checkpoints::redate(&self.db, key, expected, new).await?.then_some(new))
     }
 
-    /// Searches for a processed message of the group, and gives up after scanning 200,000 keys or for five seconds.
+    /// Scans the database for a processed message of the group. Gives up with an error after 200,000 keys or five
+    /// seconds.
     async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
         checkpoints::has_processed_messages(&self.db, group).await
     }
@@ -326,17 +331,20 @@ impl Upkeep for RedisInbox {
         self.setup.migrate(&self.db, progress).await
     }
 
-    /// Returns the schema version, detecting version 1 by sampling about 20,000 keys. Returns `None` for version 2,
-    /// whose keys are identical to those of a current store that has never run `setup`.
+    /// Returns the schema version. Version 1 is detected by sampling about 20,000 keys.
+    ///
+    /// Version 2 is reported as `None`. It stored no version number and used the current key layout, so it looks the
+    /// same as a store on which `setup` has never run.
     async fn schema_version(&self) -> Result<Option<SchemaVersion>> {
         self.setup.version(&self.db).await
     }
 
-    /// Raises the group's retention, and extends its existing records by incrementally scanning all keys in the
-    /// database. Never lowers the retention below the [builder's](crate::Builder::retention).
+    /// Raises the group's retention, which is the TTL of its records. Never lowers the retention below the
+    /// [builder's](crate::Builder::retention).
     ///
-    /// If this store is already scanning for the same group and retention, the call returns after one page and leaves
-    /// the rest to the running scan. New records get the longer retention in either case.
+    /// New records get the longer TTL immediately. To extend the existing records, this call incrementally scans all
+    /// keys in the database. If this store is already running that scan for the same group and retention, the call
+    /// returns after one `SCAN` page, without waiting for the running scan.
     async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
         retention::raise(&self.db, &self.running_scans, group, retention).await
     }

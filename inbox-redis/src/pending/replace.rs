@@ -42,8 +42,9 @@ impl PendingStore {
             tx.change(delete.with_text(), Vec::new());
             tx.pending.insert(key.clone(), None);
         } else {
-            // There is nothing to delete, so the commit may be empty and not wait for replicas. Wait here instead,
-            // because a failover could bring back a message whose deletion has not been replicated yet.
+            // The message does not exist, but perhaps only because of a recent deletion that a failover could still
+            // undo. Wait for the replicas before we report the message as gone. We cannot leave the wait to the commit,
+            // because an empty commit does not wait.
             self.guards.confirm(&mut tx.connection).await?;
         }
         Ok(previous)

@@ -10,10 +10,10 @@ pub(crate) struct Keys {
     pub(crate) prefix: String,
     /// The hash that stores the schema version and the number of shards.
     pub(crate) schema: String,
-    /// A key that never exists, and that every script call and scan references.
+    /// A key that never exists. Every script call and scan names this key, in order to fail during cluster resharding.
     ///
-    /// While a hash slot is migrating, Redis Cluster rejects commands for missing keys. Referencing this key therefore
-    /// keeps scripts and scans from running on a node that holds only some of the store's keys.
+    /// While our hash slot is moving between two nodes, each node has only some of the store's keys, so a script or
+    /// scan would see incomplete data. During that time, Redis Cluster rejects any command that names a missing key.
     pub(crate) absent: String,
     /// A scratch key, written only to test that writes are accepted and replicated.
     pub(crate) probe: String,
@@ -44,8 +44,8 @@ impl Keys {
         format!("{}:answer:{}:{}", self.prefix, key.id(), key.group())
     }
 
-    /// Returns the key of the marker that stores the retention to which the group's existing records were last
-    /// extended.
+    /// Returns the key that remembers a recent scan which extended the TTLs of the group's records. The key's value is
+    /// the retention that the scan applied, in milliseconds.
     pub(crate) fn extended(&self, group: &ConsumerGroup) -> String {
         format!("{}:extended:{group}", self.prefix)
     }

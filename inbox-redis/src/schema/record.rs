@@ -1,4 +1,5 @@
-//! Encodes and parses record values, which consist of the claim time and an optional payload fingerprint:
+//! Encodes and parses the value of a message's deduplication record. The value is the time at which the message was
+//! recorded, optionally followed by a hash of its payload (the fingerprint):
 //!
 //! `2026-12-01T04:00:00.123456Z payload=FINGERPRINT`
 

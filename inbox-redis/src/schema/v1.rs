@@ -2,9 +2,12 @@
 //!
 //! | key | contents |
 //! | --- | --- |
-//! | `PREFIX:{TAG}:GROUP:ID` | a record; if the store has no tag, the message id is used as the tag |
+//! | `PREFIX:{TAG}:GROUP:ID` | a record |
 //! | `PREFIX:{TAG}:GROUP:ID:letter` | a dead letter |
-//! | `PREFIX:{TAG}:GROUP:dead_letters` | the list of dead letters; without a tag, the braces are empty |
+//! | `PREFIX:{TAG}:GROUP:letters` | the list of dead letters |
+//!
+//! `TAG` is the store's Redis Cluster hash tag. If the store has no hash tag, the first two keys use the message id as
+//! `TAG`, and the list's key has empty braces.
 
 use inbox_core::{ConsumerGroup, Key, MessageId};
 
@@ -20,8 +23,8 @@ pub(crate) struct OldKeys {
 }
 
 impl OldKeys {
-    /// Derives the version 1 prefix and hash tag from the current prefix. Returns `None` unless the current prefix has
-    /// the form `PREFIX`, `{TAG}:PREFIX` or `PREFIX:{TAG}`.
+    /// Splits the store's configured prefix into the two parts that version 1 keys are built from: a plain prefix and
+    /// an optional hash tag. Returns `None` unless `prefix` has the form `PREFIX`, `{TAG}:PREFIX` or `PREFIX:{TAG}`.
     pub(crate) fn of(prefix: &str) -> Option<Self> {
         let (prefix, tag) = match split_at_tag(prefix) {
             None => (prefix, None),
@@ -62,7 +65,8 @@ impl OldKeys {
         Some(((tag != id).then_some(tag), key))
     }
 
-    /// If `name` is a version 1 key whose hash tag differs from ours, returns the prefix that a store needs to find it.
+    /// Checks whether `name` is a version 1 key with our prefix but a different hash tag, which this store does not
+    /// see. If so, returns the prefix that the user would have to configure to see the key.
     pub(crate) fn other_prefix(&self, name: &str) -> Option<String> {
         match self.parse(name)? {
             (tag, _) if tag == self.tag.as_deref() => None,

@@ -110,8 +110,9 @@ impl Builder {
     pub async fn find_shards(self, servers: &Servers) -> Result<Shards> {
         let root = self.clone().connect_to(servers).await?;
         let count = match StoredSchema::read(&root.db).await {
-            // Assume a single shard. The store rereads the count before it is used, and `Upkeep::check` can then
-            // explain this error.
+            // We cannot read the shard count, and retrying would not help. Connect anyway, assuming a single shard, so
+            // that the operator can run `Upkeep::check` to diagnose the error. The store reads the count again before
+            // it is used.
             Err(error) if !error.is_retryable() => None,
             stored => stored?.shards,
         };
@@ -156,8 +157,9 @@ async fn save_shard_count(root: &RedisInbox, count: u16) -> Result<u16> {
 
 /// Returns the hash tag of shard `index`, in the form `TAG.INDEX.N`.
 ///
-/// We divide the hash slots into `count` equal ranges, and pick the lowest `N` that hashes the tag into this shard's
-/// range. With arbitrary slots, a small number of shards would often leave a primary without any.
+/// A cluster usually gives each primary a contiguous range of hash slots. If the tags hashed to arbitrary slots, a few
+/// shards would often leave some primary without a shard. We therefore divide the slots into `count` equal ranges, one
+/// per shard. `N` is the lowest number that makes the tag hash into this shard's range.
 ///
 /// The result is part of the stored keys, and must never change.
 fn shard_tag(tag: &str, index: u16, count: u16) -> String {

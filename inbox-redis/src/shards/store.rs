@@ -104,11 +104,13 @@ impl InboxStore for Shards {
     }
 }
 
-/// Presents the checkpoint rows of all shards as one set.
+/// Presents the checkpoint rows of all shards as one set, for code that calls this trait directly. An [`Inbox`]
+/// accesses each shard separately instead, through [`per_shard`](Checkpoints::per_shard).
 ///
-/// Rows of the first shard keep their names, and the others get the suffix `@INDEX`. The timeline is the
-/// comma-separated list of the shards' timelines. Pausing writes the pause row to every shard. This merged view exists
-/// only for direct callers of the trait, because an [`Inbox`] uses [`per_shard`](Checkpoints::per_shard).
+/// - Rows of the first shard keep their names. Rows of the other shards get the suffix `@INDEX`.
+/// - Each shard has a timeline, a string that changes when its server may have lost commits. The merged timeline joins
+///   those strings with commas.
+/// - The row that pauses a group's consumers is written to every shard.
 #[async_trait]
 impl Checkpoints for Shards {
     async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
@@ -134,7 +136,7 @@ impl Checkpoints for Shards {
         let is_pause = name == PAUSED && swap.new.is_some();
         let is_swapped = store.swap_checkpoint(group, swap).await?;
         if is_swapped && is_pause {
-            // Each consumer reads only its own shard's pause row, so write the row to every shard.
+            // This write pauses the group. A consumer only looks for the pause in its own shard, so pause every shard.
             for store in self.stores() {
                 Inbox::new(store.clone(), group.as_str())?.pause().await?;
             }
@@ -163,8 +165,8 @@ impl Checkpoints for Shards {
 
 /// The checkpoints of one shard, as returned by `per_shard`.
 ///
-/// Unlike `RedisInbox`, this type implements `may_have_records` with real lookups, because the inbox's statistics need
-/// exact results. Consumers would gain nothing from those lookups.
+/// This wrapper exists to give `may_have_records` an exact result, which the inbox's statistics need. `RedisInbox`
+/// returns all ids from that method without looking them up, because consumers would gain nothing from the lookups.
 struct ShardCheckpoints<'s>(&'s RedisInbox);
 
 #[async_trait]
@@ -357,8 +359,8 @@ impl Upkeep for Shards {
         self.map_shards(|store| store.find(key)).await.map(first_found)
     }
 
-    /// Forgets the message in every shard, and stops each shard's checkpoints from skipping it, because we cannot tell
-    /// which shard the message belongs to.
+    /// Calls [`Inbox::forget`] on every shard, because we cannot tell which shard the message belongs to. That call
+    /// deletes the message's record, and also keeps consumers from skipping the next delivery as already processed.
     async fn forget(&self, key: &Key) -> Result<bool> {
         let mut is_deleted = false;
         for store in self.stores() {

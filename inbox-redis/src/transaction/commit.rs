@@ -12,7 +12,7 @@ use super::{NewRecord, RedisTx};
 use crate::error;
 use crate::schema::lua;
 
-/// Sends `MULTI`, the handler's commands, the records and `EXEC` in one round trip.
+/// Sends the whole transaction in one round trip: `MULTI`, the handler's commands, the inbox's own writes and `EXEC`.
 pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     if let Err(error) = tx.enqueues.check() {
         return Box::pin(tx.rollback()).await.and(Err(error));
@@ -26,8 +26,8 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     for record in &tx.records {
         commands.add_command(set(record));
     }
-    // Pending-message changes must run after the record writes above. `SET` gives each record a TTL, and parking a
-    // message removes it again, because a pending message's record must not expire.
+    // These commands must run after the `SET`s above, which give each record a TTL. A command that stores a message for
+    // later processing removes that TTL, because the record must not expire while its message is pending.
     for change in &mut tx.changes {
         commands.add_command(change.command.take());
     }
@@ -48,8 +48,8 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
                        twice; connect to Redis without a proxy that shares connections";
         return Err(Error::new(ErrorKind::Store, message).with_possible_effects());
     }
-    // Wait for replicas in a separate round trip. If `WAIT` were pipelined with `EXEC`, slow replicas would delay the
-    // undo of a partly failed commit.
+    // Wait for replicas in a separate round trip. If `WAIT` were pipelined with `EXEC`, we would only see a failed
+    // command once the replicas had responded. Slow replicas would then delay undoing the commit's records.
     if let Some(wait_for) = tx.guards.wait_for {
         let waited = Box::pin(wait_for.wait(&mut tx.connection, None)).await;
         tx.connection.unbind();
@@ -110,8 +110,9 @@ fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[
     if is_aborted || *exec == Reply::Nil {
         tx.connection.unbind();
     }
-    // Prefer a `Denied` error, which can only come from one of the inbox's own commands. In that case the ACL is at
-    // fault, even if the handler's commands were rejected too.
+    // If several commands were rejected, prefer a `Denied` error. That kind means that the ACL forbids one of the
+    // inbox's own commands, so the ACL needs fixing whatever the handler did. A denied handler command has the kind
+    // `Handler` instead.
     let failures = failures(tx, commands, effects, &replies[1..], "no command ran");
     if let Some(failure) = failures.min_by_key(|failure| failure.kind() != ErrorKind::Denied) {
         return failure;
@@ -157,10 +158,11 @@ async fn undo_partial_commit(tx: RedisTx, effects: usize, results: &[Reply], fai
         .with_source(failure)
 }
 
-/// Reverts a partly failed commit's records and pending-message changes, so that its messages are new or pending again.
+/// Reverts the inbox's own writes after a commit in which some command failed, so that the messages can be processed
+/// again. Deletes the commit's records, and reverts its changes to pending messages.
 ///
-/// If the undo fails too, this store retries it before its next operation on the same message. Until then, other
-/// processes treat the message as a duplicate.
+/// If the undo fails too, this store retries it before its next operation on the same message. Meanwhile, the record
+/// still exists, so other processes treat the message as a duplicate.
 async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply]) -> Result<()> {
     let guards = tx.guards.clone();
     let changes = tx.changes.drain(..).zip(replies_to_changes);

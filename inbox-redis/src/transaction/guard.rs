@@ -1,4 +1,5 @@
-//! [`Guards`], which keeps a message from counting as processed after a partly failed or unreplicated commit.
+//! [`Guards`], the safeguards against treating a message as processed when its commit did not fully succeed. They undo
+//! a commit in which a command failed, and wait until writes have reached the replicas.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -15,7 +16,8 @@ use crate::schema::ScriptCall;
 pub(crate) struct Guards {
     pub(crate) db: Arc<Database>,
     pub(crate) wait_for: Option<WaitFor>,
-    /// Outstanding script calls, by message, that revert the inbox's writes from a commit in which a command failed.
+    /// The cleanup that is still to be done after failed commits, as one script call per message. Redis does not roll
+    /// back when a command in a commit fails, so these scripts revert the inbox's own writes.
     pub(super) undos: Mutex<HashMap<Key, ScriptCall>>,
     /// Whether the server is known to accept `MULTI`. A server that rejects it would run a commit's commands
     /// individually, without atomicity.
@@ -47,16 +49,19 @@ impl Guards {
         result.inspect(|()| connection.unbind())
     }
 
-    /// Waits until everything that `connection` has read or written meets the store's [`WaitFor`] requirement, if any.
+    /// Waits until all data that `connection` has read or written has reached the replicas or disks that [`WaitFor`]
+    /// requires. Does nothing if the store has no `WaitFor` setting.
     pub(crate) async fn confirm(&self, connection: &mut Connection) -> Result<()> {
         match self.wait_for {
-            // `WAIT` only covers data up to the connection's own last write, so send a dummy write first.
+            // `WAIT` only covers writes up to this connection's last one, but we may have read a later write of another
+            // client. Send a dummy write first, so that `WAIT` covers everything we have read.
             Some(wait_for) => Box::pin(wait_for.wait(connection, Some(self.probe()))).await,
             None => Ok(()),
         }
     }
 
-    /// Runs any [undos](Self::undos) that a partly failed commit left outstanding for these messages.
+    /// Finishes any outstanding cleanup for these messages. Cleanup is outstanding if a command in an earlier commit
+    /// failed, and the inbox's writes from that commit have not been [reverted](Self::undos) yet.
     pub(crate) async fn finish_undos(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<()> {
         if self.undos.lock().is_empty() {
             return Ok(());
@@ -86,9 +91,13 @@ impl Guards {
     pub(crate) fn watch_command(&self, keys: &[String]) -> Cmd {
         let mut watch = with_keys("WATCH", keys);
         if self.wait_for.is_some() || !self.db.pool.locator.is_single() {
-            // Before we commit, the server could be demoted, receive the record in a full resync, and be promoted
-            // again. A resync only aborts transactions that watch a key that already existed, and a new record's key
-            // does not, so also watch the schema key.
+            // With replicas, watching a record that does not exist yet is not enough:
+            //
+            // 1. Before we commit, the server is demoted, and another consumer writes the record on the new primary.
+            // 2. Our server receives the record in a full resync, and is promoted again.
+            // 3. Our commit succeeds, because a resync only aborts transactions that watch a previously existing key.
+            //
+            // We therefore also watch the schema key, which exists once `setup` has run.
             watch.arg(&self.db.keys.schema);
         }
         watch

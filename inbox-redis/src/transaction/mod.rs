@@ -55,10 +55,11 @@ pub struct RedisTx {
     effects: Pipeline,
     pub(crate) records: Vec<NewRecord>,
     changes: Vec<Change>,
-    /// The pending messages that this transaction will write (without payloads) or delete (`None`) on commit. This lets
-    /// `replace` see the transaction's own changes.
+    /// This transaction's uncommitted changes to pending messages: the new message without its payload, or `None` for a
+    /// deletion. Redis runs no write before the commit, so `Pending::replace` looks here to see earlier changes.
     pub(crate) pending: HashMap<Key, Option<PendingMessage>>,
-    /// The ordering keys that are blocked by messages parked in this transaction.
+    /// The ordering keys of the messages that this transaction queues for later processing. Further messages with one
+    /// of these keys must wait behind the queued message.
     pub(crate) ordering_keys: HashSet<String>,
     /// The number of new messages enqueued in this transaction.
     pub(crate) enqueued: usize,
@@ -74,7 +75,7 @@ pub(crate) struct NewRecord {
     pub(crate) retention_millis: u64,
 }
 
-/// One of the inbox's own commands in a commit, which writes a stored answer or changes pending messages.
+/// A command that the inbox itself adds to a commit, either to save a handler's result or to change pending messages.
 struct Change {
     command: Cmd,
     /// Per-message script calls that revert `command` if another command in the commit fails.
@@ -97,8 +98,8 @@ impl RedisTx {
         }
     }
 
-    /// Queues one of the inbox's own commands for the commit. `undos` revert it, per message, if the commit partly
-    /// fails.
+    /// Queues one of the inbox's own commands for the commit. `undos` has the script calls that revert the command, one
+    /// per affected message. They run if another command in the commit fails.
     pub(crate) fn change(&mut self, command: Cmd, undos: Vec<(Key, ScriptCall)>) {
         self.changes.push(Change { command, undos });
     }
@@ -135,8 +136,11 @@ impl RedisTx {
         self.connection.run(&watch, "watch the handler's keys").await
     }
 
-    /// Rolls back by unwatching all keys. If the last command failed with a retryable error, returns that error,
-    /// because the handler's own error type may have hidden the outage.
+    /// Rolls back by unwatching all keys.
+    ///
+    /// If the transaction's last command failed with a retryable error, such as a lost connection, returns that error.
+    /// The handler may have converted the error to its own type, and the caller would then mistake an outage for a
+    /// handler failure.
     pub(crate) async fn rollback(mut self) -> Result<()> {
         let outage = self.connection.outage.take();
         let unwatched = self.unwatch().await;
@@ -153,8 +157,8 @@ impl RedisTx {
     }
 }
 
-/// Rolls back. Nothing is written before the commit, so the only cleanup is closing the connection if it still watches
-/// keys, which happens when the connection is dropped.
+/// Dropping the transaction rolls it back. There is nothing to undo, because nothing is written before the commit. If
+/// the connection still watches keys, it closes itself when dropped.
 impl Drop for RedisTx {
     fn drop(&mut self) {}
 }

@@ -78,7 +78,8 @@ impl WaitFor {
         if replies.last().is_some_and(|reply| self.is_reached(reply)) {
             return Ok(());
         }
-        // The unresponsive replica may have been promoted, so drop our sockets and rediscover the primary.
+        // A replica may be silent because a failover has promoted it, leaving us connected to the old primary. Close
+        // our sockets, so that the next connection looks up the primary again.
         connection.drop_all_sockets();
         let message = format!(
             "the latest writes did not reach the required replicas ({}) or disks within {:?}; check the replication",

@@ -34,8 +34,8 @@ pub(crate) async fn check(guards: &Guards, setup: &Setup, required: Fsync) -> Re
         check_checkpoints(db, &mut health).await?;
         listen::check(db, &mut health).await?;
     }
-    // Check the server settings last. The checks above only run while `health` has no faults, and an unsafe setting is
-    // no reason to skip them.
+    // Check the server settings last. An unsafe setting adds a fault to `health`, which would make us skip the checks
+    // above.
     match db.run(&cmd("INFO"), "read the server's settings").await {
         Ok(info) => {
             check_memory(&info, &mut health);
@@ -96,8 +96,11 @@ async fn check_commands(db: &Database, health: &mut Health) -> Result<()> {
         let problem = format!("the server rejects {name}, so records cannot be {lost}");
         health.warning(problem, remedy_for_command(error::kind_of(&error)));
     }
-    // A denied `EXEC` returns the generic `EXECABORT` code, so assume a permission problem if only `EXEC` failed. If
-    // anything was denied, report just those commands: after a denied `MULTI`, others fail as a side effect.
+    // Work out whether missing permissions are the cause. Redis reports a denied `EXEC` with the generic `EXECABORT`
+    // code, so we count `EXEC` as denied if no other command failed.
+    //
+    // If any commands were denied, we report only those. The other failures may be side effects, for example of a
+    // denied `MULTI`.
     let is_only_exec = matches!(&necessary[..], [("EXEC", _)]);
     let is_denied = |(_, error): &(_, _)| is_only_exec || error::kind_of(error) == ErrorKind::Denied;
     let mut rejected = necessary;
@@ -140,8 +143,10 @@ async fn check_keys(db: &Database, health: &mut Health) -> Result<()> {
     Ok(())
 }
 
-/// Warns if consumers cannot read or write checkpoints. The test write changes nothing: it is a compare-and-swap that
-/// expects an empty timeline (server identity), which never matches.
+/// Warns if consumers cannot read or write checkpoints.
+///
+/// The test write changes nothing. A checkpoint write only applies if its `timeline` matches the server's current
+/// identity, and we send an empty one.
 async fn check_checkpoints(db: &Database, health: &mut Health) -> Result<()> {
     const NAME: &str = "check";
     let group = ConsumerGroup::new(NAME)?;

@@ -14,8 +14,11 @@ use crate::schema::record::MICROSECOND;
 
 pub(crate) const MAX_RETENTION: Duration = Duration::from_secs(100 * 366 * 24 * 60 * 60);
 
-/// If a scan that extends records takes longer than this, we write a marker that makes all processes skip the scan for
-/// a while. Otherwise every call scans again, because processes with a shorter retention may have added records.
+/// The duration above which a scan that extends the TTLs of a group's records counts as slow.
+///
+/// We normally repeat the scan on every call, because a process with a shorter retention may have added records since
+/// the last scan. After a slow scan, we instead write an expiring marker key, and all processes skip the scan while
+/// that key exists.
 const SLOW_SCAN: Duration = Duration::from_secs(1);
 
 /// The operation's description in "could not ..." error messages.
@@ -24,7 +27,8 @@ const EXTEND: &str = "extend the retention of existing records";
 /// A group, and its retention in milliseconds.
 type ScanTarget = (ConsumerGroup, u64);
 
-/// The retention scans in progress in this store, tracked so that identical scans do not run concurrently.
+/// The scans that this store is running to extend the TTLs of existing records. We track them to avoid running two
+/// identical scans at once.
 #[derive(Default)]
 pub(crate) struct RunningScans(Mutex<HashSet<ScanTarget>>);
 
@@ -61,8 +65,9 @@ pub(crate) async fn raise(
     let retention = retention.clamp(db.retention, MAX_RETENTION);
     db.raise_retention(group, retention);
     match extend(db, running_scans, group).await {
-        // Tolerate a missing `SCAN` permission if the builder's retention is already long enough. That gives Redis
-        // users without the permission a way to configure a longer retention.
+        // Extending existing records needs the `SCAN` permission. Ignore a denial if the caller wants no more than the
+        // retention set in the builder. A Redis user without `SCAN` can then still get a long retention, by setting it
+        // in the builder.
         Err(error) if error.kind() == ErrorKind::Denied && retention == db.retention => Ok(()),
         extended => extended,
     }
@@ -78,7 +83,8 @@ async fn extend(db: &Database, running_scans: &RunningScans, group: &ConsumerGro
     }
     let start = Instant::now();
     let mut scan = Scan::starting_with(db, &db.keys.prefix).await?;
-    // Scan the first page even if an identical scan is running, so that every caller sees a missing `SCAN` permission.
+    // If another task is already running this scan, we return early below. Scan one page before that, so that a missing
+    // `SCAN` permission fails this call too.
     extend_page(db, &mut scan, group).await?;
     let Some(_guard) = running_scans.begin((group.clone(), retention)) else {
         return Ok(());
@@ -88,7 +94,8 @@ async fn extend(db: &Database, running_scans: &RunningScans, group: &ConsumerGro
         let marker_ttl_secs = DAY.min(db.retention / 4).as_secs().max(1);
         let write_marker = cmd("SET").arg((&marker, retention, "EX", marker_ttl_secs)).take();
         match scan.connection.run(&write_marker, EXTEND).await {
-            // Ignore a full server. The marker is only an optimization, and an error would make the caller scan again.
+            // The server is out of memory. The scan itself succeeded, and the marker key only lets later calls skip it,
+            // so report success. An error would make the caller repeat the scan.
             Err(failure) if failure.downcast_ref().is_some_and(error::is_out_of_space) => {}
             written => return written,
         }

@@ -39,7 +39,8 @@ struct OldMessage {
 #[derive(Default)]
 pub(crate) struct OldKeySearch {
     pub(crate) has_old_keys: bool,
-    /// The prefixes of other stores that have version 1 keys, and that differ from our prefix only in the hash tag.
+    /// The search may find version 1 keys with our prefix but a different hash tag, which this store does not see.
+    /// These are the prefixes that the user would have to configure to see those keys.
     pub(crate) other_prefixes: BTreeSet<String>,
     /// Whether the Redis user lacks permission to run `SCAN`.
     pub(crate) is_denied: bool,
@@ -113,8 +114,9 @@ impl Setup {
                         progress(SetupProgress::new("moving records and dead letters", done));
                     }
                 }
-                // Store the version over the scan's connection. After a failover, a new connection could mark a server
-                // as migrated that never received the last migration writes.
+                // Keep the scan's connection, so that we store the version on the server that we just migrated. After a
+                // failover, a new connection could reach a server that missed the last migration writes, and we would
+                // wrongly mark that server as migrated.
                 scan.connection
             }
         };
@@ -125,8 +127,10 @@ impl Setup {
     }
 }
 
-/// Returns the messages that have a version 1 record or dead letter among the keys in `names`. Checks the values as
-/// well, because a current key can have a name that looks like a version 1 key.
+/// Returns the messages that have a version 1 record or dead letter among the keys in `names`.
+///
+/// A key of the current schema can have a name that looks like a version 1 key, so we also check that the key's value
+/// has the version 1 format.
 async fn old_messages(old: &OldKeys, connection: &mut Connection, names: &[String]) -> Result<Vec<OldMessage>> {
     let keys: Vec<Key> = names.iter().filter_map(|name| old.parse_own(name)).collect();
     if keys.is_empty() {

@@ -13,7 +13,8 @@ use crate::schema::record::time;
 /// The maximum number of keys to read when counting. Reading this many takes about 250 ms of server time.
 const MAX_KEYS: u64 = 50_000;
 
-/// How long to cache estimates. One scan covers all groups, whereas operator tools query each group, repeatedly.
+/// How long to cache estimated record counts. Operator tools repeatedly ask for each group's count in turn, and the
+/// cache lets a single scan answer all of those calls.
 const ESTIMATE_LIFETIME: Duration = Duration::from_secs(10);
 
 /// Record counts for all groups.
