@@ -85,8 +85,10 @@ pub(crate) fn has_processed_messages(connection: &Connection, names: &Names, gro
     query_value(connection, &sql, [group.as_str()])
 }
 
-/// Returns a value that changes whenever the database may have lost commits. An open database only loses commits when a
-/// backup or dump is restored into it, and both change `PRAGMA schema_version`.
+/// Returns a value that changes whenever the database may have lost commits.
+///
+/// An open database only loses commits when a backup or an SQL dump is restored into it. Either kind of restore changes
+/// `PRAGMA schema_version`, SQLite's counter of schema changes.
 fn timeline(connection: &Connection) -> Result<String> {
     query_value(connection, "PRAGMA schema_version", []).map(|changes: i64| changes.to_string())
 }

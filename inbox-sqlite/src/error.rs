@@ -7,14 +7,17 @@ use rusqlite::{Connection, ErrorCode, ffi};
 
 /// Returns the kind of a driver error.
 pub(crate) fn kind_of(error: &rusqlite::Error) -> ErrorKind {
-    // An error without a SQLite result code means that a statement does not match the table's schema.
+    // An error without a SQLite result code comes from rusqlite itself, for example when a column has an unexpected
+    // type. We take that to mean that the table has the wrong schema.
     error
         .sqlite_error()
         .map_or(ErrorKind::Schema, |failure| kind_of_failure(*failure))
 }
 
-/// Classifies one error from the source chain of a handler's error. Also accepts the underlying `ffi::Error`, because
-/// with `#[error(transparent)]` the chain contains only that, not the `rusqlite::Error`.
+/// Classifies one error from the source chain of a handler's error. Returns `None` if it is not a SQLite error.
+///
+/// We recognize both `rusqlite::Error` and its source, `ffi::Error`. If the handler wraps a `rusqlite::Error` with
+/// `#[error(transparent)]`, only the `ffi::Error` appears in the chain.
 pub(crate) fn kind_of_cause(cause: &(dyn StdError + 'static)) -> Option<ErrorKind> {
     let of_source = || cause.downcast_ref().copied().map(kind_of_failure);
     cause.downcast_ref().map(kind_of).or_else(of_source)
@@ -37,7 +40,7 @@ const fn kind_of_failure(failure: ffi::Error) -> ErrorKind {
         ErrorCode::CannotOpen | ErrorCode::SystemIoFailure | ErrorCode::OutOfMemory | ErrorCode::DiskFull => {
             ErrorKind::Unavailable
         }
-        // SQLite has no separate code for a missing table or column, and reports an "unknown" error.
+        // A missing table or column arrives as `Unknown`, because SQLite has no specific code for it.
         ErrorCode::Unknown | ErrorCode::ConstraintViolation => ErrorKind::Schema,
         _ => ErrorKind::Store,
     }

@@ -10,8 +10,8 @@ use rusqlite::Connection;
 
 /// Lists the index, name and file of each database on the connection, starting with `main`.
 ///
-/// We use the pragma because a `SELECT` would start a read transaction, after which a deferred transaction can no
-/// longer wait for the write lock.
+/// We use the pragma because a `SELECT` would count as a read in the application's transaction. Once a `BEGIN DEFERRED`
+/// transaction has read, its first write fails instead of waiting if another connection holds the write lock.
 pub(crate) const LIST_DATABASES: &str = "PRAGMA database_list";
 
 #[derive(Debug, Default)]

@@ -74,8 +74,9 @@ impl Files {
 #[cfg(unix)]
 fn file_id(path: &Path) -> io::Result<FileId> {
     use std::os::unix::fs::MetadataExt;
-    // Request only the inode. `metadata` also reads the timestamps, and since Linux 6.13 that makes the next write
-    // store a fine-grained timestamp, which would add an inode write to every commit.
+    // Request only the inode number, because `metadata` would also read the file's timestamps. Since Linux 6.13,
+    // reading a timestamp makes the next write to the file store a new, more precise one. We check the files before
+    // every commit, so every commit would pay for an extra inode write.
     #[cfg(target_os = "linux")]
     if let Ok(file) = statx(CWD, path, AtFlags::empty(), StatxFlags::INO) {
         return Ok((makedev(file.stx_dev_major, file.stx_dev_minor), file.stx_ino));

@@ -1,11 +1,15 @@
 //! Ensures that commits which SQLite recovers from the write-ahead log (WAL) are durable.
 //!
-//! A process can be killed after writing a commit to the WAL but before the fsync. Connections that are open at that
-//! time never see the commit. If there are none, however, the next connection recovers the commit without syncing it.
-//! We would then ack the redelivered message as a duplicate, although a power failure could still undo its effects.
+//! Without this module, a message could be lost as follows:
 //!
-//! Syncing the WAL once per connection, after its first read, closes this window. A WAL checkpoint would not be
-//! reliable, because other connections can block it.
+//! 1. A process writes a commit to the WAL, and is killed before the fsync.
+//! 2. No other connection is open, so the next connection recovers the commit from the WAL, without syncing it.
+//!    (Connections that were already open would never see the commit.)
+//! 3. The broker redelivers the message. We find its record, and ack the message as a duplicate.
+//! 4. A power failure erases the unsynced commit, including the message's effects.
+//!
+//! We therefore fsync the WAL once per connection, after the connection's first read. Running a WAL checkpoint instead
+//! would not be reliable, because other connections can block it.
 
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
@@ -19,16 +23,22 @@ use crate::error;
 
 const WHAT: &str = "sync the write-ahead log";
 
-/// A dummy statement whose run count records that this connection's WAL was synced. The statement cache is the only
-/// place where we can keep state on an application's connection. If the statement is evicted, we just sync again.
+/// A dummy statement that serves as a per-connection flag for "the WAL has been synced".
+///
+/// The application may own the connection, so its statement cache is the only place where we can keep state. We run
+/// this statement after syncing, and later check SQLite's run count for it. If the cache evicts the statement, we just
+/// sync again.
 const MARKER: &str = "SELECT 'the inbox has synced the log'";
 
-/// The paths that we have already warned about. This is global because an application may open a connection per
-/// request.
+/// The database paths for which we have already warned that the WAL cannot be synced. The set is global, because an
+/// application that opens a connection per request would otherwise get a warning per request.
 static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 const MAX_WARNINGS: usize = 100;
 
-/// Makes all commits that are visible to `connection` durable. The connection must already have read from the database.
+/// Fsyncs the WAL once per connection, so that all commits visible to `connection` are durable.
+///
+/// Call this only after the connection has read from the database. The first read is when SQLite recovers any unsynced
+/// commits of a killed process.
 pub(crate) fn sync_log_once(connection: &Connection) -> Result<()> {
     let mut marker = connection.prepare_cached(MARKER).map_err(error::could_not(WHAT))?;
     if marker.get_status(StatementStatus::Run) == 0 {

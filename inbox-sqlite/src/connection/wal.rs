@@ -2,12 +2,15 @@
 
 use rusqlite::{Connection, Result};
 
-/// The WAL size at which SQLite checkpoints, copying the WAL into the database file. Message ids are random, so each
-/// message dirties different pages. With the default of 4 MB, few pages change twice between checkpoints, and nearly
-/// every change is written twice: to the WAL and to the database.
+/// The WAL size at which SQLite runs a checkpoint, which copies the changed pages into the database file.
+///
+/// A checkpoint copies each page once, however often the page has changed, so a larger WAL saves writes. Message ids
+/// are random, so messages rarely change the same page. With SQLite's default of 4 MB, nearly every change would be
+/// written twice: to the WAL and to the database file.
 const CHECKPOINT_SIZE: u32 = 40 << 20;
 
-/// The size to which SQLite truncates the WAL after a checkpoint. Commits are faster if the file does not have to grow.
+/// The size to which SQLite truncates an oversized WAL after a checkpoint. This is above [`CHECKPOINT_SIZE`], so the
+/// file normally keeps its space. Commits are faster if the file does not have to grow.
 const JOURNAL_SIZE_LIMIT: u32 = 48 << 20;
 
 /// The health check warns above this WAL size, which indicates that something is blocking WAL checkpoints.

@@ -44,7 +44,8 @@ impl Messages<'_> {
         let group = self.group.as_str();
         let state = query(self.connection, &self.sql.settle, (id, group, lease.token), read_state)?.pop();
         if state == Some(PendingState::Running) {
-            // The record was inserted when the message was parked. Update its timestamp to the time of processing.
+            // The message's deduplication record dates from when the message was stored for later processing. Update
+            // the record's timestamp to now, when the message is actually processed.
             execute(self.connection, &self.sql.set_time, (id, group))?;
         }
         Ok(state)

@@ -21,7 +21,8 @@ impl Messages<'_> {
         if let Some(record) = record.optional().map_err(error::could_not("look up the record"))? {
             return Enqueued::duplicate_of(pending, record);
         }
-        // Insert the pending row before the record, so that a rejected message does not leave a record behind.
+        // `park` inserts the pending row, and can fail or refuse the message. Call it before inserting the record, so
+        // that a message that was not stored does not leave a record behind.
         if !self.park(pending, delay)? {
             return Err(Error::not_enqueued(&pending.key()));
         }
@@ -68,8 +69,8 @@ impl Messages<'_> {
         Ok(previous)
     }
 
-    /// Returns those `keys` that already have queued messages. New messages with these ordering keys must be parked
-    /// behind them.
+    /// Returns the ordering keys in `keys` that already have messages in the pending table's queue. To preserve order,
+    /// a new message with such a key must be queued too, instead of being processed right away.
     pub(crate) fn blocked_keys(self, keys: &[String]) -> rusqlite::Result<Vec<String>> {
         let mut is_blocked = self.connection.prepare_cached(&self.sql.is_blocked)?;
         let mut blocked = Vec::new();

@@ -18,8 +18,10 @@ pub(crate) fn millis(duration: Duration) -> i64 {
     duration_to_ticks(duration, MILLISECOND)
 }
 
-/// Returns a new fencing token: the current time in microseconds, which exceeds the token of any deleted row. SQLite's
-/// own clock is not precise enough for this.
+/// Returns a new fencing token for a lease: the current time in microseconds.
+///
+/// A message's row can be deleted and inserted again, so a counter in the row could repeat an old token. The time
+/// exceeds the token of any deleted row. We use the system clock, because SQLite's is not precise enough.
 pub(crate) fn new_token() -> i64 {
     to_ticks(SystemTime::now(), Duration::from_micros(1))
 }

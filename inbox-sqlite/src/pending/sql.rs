@@ -2,9 +2,11 @@
 
 use crate::schema::{NOW, Names};
 
-/// The `available_at` value, in the year 9999, of a dead letter that blocks its ordering key (see
-/// [`Blocker`](inbox_core::store::Blocker)). We cannot use NULL, because older releases fail on a NULL in a key's
-/// queue.
+/// An `available_at` value in the year 9999, which means that the message is never due.
+///
+/// It marks a dead letter that must hold back later messages with the same ordering key. Such a row is stored as
+/// waiting or running, so that it stays in the key's queue (see [`Blocker`](inbox_core::store::Blocker)). We cannot use
+/// NULL instead, because older releases fail on a queued row without a due time.
 pub(crate) const NEVER: i64 = 253_370_764_800_000;
 
 /// Matches a message by id (`?1`) and group (`?2`), but only if `?3` is the fencing token of its current lease.
@@ -14,7 +16,10 @@ const IS_HELD: &str = "event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND 
 const SUMMARY: &str = "event_id, message_id, state, attempts, error, available_at, created_at, published_at, subject,
     origin, ordering_key, token";
 
-/// Returns an SQL expression for the state that we report to callers, in which rows due at [`NEVER`] count as dead.
+/// Returns an SQL expression for the state that we report to callers.
+///
+/// A dead letter that holds back later messages with its ordering key is stored as waiting or running, with the due
+/// time [`NEVER`]. The expression reports such a row as dead.
 fn state() -> String {
     format!("iif(available_at = {NEVER}, 'dead', state)")
 }
@@ -25,17 +30,24 @@ pub(crate) struct Pending {
     pub(crate) acquire: String,
     pub(crate) remaining: String,
     pub(crate) settle: String,
-    /// Deletes a message unless its state is `leased`, and returns the deleted row.
+    /// Deletes a message, and returns the deleted row. Skips a `leased` row, which is only a consumer's lease on a
+    /// message that the broker still has.
     pub(crate) remove: String,
     pub(crate) set_time: String,
     pub(crate) renew: String,
     pub(crate) fail: String,
     pub(crate) block: String,
-    /// Parameters: id, group, token, delay, and the new error (NULL keeps the current one).
+    /// Ends a lease without counting it as an attempt.
+    ///
+    /// Parameters: id, group, fencing token, delay until the message is due, and the new error text (NULL keeps the
+    /// current text).
     pub(crate) release: String,
-    /// Parameters: group, error, earliest due time, limit. Returns each row's position, token and due time.
+    /// Finds waiting messages that have a given error text and are not due yet. Returns each row's position, fencing
+    /// token and due time.
+    ///
+    /// Parameters: group, error text, earliest due time, limit.
     pub(crate) find_postponed: String,
-    /// Parameters: position, token.
+    /// Makes a waiting message due now. Parameters: the row's position and its expected fencing token.
     pub(crate) bring_forward: String,
     pub(crate) is_blocked: String,
     pub(crate) find: String,
@@ -118,8 +130,9 @@ impl Pending {
                  WHERE consumer_group = ?1 AND (?2 IS NULL OR {state} = ?2) AND (created_at, event_id) > (?3, ?4)
                  ORDER BY created_at, event_id LIMIT ?5"
             ),
-            // Count blocking dead letters in a separate subquery. Grouping by the computed state instead would make
-            // SQLite sort all of the group's messages.
+            // Rows due at `NEVER` are dead letters, although they are stored as waiting or running. Count them in a
+            // separate subquery. Mapping them to 'dead' inside `GROUP BY` would make SQLite sort all of the group's
+            // messages.
             count: format!(
                 "SELECT state, sum(count) AS count, min(oldest) AS oldest FROM (
                      SELECT state, count(*) AS count, min(created_at) AS oldest FROM {pending}
@@ -181,14 +194,19 @@ impl Take {
 
 /// The statements for operator tools, which read and change many messages. `?1` is always the group.
 pub(crate) struct Operators {
-    /// Parameters from `?2`: state, the previous page's last position, limit, and the size in bytes below which headers
-    /// and payload are included.
+    /// Reads one page of messages.
+    ///
+    /// - `?2`: the state to match, or NULL for all states
+    /// - `?3`: the position of the previous page's last message
+    /// - `?4`: the page size
+    /// - `?5`: a size in bytes; a message's headers and payload are only returned if together they are smaller
     pub(crate) scan: String,
-    /// Parameters from `?2`: id, expected state, expected token, new state.
+    /// Changes a message's state. Parameters from `?2`: id, expected state, expected fencing token, new state.
     pub(crate) change: String,
-    /// Parameters from `?2`: id, expected state, expected token, headers, payload.
+    /// Replaces a message's content and makes it due now. Parameters from `?2`: id, expected state, expected fencing
+    /// token, headers, payload.
     pub(crate) repair: String,
-    /// Parameters from `?2`: ordering key (NULL for all keys), limit.
+    /// Finds the ordering keys with the longest queues. Parameters from `?2`: ordering key (NULL for all keys), limit.
     pub(crate) queues: String,
 }
 

@@ -9,16 +9,20 @@ use super::row::{millis, new_token, read_state, read_with_content};
 use super::{Messages, sql};
 use crate::connection::{execute, query};
 
-/// A due message that is first in its ordering key's queue (or has no key), and whose key has no other active lease.
+/// A message that can be dequeued now.
+///
+/// The message is due. If it has an ordering key, it is also first in that key's queue, and no other message with the
+/// key has an unexpired lease.
 struct Head {
     position: i64,
     state: PendingState,
     ordering_key: Option<String>,
-    /// The positions of other messages with this ordering key whose leases have expired but are not revoked yet.
+    /// The positions of other messages with this ordering key whose leases have expired. An expired lease still lets
+    /// its holder commit, so we revoke these leases before we dequeue this message.
     expired_leases: Vec<i64>,
 }
 
-/// A running message whose lease has not been revoked, although it may have expired.
+/// A message that is leased to a consumer. The lease may have expired, but its fencing token is still accepted.
 struct Leased {
     position: i64,
     /// `false` if the lease has expired.
@@ -78,7 +82,8 @@ impl Dequeuer<'_> {
             }
             self.lease(head.position, head.state)?;
         }
-        // Later messages of each key only get the capacity left after all heads: different keys can run in parallel.
+        // We have leased the first message of each ordering key. Only now fill the rest of the batch with the messages
+        // queued behind them. This order favors distinct keys, which can be processed in parallel.
         for head in &heads {
             for (position, state) in self.due_followers(head)? {
                 if self.capacity() > 0 {
@@ -119,9 +124,10 @@ impl Dequeuer<'_> {
         Ok(leases)
     }
 
-    /// Returns up to `limit` due heads in `state`, skipping ordering keys on which another message has an active lease.
-    /// That can happen when an operator retries a dead letter, which puts it ahead of messages that are already
-    /// running.
+    /// Returns up to `limit` due messages in `state` that have no ordering key or are first in their key's queue.
+    ///
+    /// Skips a message if another message with the same key has an unexpired lease. That happens when an operator
+    /// retries a dead letter: the retried message returns to the front of the queue, while later ones are running.
     fn due_heads(&self, state: PendingState, limit: usize, leases: &HashMap<String, Vec<Leased>>) -> Result<Vec<Head>> {
         let mut statement = self.tx.prepare_cached(&self.sql.due_heads)?;
         let mut rows = statement.query([self.group.as_str(), state.as_str()])?;
@@ -143,7 +149,8 @@ impl Dequeuer<'_> {
         Ok(heads)
     }
 
-    /// Returns the position and state of the messages queued behind `head`, up to the first one that is not due.
+    /// Returns the position and state of the messages that follow `head` in its ordering key's queue. Stops at the
+    /// first message that is not due.
     fn due_followers(&self, head: &Head) -> Result<Vec<(i64, PendingState)>> {
         let limit = self.capacity().min(self.take.per_key.saturating_sub(1) as usize);
         let mut followers = Vec::new();

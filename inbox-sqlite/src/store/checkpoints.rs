@@ -16,8 +16,8 @@ impl Checkpoints for SqliteInbox {
             checkpoints::read(connection, &sql.names, group.as_str(), &prefix)
         });
         let read = read.await?;
-        // Check that the database file was not deleted or replaced. Commits do this too, but messages covered by a
-        // checkpoint are acked without a commit.
+        // Check that the database file was not deleted or replaced. Every commit checks this, but that is not enough:
+        // if a checkpoint says that a message is already processed, the consumer acks it without any commit.
         self.files.ensure_in_place()?;
         Ok(read)
     }

@@ -30,12 +30,13 @@ impl<T, W: FnOnce(&Statements, &Connection) -> rusqlite::Result<T> + Send + 'sta
 
 /// An inbox store backed by a SQLite database. See the [crate documentation](crate) for an example.
 ///
-/// SQLite allows one writer at a time, so all clones of a store share one writer connection. Tasks wait for it in FIFO
-/// order, without blocking the async runtime. Statements run on the calling thread. If the disk is slow, commits move
-/// to a separate thread.
+/// SQLite allows one writer at a time, so all clones of a store share one writer connection. Tasks wait for that
+/// connection in FIFO order, without blocking the async runtime. A handler's statements run on the calling thread. If
+/// the disk is slow, commits move to a separate thread.
 ///
-/// If the store holds the write lock most of the time, it yields the lock to other connections every two seconds. It
-/// yields for 125 ms, or up to five times as long if those connections keep writing.
+/// A store that holds the write lock most of the time could starve other connections to the file. Such a store
+/// therefore leaves the lock free for 125 ms every two seconds, or up to five times as long if the other connections
+/// keep writing.
 ///
 /// A [lease](inbox_core::Lease) cannot be renewed while another process writes. If several processes share the file,
 /// make leases several seconds longer than your longest transaction.
@@ -77,7 +78,8 @@ impl SqliteInbox {
 
     /// Begins a transaction, which takes the write lock.
     pub(crate) async fn lock(&self) -> Result<SqliteTx> {
-        // On a fast disk, a transaction may never hit a pending `.await`, so yield here to let other tasks run.
+        // On a fast disk, a whole transaction can run without ever suspending, so a loop of transactions would starve
+        // other tasks. Yield to the runtime here.
         tokio::task::yield_now().await;
         let begin = async { SqliteTx::begin_on(Arc::clone(&self.writer).lock_owned().await).await };
         self.wait(begin).await?
@@ -123,8 +125,8 @@ impl InboxStore for SqliteInbox {
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
         let claims = self.table.sql.claims.claim(tx, group, deliveries)?;
-        // Check that the database file was not deleted or replaced. Commits do this too, but a duplicate is acked
-        // without a commit.
+        // The caller acks a duplicate without committing, and so skips the commit's check that the database file was
+        // not deleted or replaced. Run that check here instead.
         if claims.iter().any(Claim::is_duplicate) {
             self.files.ensure_in_place()?;
         }

@@ -51,8 +51,10 @@ with_single_forms!(
             leases.iter().map(|lease| self.settle_one(tx, group, lease)).collect()
         }
 
-        /// Renews leases. Waits if another process holds the write lock. If one of this store's handlers holds it, the
-        /// renewals are deferred to that handler's transaction instead.
+        /// Renews leases, and returns whether each one is still valid.
+        ///
+        /// If another process holds the write lock, this call waits for the lock. If a handler's transaction in this
+        /// store holds it, the call queues the renewals, and that transaction writes them when it ends.
         async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
             let millis = millis(duration);
             let held: Vec<HeldLease> = leases.iter().map(|lease| held(group, lease)).collect();
@@ -124,7 +126,8 @@ with_single_forms!(
             limit: u32,
         ) -> Result<Vec<SystemTime>> {
             let reason = reason.to_owned();
-            // The search may scan many unrelated messages, so run it without the write lock.
+            // Finding the postponed messages may scan many unrelated rows, so do that on the reader connection, without
+            // the write lock.
             let search = on_messages(group, move |messages| messages.find_postponed(&reason, from, limit));
             let found = self.read("look for postponed messages", search).await?;
             let times = found.iter().filter_map(|postponed| postponed.due).collect();
@@ -189,7 +192,8 @@ impl SqliteInbox {
         Ok(state)
     }
 
-    /// Releases leases without counting them as attempts. If `reason` is `None`, each message keeps its previous error.
+    /// Releases leases, without counting an attempt against their messages. `reason` becomes each message's stored
+    /// error text. If it is `None`, the text is unchanged.
     async fn give_back(
         &self,
         group: &ConsumerGroup,
@@ -206,14 +210,18 @@ impl SqliteInbox {
         self.write("release the leases", release_all).await
     }
 
-    /// Waits until a handler's transaction is open, and queues the renewals for that transaction to write when it ends.
-    /// Returns which leases are still valid, or `None` if we could not check that.
+    /// Renews leases without taking the write lock, for when a handler's transaction holds that lock.
+    ///
+    /// Waits until such a transaction is open, and queues the renewals for it to write when it ends. Returns whether
+    /// each lease is still valid, or `None` if we could not check that.
     async fn defer_renewals(&self, leases: &[HeldLease], millis: i64) -> Option<Vec<bool>> {
         loop {
             let (transaction, valid) = if self.has_reader() {
                 let open = self.renewals.wait_for_transaction(&[]).await?;
                 (open, self.are_held(leases.to_vec()).await.ok()?)
             } else {
+                // There is no second connection on which to check the leases. Wait until the transaction has deleted
+                // their messages as finished, which only succeeds with a valid lease.
                 (
                     self.renewals.wait_for_transaction(leases).await?,
                     vec![true; leases.len()],

@@ -103,8 +103,9 @@ impl SqliteTable {
     pub(crate) fn claim(&self, tx: &Connection, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<Vec<Claim>> {
         self.attached.check_connection(tx);
         let claims = self.sql.claims.claim(tx, group, deliveries)?;
-        // A duplicate writes nothing, so its commit does not fsync. Sync the WAL ourselves, so that the existing record
-        // is durable before the message is acked.
+        // The existing record may come from a process that was killed before its fsync. A duplicate writes nothing, so
+        // the caller's commit will not fsync either. Sync the WAL ourselves, so that the record is durable before the
+        // message is acked.
         if claims.iter().any(Claim::is_duplicate) {
             sync_log_once(tx)?;
         }

@@ -31,8 +31,8 @@ struct HookState {
     deadline: Option<Instant>,
 }
 
-// Some rusqlite versions need `&mut Connection` to set a hook. We ignore the results, because setting a hook only fails
-// on connections that rusqlite did not open.
+// The methods that install hooks take `&mut Connection`, because some rusqlite versions require it. They ignore
+// rusqlite's result, because installing a hook only fails on a connection that rusqlite did not open.
 impl Hooks {
     pub(crate) fn watch_transaction_end(&self, connection: &mut Connection) {
         let commits = self.clone();

@@ -1,31 +1,39 @@
 //! [`LockYielder`], which makes a busy store periodically yield the write lock to other connections.
 //!
 //! SQLite does not queue waiters for the write lock, and does not report whether there are any. A waiting connection
-//! polls every 100 ms, so it rarely hits the moment between two of our transactions, and would starve. A busy store
-//! therefore leaves a *gap* once per period, during which it does not take the lock. Periods are aligned to the wall
-//! clock, because two stores on one file would otherwise fill each other's gaps.
+//! polls every 100 ms, so it rarely hits the moment between two of our transactions, and would starve. Every two
+//! seconds, a busy store therefore leaves a *gap*: a short time during which it does not take the lock.
+//!
+//! Gaps are scheduled by the wall clock, so that all stores on one file leave theirs at the same time. Otherwise, one
+//! busy store would take the lock during the other's gap, and the remaining connections would still starve.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// How often a busy store yields the lock. Two periods fit into the default five-second busy timeout of sqlx and
-/// rusqlite.
+/// How often a busy store leaves the write lock free for other connections. A connection with the default five-second
+/// busy timeout of sqlx or rusqlite gets two chances before it times out.
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// How long the store yields the lock. Longer than SQLite's 100 ms polling interval, so every waiter gets an attempt.
 const GAP: Duration = Duration::from_millis(125);
 
-/// A shorter gap for a store that had to wait for the lock. It resumes before the store that held the lock, so that the
-/// two alternate.
+/// How long a store leaves the write lock free if it had to wait for the lock itself.
+///
+/// When two busy stores share a file, both pause at about the same time. This pause is shorter than [`GAP`], so the
+/// store that was waiting resumes first, and the two stores take turns.
 const GAP_AFTER_WAITING: Duration = Duration::from_millis(105);
 
-/// The maximum number of back-to-back gaps. Waiters also compete with each other, so we yield the lock again whenever
-/// another connection wrote during the last gap.
+/// The maximum number of back-to-back gaps (pauses in which the store leaves the write lock free).
+///
+/// Several connections may be waiting, and one gap may not serve them all. We therefore add another gap whenever some
+/// connection wrote during the previous one.
 const MAX_CONSECUTIVE_GAPS: u32 = 5;
 
-/// Limits back-to-back gaps to this fraction (1/n) of the busy timeout, because our own tasks also wait during a gap.
+/// The store leaves the write lock free for at most `busy_timeout / TIMEOUT_DIVISOR` at a stretch. Our own tasks wait
+/// during that time, and must not run into the busy timeout.
 const TIMEOUT_DIVISOR: u32 = 4;
 
-/// The `load` at which a store starts to yield the lock. Below it, other connections find the lock free often enough.
+/// A store starts to yield the write lock once it has spent this much more time holding the lock than idle (see
+/// `LockYielder::load`). With a less busy store, other connections find the lock free often enough.
 const BUSY_LOAD: Duration = Duration::from_millis(500);
 const MAX_LOAD: Duration = Duration::from_secs(1);
 
@@ -33,13 +41,13 @@ const MAX_LOAD: Duration = Duration::from_secs(1);
 pub(crate) struct LockYielder {
     /// 0, the default, disables yielding.
     max_consecutive_gaps: u32,
-    /// Time spent holding the write lock minus time spent idle, clamped to between zero and `MAX_LOAD`. Time spent
-    /// waiting for the lock counts as neither.
+    /// A measure of how busy the store is. It grows while the store holds the write lock, shrinks while the store is
+    /// idle, and is unchanged while the store waits for the lock. It stays between zero and `MAX_LOAD`.
     load: Duration,
     activity: Activity,
     period: u64,
-    /// The current gap. It is stored here rather than in the waiting task, so that the next task finishes the gap if
-    /// that task is cancelled.
+    /// The pause in progress, during which the store leaves the write lock free. The task that sleeps through the pause
+    /// may be cancelled, so we keep the pause here, and the next task sleeps for the remainder.
     current: Option<Gap>,
 }
 
@@ -75,17 +83,19 @@ impl LockYielder {
         }
     }
 
-    /// Notes that a task wants the write lock. If a gap is in progress, returns how long the task must sleep first.
+    /// Notes that a task wants the write lock. If the store is currently leaving the lock free for other connections,
+    /// returns how long the task must sleep first.
     pub(crate) fn request(&mut self, now: Instant) -> Option<Duration> {
         self.switch_to(Activity::Waiting, now);
         let gap = self.current.as_ref()?;
         gap.length.checked_sub(now - gap.start)
     }
 
-    /// Returns whether the store may keep the write lock that it just acquired. If not, a gap starts, and the caller
-    /// must release the lock.
+    /// Returns whether the store may keep the write lock that it just acquired. If not, the caller must release the
+    /// lock, so that other connections get a turn.
     ///
-    /// `data_version` reads `PRAGMA data_version`, which changes when another connection commits.
+    /// `data_version` must read `PRAGMA data_version`, which changes when another connection commits. We use it to tell
+    /// whether anyone used the previous turn.
     pub(crate) fn may_keep(
         &mut self,
         locked: Locked,
@@ -183,7 +193,8 @@ mod tests {
                 .may_keep(locked, self.now(), UNIX_EPOCH + self.time, || Some(self.data_version))
         }
 
-        /// Simulates 10 ms transactions separated by `idle`, and returns the average gap time per period.
+        /// Simulates 10 ms transactions separated by `idle`. Returns how long the store yielded the write lock, on
+        /// average per `PERIOD`.
         fn work(&mut self, idle: Duration) -> Duration {
             let end = self.time + PERIODS * PERIOD + PERIOD / 2;
             let mut total = Duration::ZERO;

@@ -32,8 +32,8 @@ pub(crate) struct Session {
     pub(crate) connection: Connection,
     hooks: Hooks,
     renewals: Arc<Renewals>,
-    /// Deferred lease renewals that the ending transaction has not committed yet. If its commit fails, `drop` writes
-    /// them separately.
+    /// Lease renewals that were queued while the current transaction held the write lock. The commit writes them. If
+    /// the transaction rolls back or fails to commit, `SqliteTx::drop` writes them in a separate transaction.
     unwritten: Deferred,
     last_commit: Duration,
     yielder: LockYielder,
@@ -75,8 +75,9 @@ impl SqliteTx {
             if let Some(gap) = tx.0.yielder.request(Instant::now()) {
                 tokio::time::sleep(gap).await;
             }
-            // Acquire the lock before deciding whether to yield it. Only then do we know that no other store holds it,
-            // so that it is really free during the gap.
+            // A busy store periodically pauses, to let other connections have the write lock. Acquire the lock before
+            // deciding whether to pause. Otherwise, another store could be holding the lock throughout our pause, and
+            // the waiting connections would gain nothing.
             let locked = tx.wait_for_lock().await?;
             if tx.may_keep_lock(locked) {
                 return Ok(tx);
@@ -175,7 +176,8 @@ impl SqliteTx {
         Ok(())
     }
 
-    /// Rolls back any open transaction, then writes the deferred lease renewals in a new transaction and commits it.
+    /// Commits only the lease renewals that were queued during this transaction. Rolls back the transaction's other
+    /// changes first.
     fn commit_renewals(&self) -> rusqlite::Result<()> {
         self.begin()?;
         self.0.hooks.close();
@@ -198,8 +200,8 @@ impl Drop for SqliteTx {
         let deferred = self.0.renewals.close();
         self.0.unwritten.extend(deferred);
         if !self.0.unwritten.is_empty() {
-            // If this fails, the leases may expire and be taken over. That is safe, because their former holders then
-            // cannot settle the messages.
+            // If this fails, the leases may expire, and other consumers may take the messages over. That is safe,
+            // because a takeover changes the fencing token, so the former holder can no longer commit.
             let _ = self.commit_renewals();
             self.0.unwritten.clear();
         }

@@ -1,7 +1,10 @@
 //! Renews leases while a handler holds the only write lock.
 //!
-//! While a handler's transaction is open, nobody can dequeue a message, so an expired lease cannot be taken over. A
-//! renewal therefore does not wait for the lock. We queue it, and the open transaction writes it when it ends.
+//! Renewing a lease is a write, so it would have to wait for the handler's transaction, and the lease could expire
+//! meanwhile. Instead, we queue the renewal, and the handler's transaction writes it when it ends.
+//!
+//! The delay is safe. Taking over an expired lease also needs the write lock, so nobody can do that while the
+//! transaction is open.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,7 +18,8 @@ pub(crate) type HeldLease = (Key, i64);
 /// Deferred renewals: maps each lease to its new duration in milliseconds.
 pub(crate) type Deferred = HashMap<HeldLease, i64>;
 
-/// Collects the lease renewals that the currently open transaction must write when it ends.
+/// Collects the lease renewals that are requested while a handler's transaction holds the write lock. That transaction
+/// writes them when it ends.
 #[derive(Debug)]
 pub(crate) struct Renewals {
     statement: String,
@@ -38,7 +42,7 @@ impl Renewals {
         }
     }
 
-    /// Signals that a handler's transaction has begun, so that renewals can be deferred to it.
+    /// Signals that a handler's transaction has begun. Until it ends, lease renewals can be queued for it to write.
     pub(crate) fn open(&self) {
         self.latest.send_modify(|tx| {
             tx.number += 1;
@@ -46,21 +50,23 @@ impl Renewals {
         });
     }
 
-    /// Signals that the open transaction has settled (deleted) a leased message, which proves that the lease is valid.
+    /// Notes that the open transaction has deleted the message of `lease` as finished. The delete only succeeds with a
+    /// valid lease, so a task that wants to renew `lease` need not check it in the database.
     pub(crate) fn settled(&self, lease: HeldLease) {
         self.latest.send_if_modified(|tx| tx.settled.insert(lease));
     }
 
-    /// Waits until a handler's transaction is open and has settled all leases in `settled`. Returns the transaction's
-    /// sequence number.
+    /// Waits until a handler's transaction is open, and returns the transaction's sequence number.
+    ///
+    /// If `settled` lists any leases, also waits until that transaction has deleted their messages as finished.
     pub(crate) async fn wait_for_transaction(&self, settled: &[HeldLease]) -> Option<u64> {
         let mut latest = self.latest.subscribe();
         let found = latest.wait_for(|tx| tx.is_open && settled.iter().all(|lease| tx.settled.contains(lease)));
         found.await.ok().map(|tx| tx.number)
     }
 
-    /// Queues renewals for the transaction with sequence number `number`. Returns `false` if that transaction has
-    /// ended.
+    /// Queues lease renewals, which the transaction with sequence number `number` will write when it ends. Returns
+    /// `false` if that transaction has already ended.
     pub(crate) fn defer(&self, number: u64, leases: &[HeldLease], millis: i64) -> bool {
         self.latest.send_if_modified(|tx| {
             let is_open = tx.is_open && tx.number == number;

@@ -15,7 +15,8 @@ use crate::{SqliteInbox, checkpoints};
 /// evidently writable, and we skip the write test.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The maximum number of pending messages to compare with the heads table, which keeps the health check fast.
+/// The maximum number of rows that the health check compares between the pending table and the heads table, which lists
+/// the first message of each ordering key. The limit keeps the check fast.
 const MAX_COMPARED: u32 = 10_000;
 
 impl SqliteInbox {
@@ -46,8 +47,8 @@ impl SqliteInbox {
 
     async fn check_tables(&self, health: &mut Health) -> Result<()> {
         const WHAT: &str = "use the inbox's tables";
-        // Run a real query first. `ensure_usable` only prepares statements, and SQLite does not notice schema changes
-        // until it runs one.
+        // Call `ready` first, because it runs a real query, which makes SQLite reload a changed schema. `ensure_usable`
+        // only prepares statements, so on its own it could check them against an outdated schema.
         self.ready().await?;
         self.read(WHAT, setup::ensure_usable).await?;
         let has_wrong_heads = self.read(WHAT, |sql, connection| {
@@ -86,8 +87,8 @@ impl SqliteInbox {
         .await
     }
 
-    /// Tests that a rollback undoes a claim, but skips the test if another transaction holds the write lock. A starting
-    /// consumer runs the same test and does wait for the lock.
+    /// Tests that rolling back a transaction removes the record that it inserted. Skips the test if another transaction
+    /// holds the write lock. Every consumer repeats the test at startup, and does wait for the lock.
     pub(super) async fn try_rollback_unless_busy(&self) -> Result<()> {
         match tokio::time::timeout(LOCK_TIMEOUT, try_rollback(self, &ConsumerGroup::internal())).await {
             Ok(Err(error)) if error.kind() != ErrorKind::Busy => Err(error),

@@ -57,16 +57,22 @@ CREATE INDEX IF NOT EXISTS {by_key} ON {pending} (consumer_group, ordering_key, 
     )
 }
 
-/// Returns a script that creates and fills the *heads* table: the waiting and running messages that are not blocked by
-/// an earlier message with the same ordering key. Dequeuing reads this table, so it never scans blocked messages.
-/// Triggers maintain it, so it stays correct even when a release for schema version 2 writes to the database.
+/// Returns a script that creates and fills the *heads* table.
+///
+/// A head is a waiting or running message that is not queued behind an earlier message with the same ordering key.
+/// Dequeuing reads only heads to find due messages, so it never scans long queues.
+///
+/// Triggers maintain the table. It therefore stays correct even when an older release (for schema version 2), which
+/// does not know the table, writes to the database.
 fn heads(names: &Names) -> String {
     let Names { pending, heads, .. } = names;
     let due = names.of_pending("heads_due");
     let [inserted, updated, deleted, replaced] = TRIGGERS.map(|suffix| names.of_pending(suffix));
-    // Changing a row can only affect whether two rows are heads: that row, and the next one with the same ordering key.
-    // We look both up by position, so the heads table needs no index on the key. With a large backlog, such an index
-    // would cost an extra page write per change.
+    // Build the trigger bodies, which keep the first message of each ordering key in the heads table. A change to a
+    // pending row can only affect two entries: the row's own, and that of the next message with the same key.
+    //
+    // We delete both entries by position, so the heads table needs no index on the ordering key. With many pending
+    // messages, such an index would cost an extra page write per change.
     let [refresh_new, refresh_old] = ["NEW", "OLD"].map(|row| {
         format!(
             "DELETE FROM {heads} WHERE position = {row}.position;
@@ -117,14 +123,15 @@ fn first_with_key_of(Names { pending, by_key, .. }: &Names, row: &str) -> String
     )
 }
 
-/// Returns an SQL expression for the position of the first message in `row`'s queue, which may be `row` itself.
+/// Returns an SQL expression for the position of the first waiting or running message with the same ordering key as
+/// `row`. If `row` has no ordering key, the result is its own position.
 fn head_of(names: &Names, row: &str) -> String {
     let first = first_with_key_of(names, row);
     format!("CASE WHEN {row}.ordering_key IS NULL THEN {row}.position ELSE (\n        {first}) END")
 }
 
-/// Returns a query that checks whether the heads table is out of sync with the pending table. It examines at most `?1`
-/// rows of each.
+/// Returns a query that checks whether the heads table, which lists the first message of each ordering key, disagrees
+/// with the pending table. The query examines at most `?1` rows of each table.
 pub(crate) fn has_wrong_heads(names: &Names) -> String {
     let Names { pending, heads, .. } = names;
     let is_head = format!(
