@@ -18,7 +18,8 @@ use self::setup::{SETUP, Step};
 use crate::checkpoints;
 use crate::store::{SqliteInbox, Statements};
 
-/// The delay between migration steps. Other processes retry the write lock every 10 ms, so this lets them get it.
+/// The delay between two transactions of a migration. Other processes try to take the write lock every 10 ms, so a
+/// slightly longer delay gives them a chance to write.
 const DELAY_BETWEEN_STEPS: Duration = Duration::from_millis(15);
 
 #[async_trait]
@@ -29,8 +30,8 @@ impl Upkeep for SqliteInbox {
 
     async fn setup_with_progress(&self, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
         let mut moved = 0;
-        // Check on the reader first, so that an up-to-date schema does not need the write lock, which another
-        // consumer's handler may hold.
+        // Check the schema on the read connection first. If the schema is up to date, we then never wait for the write
+        // lock, which another consumer's handler may hold.
         while !self.read(SETUP, setup::is_set_up).await? {
             match self.write(SETUP, setup::step).await? {
                 Step::Moved(dead_letters) => {
@@ -51,8 +52,8 @@ impl Upkeep for SqliteInbox {
             }
         }
         match self.try_rollback_unless_busy().await {
-            // Ignore SQLite errors, because an application with read-only access may also call `setup`. `check` reports
-            // why claims would fail.
+            // The rollback test inserts a record, which fails if the application has read-only access. Such an
+            // application may still call `setup`, so ignore SQLite errors here. The health check reports them.
             Err(error) if error.downcast_ref::<rusqlite::Error>().is_some() => Ok(()),
             tried => tried,
         }
@@ -62,7 +63,8 @@ impl Upkeep for SqliteInbox {
         self.read("read the schema version", Statements::version).await
     }
 
-    /// Includes a test claim that is rolled back. The test is skipped if another transaction holds the write lock.
+    /// Checks the store's health. One check inserts a record and verifies that a rollback removes it. That check is
+    /// skipped if another transaction holds the write lock.
     async fn check(&self) -> Result<Health> {
         self.health().await
     }

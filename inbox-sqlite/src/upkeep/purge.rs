@@ -16,8 +16,9 @@ type RowKey = (Value, Value);
 pub(super) async fn step(store: &SqliteInbox, purge: &Purge) -> Result<Purged> {
     const WHAT: &str = "purge old records";
     let request = purge.clone();
-    // With a cursor, the search is short, so we run it under the write lock, where concurrent purges never pick the
-    // same records. Without a cursor it can be long, so we run it on the reader.
+    // Choose where to search for expired records. If each batch resumes where the previous batch ended, the search is
+    // short. We then search later, under the write lock, so that concurrent purges never pick the same records.
+    // Otherwise the search can be long, so we run it now, on the read connection.
     let found = if is_continued(purge) {
         None
     } else {
@@ -29,8 +30,8 @@ pub(super) async fn step(store: &SqliteInbox, purge: &Purge) -> Result<Purged> {
         .write(WHAT, move |sql, tx| {
             let found = found.map_or_else(|| find_old(tx, &sql.names, &purge), Ok)?;
             let (mut keys, cursors): (Vec<RowKey>, Vec<_>) = found.into_iter().unzip();
-            // Delete in primary key order, so that rows on the same page are deleted together and no page is evicted
-            // from the cache before its last change.
+            // Delete in primary key order, so that rows on the same database page are deleted together. In another
+            // order, SQLite could evict a page from its cache and then have to load it again.
             keys.sort_unstable_by(|a, b| id_of(a).cmp(id_of(b)));
             let removed = delete_old(tx, &sql.names, &purge, &keys)?;
             let step = purge.step.get();
@@ -41,8 +42,10 @@ pub(super) async fn step(store: &SqliteInbox, purge: &Purge) -> Result<Purged> {
         .await
 }
 
-/// Returns whether the next purge step will resume from this step's cursor. If not, this step must scan past all
-/// records that have to be kept, or the purge would never make progress.
+/// Returns whether the purge's next batch will resume where this batch ends.
+///
+/// If not, every batch starts from the beginning. The search must then skip the records that cannot be deleted, such as
+/// those of dead letters. Otherwise they could fill every batch, and the purge would never make progress.
 const fn is_continued(purge: &Purge) -> bool {
     purge.group.is_some() && purge.follows_cursors
 }
@@ -64,8 +67,11 @@ fn find_old(tx: &Connection, names: &Names, purge: &Purge) -> rusqlite::Result<V
     query(tx, &sql, params, |row| Ok((key_of(row)?, cursor_of(row))))
 }
 
-/// Deletes the records in `keys` that are still expired and not pending. Uses the rest of the step's limit for old
-/// discarded messages and abandoned leases. Returns the number of deleted records.
+/// Deletes the records in `keys` that are still expired and whose message is not in the pending table. Returns the
+/// number of deleted records.
+///
+/// If that deletes fewer records than the batch size, also deletes old discarded messages and long-expired leases,
+/// along with their records.
 fn delete_old(tx: &Connection, names: &Names, purge: &Purge, keys: &[RowKey]) -> rusqlite::Result<u32> {
     let Names { table, pending, .. } = names;
     let delete_old = format!(
@@ -81,18 +87,24 @@ fn delete_old(tx: &Connection, names: &Names, purge: &Purge, keys: &[RowKey]) ->
     let removed = delete(keys)?;
     let group = purge.group.as_ref().map(ConsumerGroup::as_str);
     let params = (group, age, purge.step.get() - removed);
-    // Delete the records of these pending rows right away, because the cursor may already be past them.
+    // Delete old rows from the pending table, and then their deduplication records. We cannot leave those records to a
+    // later batch, because the purge's scan may already have passed them.
     let ended = query(tx, &delete_ended_sql(names, purge), params, key_of)?;
     Ok(removed + delete(&ended)?)
 }
 
-/// Returns the query that finds expired records. Parameters: group, minimum age, limit, the cursor's time and id, and
-/// whether to include records that must be kept because their message is pending.
+/// Returns the query that finds expired records. Its parameters are:
+///
+/// - `?1`: the consumer group
+/// - `?2`: the minimum age, in milliseconds
+/// - `?3`: the maximum number of rows
+/// - `?4`, `?5`: the time and id of the record at which the previous batch ended
+/// - `?6`: whether to also return records that cannot be deleted, because their message is still pending
 fn find_old_sql(names: &Names, purge: &Purge) -> String {
     let table = &names.table;
     let is_not_pending = is_not_pending(names);
-    // Purging all groups needs a separate statement, because SQLite only uses the index if the group comparison is
-    // unconditional.
+    // Use separate queries for all groups and for one group. A shared query would need a condition such as
+    // `?1 IS NULL OR consumer_group = ?1`, for which SQLite does not use the index.
     if purge.group.is_none() {
         // This query returns no cursor, because `PurgeCursor` cannot store which group to resume in.
         return format!(
@@ -101,8 +113,9 @@ fn find_old_sql(names: &Names, purge: &Purge) -> String {
              LIMIT ?3"
         );
     }
-    // The index implicitly ends with `event_id`, as that is part of the primary key. We query the rest of the cursor's
-    // millisecond separately, so that both halves start with an index seek, however many records share a timestamp.
+    // Resume after the record with time `?4` and id `?5`. The first `SELECT` finds the remaining records of that
+    // millisecond, and the second finds later records. Written this way, each starts with an index seek, however many
+    // records share a timestamp. (SQLite appends the primary key's `event_id` to the index on group and time.)
     format!(
         "SELECT event_id, consumer_group, processed_at FROM {table}
          WHERE consumer_group = ?1 AND processed_at = ?4 AND event_id > ?5
@@ -114,8 +127,11 @@ fn find_old_sql(names: &Names, purge: &Purge) -> String {
     )
 }
 
-/// Returns a statement that deletes old discarded messages, then the expired leases of messages that were never
-/// redelivered. Parameters: group, minimum age, limit.
+/// Returns a statement that deletes up to `?3` rows of group `?1` from the pending table, in this order:
+///
+/// 1. Messages that an operator discarded more than `?2` milliseconds ago.
+/// 2. Leases that expired more than `?2` milliseconds ago. Such a row remains if a consumer did not finish a message,
+///    and the broker never redelivered the message.
 fn delete_ended_sql(Names { pending, .. }: &Names, purge: &Purge) -> String {
     let of_group = purge.group.as_ref().map_or("?1 IS NULL", |_| "consumer_group = ?1");
     format!(

@@ -14,7 +14,8 @@ const MAX_COUNTED: i64 = 500_000;
 pub(super) fn forget(tx: &Connection, Names { table, pending, .. }: &Names, key: &Key) -> Result<bool> {
     let forget_discarded =
         format!("DELETE FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2 AND state = 'discarded'");
-    // Keeps the record of a pending message. Without it, a redelivery would be processed again.
+    // Do not delete the deduplication record while the message is still in the pending table. Without the record, a
+    // redelivery would be processed in addition to the pending copy.
     let forget = format!(
         "DELETE FROM {table} WHERE event_id = ?1 AND consumer_group = ?2
              AND NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2)"
@@ -36,8 +37,10 @@ pub(super) fn ages(connection: &Connection, names: &Names, group: &ConsumerGroup
     Ok(RecordAges::new(age(oldest), age(newest)))
 }
 
-/// Returns the age of the group's newest record. This is cheaper than [`ages`], which may scan the records of all
-/// pending messages. That matters because consumer startup waits for this query.
+/// Returns the age of the group's newest record, with a single index lookup.
+///
+/// Consumer startup waits for this query, so we avoid [`ages`]. That function also searches for the oldest record of a
+/// finished message, and may have to skip the records of all pending messages to find it.
 pub(super) fn newest_age(connection: &Connection, table: &str, group: &ConsumerGroup) -> Result<Duration> {
     let newest = format!("SELECT {NOW} - (SELECT max(processed_at) FROM {table} WHERE consumer_group = ?1)");
     query_value(connection, &newest, [group.as_str()]).map(age)
@@ -48,8 +51,8 @@ fn age(millis: Option<i64>) -> Duration {
 }
 
 pub(super) fn groups(connection: &Connection, Names { table, pending, .. }: &Names) -> Result<Vec<ConsumerGroup>> {
-    // Emulates a loose index scan: seeks from one group to the next in both tables' indexes, instead of reading every
-    // row.
+    // Find the distinct group names without reading every row (a loose index scan). Each recursion seeks to the next
+    // larger name in the indexes of the records table and the pending table.
     let groups = format!(
         "WITH RECURSIVE groups(name) AS (
              SELECT ''
@@ -96,8 +99,8 @@ pub(super) fn count(connection: &Connection, table: &str, group: &str) -> Result
 }
 
 fn estimate(connection: &Connection, table: &str, group: &str, oldest: Option<i64>) -> Result<i64> {
-    // Samples 1,000 evenly spaced time slices that together cover 1/50 of the time since the oldest record (`?2`), and
-    // multiplies their record count by 50.
+    // Divide the time since the oldest record (`?2`) into 1,000 intervals. Count the records in a slice that covers
+    // 1/50 of each interval, and multiply the total by 50.
     let estimate = format!(
         "WITH RECURSIVE slice(start, length) AS (
              SELECT ?2 + 25 * length, length FROM (SELECT ({NOW} - ?2) / 50000 + 1 AS length)

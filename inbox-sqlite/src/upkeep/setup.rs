@@ -13,8 +13,8 @@ pub(super) const SETUP: &str = "set up the inbox's tables";
 
 const DEAD_LETTERS_PER_STEP: u32 = 500;
 
-/// `setup` does not add the `answer` column to a table with at least this many records. SQLite scans the whole table
-/// when adding a column, and holds the write lock while it does.
+/// The number of records from which a migration no longer adds the `answer` column, which stores handler results.
+/// SQLite scans the whole table when adding a column, and holds the write lock while it does.
 const LARGE_TABLE: u32 = 100_000;
 
 /// What one transaction of `setup` did.
@@ -31,8 +31,8 @@ impl SqliteTable {
     /// Returns the SQL that creates the tables or migrates them from an older [`SchemaVersion`]. Use it if another tool
     /// manages your database schema. The script is idempotent. Run it in one transaction.
     ///
-    /// The script does not add the `answer` column to a version 1 table. If you later store an answer (a handler's
-    /// result), the error message contains the statement that adds the column.
+    /// A table from schema version 1 lacks the `answer` column, which stores handler results, and the script does not
+    /// add it. If you later try to store a result, the error message contains the statement that adds the column.
     pub fn setup_sql(&self) -> String {
         let names = &self.sql.names;
         [
@@ -108,14 +108,16 @@ pub(super) fn is_set_up(sql: &Statements, connection: &Connection) -> rusqlite::
         && !has_wrong_heads(sql, connection, None)?)
 }
 
-/// Returns whether the heads table is out of sync with the pending table, which happens if rows were written without
-/// the triggers. Examines at most `limit` rows of each table.
+/// Returns whether the heads table is out of sync with the pending table. Examines at most `limit` rows of each.
+///
+/// The heads table lists the pending messages that are first in line for their ordering key. Triggers maintain it, so
+/// it goes out of sync if pending rows are written while the triggers are missing.
 pub(super) fn has_wrong_heads(sql: &Statements, connection: &Connection, limit: Option<u32>) -> rusqlite::Result<bool> {
     let limit = limit.map_or(-1, i64::from);
     query_value(connection, &migrations::has_wrong_heads(&sql.names), [limit])
 }
 
-/// Fails if a table, unique key or column is missing. We detect this by preparing the statements that need them.
+/// Fails if a table, unique key, column or trigger is missing. We detect this by preparing statements that need them.
 pub(super) fn ensure_usable(sql: &Statements, connection: &Connection) -> rusqlite::Result<()> {
     for statement in [
         &sql.claims.insert,
@@ -125,8 +127,8 @@ pub(super) fn ensure_usable(sql: &Statements, connection: &Connection) -> rusqli
     ] {
         connection.prepare(statement)?;
     }
-    // Without the triggers that maintain the heads table, dequeuing would miss messages. Preparing
-    // `EXPLAIN DROP TRIGGER` only checks that the trigger exists.
+    // Triggers maintain the table from which consumers dequeue, so a missing trigger would hide messages. Preparing
+    // `EXPLAIN DROP TRIGGER` fails if the trigger does not exist, and drops nothing.
     for trigger in migrations::TRIGGERS {
         connection.prepare(&format!("EXPLAIN DROP TRIGGER {}", sql.names.of_pending(trigger)))?;
     }
