@@ -30,8 +30,10 @@ use crate::settings::SettingsCheck;
 /// [prefetch](inbox_consumer::Consumer::prefetch) of at least ten. An idle consumer sends three requests per minute.
 ///
 /// To preserve the order within a FIFO queue's message groups, call
-/// [`in_order_of_keys`](inbox_consumer::Consumer::in_order_of_keys). SQS cannot replay deleted messages, so checkpoints
-/// are not available.
+/// [`in_order_of_keys`](inbox_consumer::Consumer::in_order_of_keys).
+///
+/// [Checkpoints](inbox_consumer::Consumer::checkpoints), which let a consumer reread messages after the database has
+/// lost commits, are not available, because SQS cannot replay deleted messages.
 pub struct Sqs {
     queue: Arc<Queue>,
     visibility: Arc<VisibilityBatcher>,
@@ -96,8 +98,8 @@ impl Sqs {
     /// `AWS.TraceHeader`. Producer headers with these names are dropped. A sampled X-Ray trace is also converted to a
     /// `traceparent` header, unless the message already has one.
     ///
-    /// **This changes any id or fingerprint that you derive from all headers.** Before you enable it, update that
-    /// function to skip the added headers.
+    /// **If you compute a message id or a fingerprint (a content hash) from all headers, the added headers change the
+    /// result.** Before you enable this option, make your function skip the added headers.
     #[must_use]
     pub const fn system_attributes(mut self) -> Self {
         self.system_attributes = SystemAttributes::Shown;

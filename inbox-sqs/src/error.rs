@@ -89,7 +89,8 @@ impl Failure {
     /// Converts the failure to an error of the form "cannot {action}; {advice}". `permission` is the IAM action to
     /// suggest if access was denied.
     ///
-    /// The error kind is never `InvalidInput`, because that would dead-letter the message.
+    /// The error kind is never `InvalidInput`. The outbox treats that kind as permanent, and would dead-letter the
+    /// message instead of retrying it.
     pub(crate) fn into_error(self, action: &str, permission: &str) -> Error {
         let (kind, advice) = match self.cause {
             Cause::Permission => (ErrorKind::Denied, &*format!("allow {permission} in the IAM policy")),

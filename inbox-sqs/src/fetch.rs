@@ -1,13 +1,15 @@
-//! [`Poller`] receives messages in background tasks, and keeps extending their visibility timeout until a fetch takes
-//! them.
+//! [`Poller`] polls SQS in background tasks, and buffers the messages until the consumer fetches them. It keeps
+//! extending the visibility timeout of buffered messages.
 //!
-//! Polls run in the background so that fetches can return quickly, because the consumer's shutdown waits for the
-//! current fetch. Only a fetch starts a poll, however, so we do not use up receive counts while the store is down or
-//! the group is paused.
+//! A poll can take 20 seconds, and the consumer's shutdown waits for the current fetch. Polling in the background lets
+//! a fetch return sooner.
 //!
-//! We never drop or skip a buffered message, even if SQS has since redelivered it to another process. Every response
-//! from a FIFO queue starts with the oldest messages of each group, so returning everything in arrival order preserves
-//! the order within each group.
+//! Only a fetch starts a poll, so we receive nothing while the consumer is paused or its database is down. Every
+//! receive counts toward the queue's `maxReceiveCount`, after which SQS moves the message to a dead-letter queue.
+//!
+//! Fetches return every buffered message in arrival order, even a message that SQS has since redelivered to another
+//! process. This preserves the order of a FIFO queue, where each response starts with the oldest messages of each
+//! message group. Skipping a message could let a later message of its group run first.
 
 use std::collections::VecDeque;
 use std::panic::AssertUnwindSafe;
@@ -31,15 +33,16 @@ use crate::delivery::visibility::VisibilityBatcher;
 /// Long-poll duration for an idle consumer. This is the maximum that SQS allows.
 const LONG_WAIT: Duration = Duration::from_secs(20);
 
-/// Poll duration unless the consumer is idle. It is short because shutdown waits for these polls: SQS can still hand
-/// messages to a poll that we have abandoned.
+/// Long-poll duration for a consumer that is not idle. It is short because shutdown waits for these polls to finish. If
+/// we abandoned a poll instead, SQS could still assign messages to it, and they would stay invisible until their
+/// visibility timeout expired.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a fetch waits for a message.
 const FETCH_WAIT: Duration = Duration::from_millis(500);
 
-/// How long a fetch keeps collecting responses when the queue has a backlog. Returning after the first response would
-/// limit each transaction to ten messages.
+/// How long a fetch keeps collecting responses while many messages are waiting in the queue. A response holds at most
+/// ten messages, so returning after the first would limit the consumer to ten messages per database transaction.
 const GATHER_TIME: Duration = Duration::from_millis(30);
 
 pub(crate) struct Poller {
@@ -120,7 +123,8 @@ impl Poller {
         }
     }
 
-    /// Starts polls, and keeps replacing completed ones while the queue has a backlog and `limit` is not yet reached.
+    /// Starts polls. While many messages are waiting in the queue, keeps starting new polls as earlier ones finish,
+    /// until the buffer holds `limit.messages` messages.
     async fn gather(&self, limit: FetchLimit, hide_for: Duration) {
         loop {
             let poll_done = self.receiver.poll_done.notified();
@@ -185,11 +189,11 @@ impl Receiver {
         self.poll_done.notify_waiters();
     }
 
-    /// Periodically extends the visibility timeout of buffered messages, which the consumer cannot do until it has
-    /// fetched them. Runs until aborted.
+    /// Periodically extends the visibility timeout of buffered messages. The consumer extends only the messages that it
+    /// has already fetched. Runs until aborted.
     async fn extend_buffered(self: Arc<Self>, hide_for: Duration) {
-        // Extend well before the timeout, so that a just-fetched message stays invisible until the consumer's own first
-        // extension.
+        // We stop extending a message when the consumer fetches it, and the consumer's first extension comes some time
+        // later. Extend often, so that enough of the visibility timeout is left to cover that gap.
         let interval = hide_for / 4;
         sleep(interval).await;
         loop {
@@ -204,8 +208,10 @@ impl Receiver {
 }
 
 impl State {
-    /// Returns the next poll to start, or `None` if buffered and requested messages already cover `limit`, or enough
-    /// polls are in flight for the queue's backlog.
+    /// Returns the next poll to start, or `None` in these cases:
+    ///
+    /// - The buffered messages, plus those that running polls have requested, are enough to reach `limit`.
+    /// - We already run as many concurrent polls as the queue's status allows.
     fn next_poll(&self, limit: FetchLimit, holds_messages: bool) -> Option<Poll> {
         let (parallel, wait) = match self.status {
             QueueStatus::HasMessages(parallel) => (parallel, SHORT_WAIT),
@@ -216,8 +222,9 @@ impl State {
         };
         let wanted = limit.messages.min((limit.bytes / self.largest_message.max(1)).max(1));
         let expected = self.buffered.len() + self.in_flight.iter().map(|poll| poll.count).sum::<usize>();
-        // Request a full batch even if we need fewer messages, because AWS charges the same. Stay within a limit
-        // smaller than one batch, though, because it suggests that handlers are slow.
+        // AWS charges per request, so normally ask for the maximum of ten messages, even if fewer are missing. But if
+        // the consumer wants fewer than ten in total, its handlers are probably slow, and extra messages would sit in
+        // our buffer. Then ask only for the missing number.
         let count = if wanted < MAX_BATCH_LEN {
             wanted.saturating_sub(expected)
         } else {
@@ -262,8 +269,8 @@ impl State {
             return Some(Ok(self.take(limit)));
         }
         match &self.status {
-            // Wait for the first response even past the deadline. The consumer would take an empty result as proof that
-            // SQS is reachable.
+            // SQS has not responded to any poll yet, so keep waiting, even past the deadline. If we returned an empty
+            // list, the consumer would conclude that SQS is reachable, which we do not know.
             QueueStatus::Unknown if !self.in_flight.is_empty() => None,
             _ if !is_past_deadline && !self.in_flight.is_empty() => None,
             QueueStatus::Failing(error) => Some(Err(error.clone())),

@@ -15,8 +15,9 @@ use crate::connection::queue::Queue;
 /// outage.
 const MIN_RETENTION: Duration = Duration::from_hours(4 * 24);
 
-/// We warn if the redrive policy's `maxReceiveCount` is below this. Restarts, crashes and lost responses all increase
-/// the receive count, even for messages that never reached a handler.
+/// We warn if the redrive policy's `maxReceiveCount` is below this. After that many receives, SQS moves a message to
+/// its dead-letter queue. Restarts, crashes and lost responses all cause extra receives, so a low limit can move a
+/// message that never reached a handler.
 const MIN_RECEIVE_COUNT: u64 = 100;
 
 /// Delay before retrying a failed request for the queue's settings.

@@ -24,8 +24,10 @@ pub(crate) const MAX_BATCH_LEN: usize = 10;
 /// Maximum number of concurrent receive requests. Each needs its own connection.
 pub(crate) const MAX_CONCURRENT_RECEIVES: usize = 32;
 
-/// Maximum number of concurrent batch requests for deletes, visibility changes or sends. It is higher than the receive
-/// limit, because deletes come in bursts and the consumer stops fetching if they fall behind.
+/// Maximum number of concurrent batch requests for deletes, visibility changes or sends.
+///
+/// We allow more of these than receive requests, because deletes (acks) come in bursts. If deletes fall behind, the
+/// consumer stops fetching.
 const MAX_CONCURRENT_BATCHES: usize = 2 * MAX_CONCURRENT_RECEIVES;
 
 /// How long a successful request counts as proof that SQS is reachable, so that `ping` need not send one. This is
@@ -79,8 +81,10 @@ pub(crate) struct Queue {
     pub(crate) url: QueueUrl,
     /// When the latest request completed, or `None` if it failed.
     succeeded_at: Mutex<Option<Instant>>,
-    /// A receipt handle from the latest delete batch, if the whole batch failed for a reason unrelated to its messages,
-    /// such as a timeout or a missing permission. `ping` retries this delete.
+    /// The receipt handle of a message that we failed to delete. `ping` retries this delete to detect recovery.
+    ///
+    /// Set only if the latest batch of deletes failed as a whole, for a reason unrelated to its messages, such as a
+    /// timeout or a missing permission.
     failed_delete: Mutex<Option<String>>,
 }
 
@@ -105,8 +109,8 @@ impl Queue {
             .disable_read_timeout()
             .disable_operation_attempt_timeout()
             .disable_operation_timeout();
-        // On a FIFO queue, an attempt id makes the SDK's retry return the same messages if the response is lost.
-        // Otherwise their message groups would be blocked until the visibility timeout expires.
+        // If a response is lost, a FIFO queue considers its messages delivered, and blocks their message groups until
+        // the visibility timeout expires. An attempt id avoids that: the SDK's retry gets the same messages again.
         let attempt = is_fifo(self.name()).then(|| Uuid::new_v4().to_string());
         let request = (self.client.receive_message())
             .queue_url(self.url.as_str())
@@ -181,8 +185,9 @@ impl Queue {
 
     /// Checks that SQS is reachable. AWS bills every request, so we send one only if no other has succeeded recently.
     ///
-    /// Also fails while deletes are failing, because the queue then makes no progress. To detect recovery, it retries
-    /// the failed delete itself, since the consumer may have nothing else to delete.
+    /// The check also fails while deletes (acks) are failing, because the queue then makes no progress. In that case,
+    /// each call retries one failed delete. We could otherwise miss the recovery, because the consumer may have nothing
+    /// else to delete.
     pub(crate) async fn ping(&self) -> Result<()> {
         let failed_delete = self.failed_delete.lock().clone();
         if let Some(handle) = failed_delete {

@@ -1,5 +1,5 @@
-//! Retries that the SDK does not provide: hedging a request that gets no response, and resending the failed entries of
-//! a batch.
+//! Retries that the SDK does not provide: sending a second copy of a request that gets no response (hedging), and
+//! resending the failed entries of a batch.
 
 use std::time::Duration;
 
@@ -38,7 +38,8 @@ pub(crate) async fn hedged<F: Future>(
     if has_succeeded(&later) { later } else { earlier }
 }
 
-/// Sends a batch as a [`hedged`] request, and [retries](retry_failed_entries) entries that fail transiently.
+/// Sends a batch request, and [sends a second copy](hedged) if the response is slow. Then
+/// [retries](retry_failed_entries) the entries that failed with a transient error.
 pub(crate) async fn batch<T: Clone, F: Future<Output = BatchResult>>(
     entries: &[T],
     send: impl Fn(Vec<T>) -> F,

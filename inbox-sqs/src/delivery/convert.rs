@@ -73,8 +73,8 @@ impl<R> Delivery<R> {
         }
 
         let mut fetched = ids.identify(message, self.receipt);
-        // Derive `traceparent` from X-Ray only after extracting the id, so that an id source that reads `traceparent`
-        // sees only the producer's value.
+        // Add the `traceparent` header from X-Ray only now that the message id is known. An application may take its
+        // ids from `traceparent`, and must then get the producer's value, never one that we generated.
         if system_attributes == SystemAttributes::Shown {
             xray::add_traceparent(&mut fetched.message.headers);
         }
@@ -100,7 +100,8 @@ fn read(message: &mut Message, attributes: Vec<(String, Vec<u8>)>, body_format: 
         return decode(message, attributes);
     }
     let Some(envelope) = Envelope::open(&message.payload) else {
-        // Decode the message anyway, so that the dead letter has the right id and a retry gets the right payload.
+        // The SNS envelope is missing, so the error below makes this message a dead letter. Decode it as a plain SQS
+        // message first, so that the dead letter is stored with the right id and payload for a later retry.
         decode(message, attributes)?;
         return Err(invalid(
             "the message is not in an envelope of SNS; remove `Sqs::unwrap_sns` if the subscription has raw message \

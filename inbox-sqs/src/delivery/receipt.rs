@@ -41,7 +41,8 @@ impl fmt::Debug for Receipt {
     }
 }
 
-/// Issues receipts, and uses a reference count to tell whether any of them are still alive.
+/// Creates [`Receipt`]s, and tells whether any still exist, which means that this process still holds a message. Each
+/// receipt contains a clone of the `Arc`, so the reference count gives the answer.
 #[derive(Clone, Default)]
 pub(crate) struct ReceiptTracker(Arc<()>);
 

@@ -56,8 +56,8 @@ impl VisibilityBatcher {
         result.await.unwrap_or_else(cancelled)
     }
 
-    /// Like [`change`](Self::change), but also warns about persistent failures: denied access, or reaching the 12-hour
-    /// visibility limit. The consumer does not surface failed extensions itself.
+    /// Extends a message's visibility timeout to `time` from now. Logs a warning if access is denied, or if the message
+    /// has reached SQS's 12-hour visibility limit. We warn here because the consumer does not report failed extensions.
     pub(crate) async fn extend(&self, receipt: &Receipt, time: Duration) -> Result<()> {
         let queue = self.queue.name();
         if receipt.remaining_visibility().is_zero() {

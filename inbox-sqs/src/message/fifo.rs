@@ -1,5 +1,5 @@
-//! Derives message group ids and deduplication ids for FIFO queues and topics. Other processes rely on these values, so
-//! the derivation must not change.
+//! Derives message group ids and deduplication ids for FIFO queues and topics. Processes that run different releases
+//! must derive the same ids for a message, so the derivation must not change.
 
 use inbox_core::Message;
 use sha2::{Digest, Sha256};
@@ -28,8 +28,12 @@ pub(crate) fn group_of_key(key: &[u8]) -> String {
     }
 }
 
-/// Sets an incoming message's key from its message group id. An existing key header is kept only if the group id was
-/// derived from it, because SQS guarantees order only within a group.
+/// Sets an incoming message's ordering key to its SQS message group id, because SQS keeps order only within a group.
+///
+/// There are two exceptions for messages from our publishers:
+///
+/// - If the group id was derived from the key in the message's header, for example by hashing, that key is kept.
+/// - If the group id was generated for a message without a key, the message gets no key.
 pub(crate) fn set_key(message: &mut Message, group: &str) {
     if message.key().is_some_and(|key| group_of_key(key) == group) {
         return;
@@ -41,8 +45,10 @@ pub(crate) fn set_key(message: &mut Message, group: &str) {
 }
 
 /// Returns the FIFO deduplication id. AWS accepts but silently drops a message that repeats this id within five
-/// minutes. We hash the whole message rather than just its id, so that AWS drops only exact duplicates and the receiver
-/// handles the rest.
+/// minutes.
+///
+/// We hash the whole message, so that AWS drops only exact copies. If two different messages share a message id, both
+/// reach the consumer, which decides what to do.
 pub(crate) fn deduplication_id(message: &Message) -> String {
     let fields = [
         message.original_id.as_bytes(),

@@ -28,8 +28,10 @@ pub const SNS_ID_HEADER: &str = "Sns-Message-Id";
 pub(crate) const SNS_TOPIC_HEADER: &str = "Sns-Topic-Arn";
 pub(crate) const SNS_SUBJECT_HEADER: &str = "Sns-Subject";
 
-/// Headers that describe a single delivery, which we strip when encoding and decoding. If one of these ids were
-/// forwarded, a new message could be mistaken for a duplicate.
+/// Headers that the consumer adds to describe one delivery. We strip them when encoding and decoding a message.
+///
+/// An application may copy a received message's headers to a new message. The new message would then carry the old
+/// `Sqs-Message-Id`, for example, and a consumer that deduplicates by that header could skip it as a duplicate.
 const LOCAL_HEADERS: [&str; 5] = [
     SQS_ID_HEADER,
     SNS_ID_HEADER,
@@ -41,15 +43,15 @@ const LOCAL_HEADERS: [&str; 5] = [
 const SUBJECT: &str = "Inbox-Subject";
 /// Attribute that names the body's encoding, [`BASE64`] or [`EMPTY`]. Absent if the body is the payload itself.
 const ENCODING: &str = "Inbox-Encoding";
-/// Attribute that holds all headers without an attribute of their own, in the format of [`Headers::to_json`].
+/// Attribute that holds the headers that cannot be sent as separate attributes, encoded with [`Headers::to_json`].
 const PACKED: &str = "Inbox-Headers";
 
 const BASE64: &str = "base64";
 /// Encoding name for an empty payload. It also serves as the placeholder body, because AWS rejects empty bodies.
 const EMPTY: &str = "empty";
 
-/// Maximum attributes per message. SQS rejects a message with more, and SNS drops it for queues that use raw message
-/// delivery.
+/// Maximum attributes per message. SQS rejects a message that has more. SNS accepts such a message, but does not
+/// deliver it to queues that use raw message delivery.
 const MAX_ATTRIBUTES: usize = 10;
 
 /// A message encoded to satisfy all AWS rules except the size limit.
@@ -104,13 +106,15 @@ impl Encoded {
 
     /// Converts string attributes to `Binary` if they would make SNS drop or reject the message.
     ///
-    /// An SNS filter policy parses each string attribute as the contents of a JSON string. If that fails, SNS drops the
-    /// message after having confirmed it. Filter policies ignore binary attributes, and [`decode`] returns the same
-    /// bytes for either type.
+    /// [`decode`] returns the same bytes for either type. Two kinds of strings need converting:
     ///
-    /// SNS also rejects strings that need UTF-16 surrogate pairs, as most emoji do. We leave such a subject as a string
-    /// anyway: filter policies match on the subject, and a dead letter is better than a message that is silently
-    /// filtered out.
+    /// - Strings with a quote, backslash or control character. A subscription's filter policy parses each string
+    ///   attribute as the contents of a JSON string. If that fails, SNS silently drops the message. Filter policies
+    ///   ignore binary attributes.
+    /// - Strings with a character above U+FFFF, such as most emoji, which SNS rejects.
+    ///
+    /// A subject of the second kind is not converted. Filter policies match on the subject, so they would silently drop
+    /// a message whose subject is binary. We prefer that SNS rejects the message, which makes it a dead letter.
     pub(crate) fn for_topic(mut self) -> Self {
         let is_unsafe = |character| matches!(character, '"' | '\\' | ..' ');
         let needs_surrogates = |character: char| character.len_utf16() > 1;
@@ -130,8 +134,8 @@ impl Encoded {
     }
 }
 
-/// Adds headers as individual string attributes while slots remain. Headers that do not fit, are repeated, or are not
-/// valid attributes are packed into one JSON attribute.
+/// Adds each header as its own string attribute, up to the limit of ten attributes per message. The remaining headers
+/// share one JSON attribute. So do repeated headers, and those whose name or value is not allowed in an attribute.
 fn add_headers(attributes: &mut Vec<(String, Value)>, headers: &Headers) {
     let is_sent = |(name, _): &(&str, &[u8])| !is_local(name) && !name.eq_ignore_ascii_case(ID_HEADER);
     let headers: Vec<_> = headers.iter().filter(is_sent).collect();

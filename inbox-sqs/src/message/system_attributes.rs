@@ -15,8 +15,10 @@ static HEADERS: [(Name, &str); 5] = [
     (Name::AwsTraceHeader, TRACE_HEADER),
 ];
 
-/// Whether SQS system attributes become message headers. This is opt-in, because an application that derives message
-/// ids from all headers would get different ids than it has stored.
+/// Whether SQS system attributes become message headers.
+///
+/// This is opt-in because an application may compute message ids from all headers. Adding headers would change those
+/// ids, so messages that were already processed would no longer be recognized as duplicates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SystemAttributes {
     Hidden,
@@ -25,8 +27,8 @@ pub(crate) enum SystemAttributes {
 
 pub(crate) fn show(attributes: &HashMap<Name, String>, headers: &mut Headers) {
     for (attribute, header) in &HEADERS {
-        // Remove any value that the producer forwarded from another delivery. A stale id could make a new message look
-        // like a duplicate.
+        // The producer may have copied this header from a message that it received, so remove it. Otherwise, a consumer
+        // that takes message ids from this header could skip the new message as a duplicate of the old one.
         headers.remove(header);
         if let Some(value) = attributes.get(attribute) {
             headers.append(header, value.as_bytes());

@@ -164,8 +164,8 @@ async fn request<D: Destination>(
     deadline: Instant,
 ) -> Result<Vec<Result<()>>, Failure> {
     let entries: Vec<_> = batch.iter().collect();
-    // Unlike deletes, sends are not hedged with a second request. On a slow connection, that would double the load and
-    // publish duplicates.
+    // If the response is slow, do not send a second copy of the request, as we do for deletes. On a slow connection,
+    // that would double the load and publish duplicates.
     let results =
         retries::retry_failed_entries(&entries, |entries| destination.send(entries, deadline - Instant::now())).await?;
     let classify = |entry, failure: Failure| match failure.cause {
@@ -180,8 +180,9 @@ async fn request<D: Destination>(
 fn failed_request_results<D: Destination>(destination: &D, batch: &[Entry], failure: Failure) -> Vec<Result<()>> {
     let error = match (batch, failure.cause) {
         ([entry], Cause::Content) => rejection(destination, entry, failure),
-        // Our encoding satisfies every AWS rule except the size limit, so blame the message only if it is large. For a
-        // small message, the topic ARN is the likelier cause, and an operator can fix that.
+        // SNS reports an invalid parameter both for a bad message and for a bad topic ARN. Our encoding satisfies every
+        // AWS rule except the size limit, so dead-letter the message only if it is large. For a small message, the ARN
+        // is the likelier cause, so report an outage and let the outbox retry.
         ([entry], Cause::Parameter) if entry.content.size() > MAX_BATCH_BYTES => rejection(destination, entry, failure),
         _ => outage(destination, failure),
     };

@@ -24,10 +24,13 @@ use crate::message::format::{Encoded, Value};
 /// `Inbox-Subject` attribute. A subscribed queue must use raw message delivery, or its consumer must call
 /// [`unwrap_sns`](crate::Sqs::unwrap_sns).
 ///
-/// An attribute that contains a quote, backslash, tab or line break is sent as `Binary`, which filter policies cannot
-/// match on. As a `String`, it would make any attribute filter policy drop the message. An id, key or header that
-/// contains a character above U+FFFF, such as an emoji, is also sent as `Binary`, because SNS would reject it. A
-/// subject with such a character stays a `String`, so the message becomes a dead letter.
+/// Some attributes are sent as `Binary` instead of `String`, so filter policies cannot match on them:
+///
+/// - Any attribute that contains a quote, backslash, tab or line break. If it were a `String`, every subscription that
+///   filters on attributes would drop the message.
+/// - An id, key or header that contains a character above U+FFFF, such as an emoji. SNS rejects such a `String`.
+///
+/// A subject with a character above U+FFFF stays a `String`, so SNS rejects the message and it becomes a dead letter.
 ///
 /// **SNS confirms a message even if no queue receives it**, for example if there is no subscription or the queue's
 /// policy denies the topic. Subscribe before publishing the first message, and give each subscription a dead-letter
