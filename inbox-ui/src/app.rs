@@ -47,7 +47,8 @@ pub(crate) struct GroupSummary {
     pub(crate) errors: ErrorGroups,
     /// How many of the waiting messages are scheduled for later. `None` if there are too many waiting messages to scan.
     pub(crate) scheduled: Option<u64>,
-    /// When the group was paused. `None` if it is not paused, or if the pause state is unreadable, as on a standby.
+    /// When the group was paused. `None` if it is not paused, or if the pause state cannot be read, for example because
+    /// the database is a standby replica.
     pub(crate) paused_since: Option<SystemTime>,
 }
 
@@ -67,8 +68,10 @@ impl GroupSummary {
         })
     }
 
-    /// Returns the number of messages in a tab. If scheduled messages were not counted, their tab returns `None` and
-    /// the Waiting tab includes them.
+    /// Returns the number of messages in a tab.
+    ///
+    /// If a group has very many waiting messages, we do not count how many of them are scheduled for later. The result
+    /// is then `None` for the Scheduled tab, and the Waiting tab's count includes the scheduled messages.
     pub(crate) fn tab_count(&self, tab: Tab) -> Option<u64> {
         let pending = &self.stats.pending;
         Some(match tab {
@@ -191,12 +194,13 @@ fn dead_letters() -> PendingFilter {
     PendingFilter::new().state(PendingState::Dead)
 }
 
-/// Looks up a user-entered id in the inbox's group. Tries the exact text first, then its other
-/// [interpretations](input::ids).
+/// Looks up a user-entered id in the inbox's group. Tries the exact text first, then [variants](input::ids) such as the
+/// text without surrounding whitespace or quotes.
 pub(crate) async fn find<S: Upkeep + Pending>(app: &App<S>, inbox: &Inbox<S>, text: &str) -> Result<Option<Found>> {
     for id in input::ids(text)? {
-        // Read the record before the pending row. A consumer that saves a failed message writes both at once, so the
-        // opposite order could find only the record and report the message as processed.
+        // A processed message has only a deduplication record. A failed message also has a pending row, written in the
+        // same transaction. Read the record first. If we read the pending row first, that transaction could commit
+        // between our reads, and we would report a failed message as processed.
         let record = app.with_timeout(inbox.find(id)).await?;
         let ordered = input::ordered_form(text, id).filter(|_| record.is_some());
         for id in [id].into_iter().chain(ordered) {

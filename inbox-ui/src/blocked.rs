@@ -17,7 +17,8 @@ pub(crate) fn blocks_key(message: &PendingMessage) -> bool {
     message.state == PendingState::Dead && message.blocks_key
 }
 
-/// Looks up the message's ordering key if the message is blocking that key or is queued under it.
+/// If messages are queued up under this message's ordering key, returns the first of them and how many wait behind it.
+/// Returns `None` if this message is not part of such a queue.
 pub(crate) async fn blocked_key_for<S: Pending>(
     inbox: &Inbox<S>,
     message: &PendingMessage,

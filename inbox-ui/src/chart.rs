@@ -32,8 +32,11 @@ enum Part {
     Upper,
 }
 
-/// Returns the SVG path for the lower or upper segment of every stacked bar. `amounts` holds the segment's count for
-/// each minute, and `totals` the count of the whole bar.
+/// Returns the SVG path for one layer of the stacked bar chart, which has one bar per minute.
+///
+/// - `amounts` holds this layer's count for each minute.
+/// - `totals` holds the sum of both layers for each minute.
+/// - `max` is the count that fills the chart's height.
 fn bars(amounts: &[u64], totals: &[u64], max: u64, part: Part) -> String {
     #[expect(clippy::cast_precision_loss, reason = "a chart has few pixels")]
     let height = |amount: u64| (amount as f64 / max as f64 * HEIGHT).max(1.0);

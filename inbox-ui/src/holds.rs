@@ -1,5 +1,5 @@
-//! Renders a group's holds (routes that a handler has suspended with `Error::hold_back`), and lets an operator end a
-//! hold early.
+//! Shows a group's holds, and lets an operator end one early. A handler starts a hold by returning `Error::hold_back`,
+//! typically after an HTTP 429. For a while, the hold suspends all messages that share the handler's rate limit.
 
 use std::sync::Arc;
 

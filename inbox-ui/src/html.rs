@@ -40,8 +40,8 @@ impl Page {
 
 impl IntoResponse for Page {
     fn into_response(self) -> Response {
-        // Leave the search box empty rather than truncating an overlong id, because the prefix could match another
-        // message.
+        // If the id that the user searched for is too long, leave the search box empty. A truncated id could match a
+        // different message when the user searches again.
         let search = if self.search.len() > MAX_TEXT { "" } else { &self.search };
         let page = html! {
             (DOCTYPE)

@@ -13,8 +13,8 @@ pub(crate) fn display_name(message: &PendingMessage) -> String {
     }
 }
 
-/// Returns the id to use in links and forms: the producer's original id if it is safe to embed and resolves to this
-/// message, and otherwise the UUID.
+/// Returns the id to use in links and forms. We prefer the readable id that the producer sent, such as `order-17`. If
+/// that id is unsafe in a URL or form, or looking it up would not find this message, returns the message's UUID.
 pub(crate) fn link_id(message: &PendingMessage) -> String {
     let original = message.message.original_id.as_str();
     // Avoid invisible characters and long ids: browsers rewrite line breaks in forms, and servers reject long URLs.

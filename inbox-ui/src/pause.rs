@@ -118,8 +118,8 @@ pub(crate) async fn resume_timers<S: Upkeep + Pending>(
     Ok(Redirect::to(&link("timers", &[("group", &group)])))
 }
 
-/// Returns the group's inbox, or a 404 page if the group has no messages, timers or checkpoints. Without this check, a
-/// misspelled name would pause a group that appears in no list.
+/// Returns the group's inbox, or a 404 page if the database has no messages, timers or checkpoints for the group.
+/// Without this check, pausing a misspelled group name would succeed, and the paused group would appear in no list.
 async fn existing_inbox<S: Upkeep + Pending>(app: &App<S>, group: &str) -> Result<Inbox<S>, Problem> {
     let inbox = app.inbox_for(group)?;
     let is_known = app.group_names().await.map_err(change_failed)?.contains(inbox.group())

@@ -1,5 +1,5 @@
-//! In-memory caches of recent selections and jobs. Pages must also work on a cache miss, because this instance may
-//! restart or another instance may serve the next request.
+//! In-memory caches for recent retries, discards and restores: which messages they affect, and their progress. Pages
+//! must also work on a cache miss, because this server may restart, or another server may handle the next request.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,11 +10,14 @@ use uuid::Uuid;
 
 const MAX_ENTRIES: usize = 100;
 
-/// Maximum total number of messages across all entries. The newest entry is kept even if it alone exceeds the limit.
+/// Maximum number of messages that a cache's entries may refer to in total. The newest entry is kept even if it alone
+/// exceeds the limit.
 const MAX_MESSAGES: usize = 1_000_000;
 
-/// Recent sets of messages: those listed on a confirmation page, and those that a job changed (for Undo and retry
-/// results).
+/// A cache of message sets. An entry holds one of two things:
+///
+/// - The messages that a confirmation page counted, so that confirming changes exactly those.
+/// - The messages that an action changed, so that we can undo a discard or show the results of a retry.
 pub(crate) type Selections = Recent<Arc<Selection>>;
 
 pub(crate) type Jobs = Recent<watch::Receiver<Job>>;

@@ -28,7 +28,8 @@ pub(crate) const MAX_FORM_BYTES: usize = 6 * input::MAX_PAYLOAD + input::MAX_TEX
 pub(crate) struct Correction {
     payload: String,
     base64: bool,
-    /// The message's [`revision`] when the form was rendered, used to detect concurrent changes.
+    /// A [version string](revision) of the message at the time the form was rendered, used to detect concurrent
+    /// changes.
     shown: String,
 }
 
@@ -46,8 +47,9 @@ fn revision(message: &PendingMessage) -> String {
 /// through the browser would change the payload's meaning.
 fn editable(payload: &str) -> Option<String> {
     let shown = input::printable_lines(payload);
-    // Escaping is harmless in JSON, where `\uXXXX` is equivalent to the character itself. Carriage returns are still
-    // unsafe, because browsers normalize them.
+    // If escaping changed the text, the form would submit a different payload. That is harmless only in JSON, where
+    // `\uXXXX` is equivalent to the character itself. Even JSON must not contain carriage returns, because browsers
+    // rewrite line endings.
     let is_json = || serde_json::from_str::<IgnoredAny>(payload).is_ok();
     (shown == payload || !payload.contains('\r') && is_json()).then_some(shown)
 }
@@ -82,7 +84,8 @@ impl Correction {
     fn bytes(&self, previous: &[u8]) -> Result<Vec<u8>> {
         if !self.base64 {
             let text = self.payload.replace("\r\n", "\n");
-            // The form hides the payload's byte order mark, so restore it in case the consumer expects it.
+            // We stripped the payload's byte order mark when rendering the form. Put it back, in case the consumer
+            // expects it.
             let needs_bom = previous.starts_with(UTF_8_MARK) && !text.is_empty() && !text.starts_with('\u{feff}');
             return Ok([if needs_bom { UTF_8_MARK } else { &[] }, text.as_bytes()].concat());
         }
@@ -94,8 +97,8 @@ impl Correction {
     /// was rendered.
     async fn apply<S: Pending>(&self, inbox: &Inbox<S>, message: &PendingMessage) -> Result<bool> {
         let payload = self.bytes(&message.message.payload)?;
-        // Validate against the original payload, not the latest correction, so that a bad correction can always be
-        // reverted.
+        // The new payload must keep the old one's format: JSON must stay JSON, for example. Compare with the payload
+        // that the broker delivered, not with an earlier correction, so that a bad correction can be reverted.
         input::check_payload(&payload, message.original_payload().unwrap_or(&message.message.payload))?;
         Ok(self.shown == revision(message) && with_long_timeout(inbox.repair(message, payload)).await?)
     }

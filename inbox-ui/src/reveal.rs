@@ -26,8 +26,10 @@ pub(crate) fn reveal(page: &str) -> String {
     revealed
 }
 
-/// Encodes invisible characters in a hidden input as HTML character references, so that the form submits the exact
-/// value (such as a group name). Control characters have no valid references and are left unchanged.
+/// Encodes the invisible characters in a hidden `<input>` tag as HTML character references, such as `&#8203;`.
+///
+/// The browser decodes these references, so the form submits the exact value. The visible escapes that we use elsewhere
+/// would change the value. Control characters have no valid references and are left unchanged.
 fn with_char_references(tag: &str) -> String {
     tag.chars().fold(String::new(), |mut tag, character| {
         if is_invisible(character) && !character.is_control() {

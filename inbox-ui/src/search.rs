@@ -116,8 +116,10 @@ async fn groups_with_timers<'g, S: Upkeep + Pending>(
     Ok(found)
 }
 
-/// Finds pending messages by the producer's original id, for cases where the inbox derived a different message id.
-/// Returns only the first few matches.
+/// Finds pending messages by the id that the producer sent. Returns only the first few matches.
+///
+/// This finds messages whose stored id was derived from more than the producer's id. A CloudEvent's stored id, for
+/// example, also depends on its source.
 async fn find_by_original_id<S: Pending>(inbox: &Inbox<S>, id: &str) -> Result<Vec<PendingMessage>> {
     const MAX_RESULTS: u32 = 20;
     // The original id is not indexed. Skip large groups, or searching for a misspelled id could take minutes.

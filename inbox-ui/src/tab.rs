@@ -2,8 +2,8 @@
 
 use inbox_core::{PendingMessage, PendingState};
 
-/// A tab on the group page, listing the messages in one state. Scheduled messages are separated from other waiting
-/// messages so that nobody retries them by mistake.
+/// A tab on the group page, listing the messages in one state. Waiting messages that are scheduled for later get a tab
+/// of their own, so that an operator who retries all waiting messages does not run them early.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Tab {
     State(PendingState),

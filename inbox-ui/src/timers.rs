@@ -52,7 +52,8 @@ pub(crate) async fn timers<S: Upkeep + Pending>(
     }): Query<TimersQuery>,
 ) -> Result<Page, Problem> {
     let (inbox, mode, skip) = (app.inbox_for(&group)?, app.options.mode, skip.min(MAX_SCANNED_TIMERS));
-    // Look up the exact name directly, so that it is found even beyond the scan limit.
+    // The search below scans only the first `MAX_SCANNED_TIMERS` timers. Also look up the exact name, so that any timer
+    // can be found by its full name.
     let exact = app.with_timeout(find(&inbox, &name)).await?;
     let mut found = match request {
         Some(_) if !name.is_empty() => TimerPage::default(),

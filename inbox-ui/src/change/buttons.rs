@@ -11,8 +11,8 @@ use crate::tab::Tab;
 
 pub(super) const CHANGES: [PendingChange; 3] = [PendingChange::Retry, PendingChange::Restore, PendingChange::Discard];
 
-/// Returns a button label such as `Retry all`. `object` must be empty or start with a space. Scheduled messages have
-/// never run, so their retry button says `Run now`.
+/// Returns a button label such as `Retry all`. `object` is the text after the verb, and must be empty or start with a
+/// space. Messages that are scheduled for later have never run, so their retry button says `Run now`.
 pub(super) fn label(change: PendingChange, filter: &Filter, object: &str) -> String {
     if change == PendingChange::Retry && filter.is_scheduled() {
         format!("Run{object} now")
@@ -33,12 +33,15 @@ fn changes_from(state: PendingState) -> impl Iterator<Item = PendingChange> {
     CHANGES.into_iter().filter(move |change| change.starts_from(state))
 }
 
-/// Renders the action buttons for `amount` messages in `state`. `description` identifies the messages to screen
-/// readers. `is_poison` de-emphasizes the buttons, because retrying a poison message is unlikely to help.
+/// Renders the action buttons for `amount` messages in `state`.
+///
+/// - `description` identifies the messages to screen readers.
+/// - `is_poison` means that the messages failed with a permanent error. A retry is then unlikely to help, so the
+///   buttons are less prominent.
 pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, description: &str, is_poison: bool) -> Markup {
-    // Apply the change in one click only if the form identifies the exact messages, by id or by snapshot. Otherwise, go
-    // through a confirmation page that recounts them. Bulk changes to scheduled messages always need confirmation, to
-    // warn that they will run early.
+    // A button may skip the confirmation page only if its form identifies the exact messages, by their ids or by a
+    // checksum (`shown`). Otherwise, the confirmation page counts the messages again. A bulk change to messages that
+    // are scheduled for later is always confirmed, to warn that they will run early.
     let is_exact = target.shown.is_some() && !target.filter.is_scheduled() || !target.messages.is_empty();
     let amount = if target.messages.is_empty() {
         format!(" {}", number(amount))

@@ -75,8 +75,9 @@ async fn apply<S: Upkeep + Pending>(
         None => target.select(&app, &inbox).await?,
     };
     let is_different = target.shown.is_some_and(|shown| shown != selection.snapshot());
-    // A request without a `state` field comes from a script, which cannot use a confirmation page. A script's retry
-    // simply skips messages whose effects may already be committed.
+    // A failed message may have committed some of its writes, which a retry would repeat. We ask the operator to
+    // confirm such a retry. Our own forms always send a `state` field, so a request without one comes from a script,
+    // which cannot confirm. A script's retry just skips those messages.
     let can_confirm = !target.filter.state.is_empty() && target.confirmed.is_none();
     if is_different || can_confirm && change == PendingChange::Retry && selection.may_have_effects() > 0 {
         let mut page = confirm::page(&app, &inbox, change, target, selection).await?;

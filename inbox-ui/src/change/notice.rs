@@ -16,8 +16,8 @@ use crate::tab::Tab;
 #[derive(Deserialize)]
 pub(crate) struct Notice {
     did: Option<String>,
-    /// The number of changed messages, for use by an instance that does not have the job in memory. Absent if the job
-    /// was still running at the time of the redirect.
+    /// The number of changed messages. It is shown if this server does not have the background job's result in memory,
+    /// for example because another server ran the job. Absent if the job was still running at the redirect.
     changed: Option<u64>,
     /// The message id, if the action targeted a single message.
     which: Option<String>,
@@ -127,8 +127,10 @@ impl Notice {
     }
 }
 
-/// Returns the state that the messages had before the discard, or `None` if their states differed. The store does not
-/// record this state, so the Undo form carries it in case another instance handles the request.
+/// Returns the state that the messages had before they were discarded, or `None` if their states differed.
+///
+/// Undo needs this state, and the database does not keep it. The Undo form therefore carries it, in case the form is
+/// submitted to another UI server, which does not have the discard in memory.
 fn earlier_state(discarded: &Selection) -> Option<PendingState> {
     match discarded.count_waiting() {
         0 => Some(PendingState::Dead),
@@ -136,14 +138,17 @@ fn earlier_state(discarded: &Selection) -> Option<PendingState> {
     }
 }
 
-/// Returns the snapshot for the Undo form. Discarding a waiting message changes its snapshot, so if any message was
-/// waiting, we omit the snapshot and let other instances rely on the ids, provided that those fit in the form.
+/// Returns the checksum with which a server verifies that Undo restores exactly the discarded messages.
+///
+/// The checksum describes the messages before the discard. Discarding a waiting message changes its checksum, so a
+/// server that reloads the messages would see a mismatch. If any message was waiting, we therefore return `None` and
+/// rely on the ids in the Undo form, unless there are too many ids to include.
 fn snapshot_for_form(discarded: &Selection) -> Option<Snapshot> {
     (discarded.count_waiting() == 0 || discarded.len() > MAX_IDS).then(|| discarded.snapshot())
 }
 
-/// Returns the ids for the Undo form, so that another instance can find the same messages. Returns no ids if there are
-/// too many; another instance may then have to ask for confirmation.
+/// Returns the message ids to put in the Undo form, in case the form is submitted to another UI server, which does not
+/// have them in memory. If there are too many, returns none, and that server may ask the operator to confirm.
 fn ids_for_form(selection: &Selection) -> Vec<String> {
     if selection.len() > MAX_IDS {
         return Vec::new();

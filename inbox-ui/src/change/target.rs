@@ -20,20 +20,21 @@ pub(super) const MAX_IDS: usize = 1_000;
 #[derive(Clone, Default)]
 pub(crate) struct Target {
     pub(crate) group: String,
-    /// Explicit message ids. If not empty, only these messages are changed, and only if they are still in the filter's
-    /// state.
+    /// Explicit message ids. If not empty, only these messages are changed. If `filter` names a state, such as `dead`,
+    /// messages that have left that state are skipped.
     pub(crate) messages: Vec<String>,
-    /// Whether to change every message that matches the filter. A filter without a state matches dead letters.
-    /// Scheduled messages are excluded unless the filter asks for them.
+    /// Whether to change every message that matches `filter`. If the filter names no state, it matches dead letters.
+    /// Messages that are scheduled for later are excluded unless the filter asks for them.
     pub(crate) all: bool,
     pub(crate) filter: Filter,
-    /// A snapshot (checksum) of the messages that the page counted. Any instance can use it to detect that the set has
-    /// changed.
+    /// A checksum of the matching messages at the time the page was rendered. When the form is submitted, we compare it
+    /// with the current messages to detect that they have changed.
     pub(crate) shown: Option<Snapshot>,
-    /// The handle of the confirmed selection in `App::selections`. Only the instance that rendered the confirmation
-    /// page has that entry.
+    /// The key under which `App::selections` caches the exact messages to change. Set by the confirmation page and the
+    /// Undo form. The cache is in memory, so only the server that rendered the form has the entry.
     pub(crate) confirmed: Option<u64>,
-    /// Whether the operator agreed to retry messages whose effects may already be committed.
+    /// Whether the operator agreed to also retry messages whose failed attempt may have committed some writes. A retry
+    /// could repeat those writes.
     pub(crate) effects_checked: bool,
     /// The messages' state before they were discarded, if known. A restore returns them to this state.
     pub(crate) discarded_from: Option<PendingState>,
@@ -92,7 +93,8 @@ impl Target {
     /// message URL, which prevents open redirects.
     pub(super) fn back(&self) -> String {
         let is_internal = ["group?", "message?"].iter().any(|page| self.back.starts_with(page));
-        // Require printable ASCII. Other characters could make the redirect fail after the change was already applied.
+        // The URL goes into the `Location` header, so require printable ASCII. An invalid header would turn the
+        // response into an error, although the change has already been applied.
         if is_internal && self.back.bytes().all(|byte| byte.is_ascii_graphic()) {
             self.back.clone()
         } else {
@@ -100,8 +102,8 @@ impl Target {
         }
     }
 
-    /// Queries the messages that currently match the target. A filter with a `shown` snapshot excludes messages that
-    /// are newer than the snapshot.
+    /// Queries the messages that currently match the target. If the target is a filter and `shown` is set, leaves out
+    /// messages that are newer than the newest message that the page counted.
     pub(super) async fn select<S: Pending>(&self, app: &App<S>, inbox: &Inbox<S>) -> Result<Selection> {
         let selection = self.find(app, inbox).await?;
         Ok(match self.discarded_from {
@@ -119,8 +121,8 @@ impl Target {
             } else {
                 filter.state(PendingState::Dead)
             };
-            // Exclude scheduled messages unless they were requested explicitly. A retry would run them early, and so
-            // would discarding them and then undoing the discard.
+            // Exclude messages that are scheduled for later, unless the filter asks for them. A retry would run them
+            // early. A discard is risky too, because undoing it makes them due immediately.
             let filter = filter.scheduled(self.filter.is_scheduled());
             let selection = with_long_timeout(inbox.select(&filter)).await?;
             return Ok(match self.shown {

@@ -24,7 +24,8 @@ pub(super) fn section(checkpoints: Result<Vec<Checkpoint>>) -> Markup {
 fn table(mut checkpoints: Vec<Checkpoint>) -> Markup {
     let left_out = checkpoints.len().saturating_sub(MAX_CHECKPOINTS);
     if left_out > 0 {
-        // Keep the oldest open checkpoints, which may indicate a crashed or stuck consumer.
+        // There are too many to list, so put the oldest open checkpoints first. A checkpoint stays open until its
+        // consumer stops with no unfinished messages, so an old open one may mean a crashed or stuck consumer.
         checkpoints.sort_by_key(|checkpoint| (!checkpoint.is_open || checkpoint.is_released, checkpoint.complete_at));
         checkpoints.truncate(MAX_CHECKPOINTS);
     }

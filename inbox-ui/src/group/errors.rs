@@ -41,7 +41,8 @@ fn row(error: &ErrorCount, view: &View) -> Markup {
         ..view.filter.clone()
     };
     html! {
-        // Auto-refresh matches rows by id. Without an id, it could reuse a focused button for a different error.
+        // Auto-refresh updates the page in place, and matches old and new rows by id. Without an id, a change in row
+        // order could make the button that the operator is about to click act on a different error.
         li id={ "error-" (Fingerprint::of(&error.pattern)) } {
             div {
                 a.error href=(view.first_page(&filter)) { @if pattern.is_empty() { "No error text" } @else { (pattern) } }

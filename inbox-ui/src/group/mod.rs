@@ -47,8 +47,8 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     let is_paused = matches!(pause, Ok(Some(_)));
     let group = match groups.into_iter().find(|group| group.stats.group == *inbox.group()) {
         Some(group) => group,
-        // The store lists only groups with messages or timers, but an unlisted group can still be paused or have
-        // checkpoints.
+        // `groups` contains only groups with messages or timers. A group with neither still gets a page if it is
+        // paused, or if it has checkpoints (saved positions in the broker's log).
         None if is_paused || checkpoints.as_ref().is_ok_and(|all| !all.is_empty()) => {
             with_long_timeout(GroupSummary::load(&inbox)).await?
         }
@@ -91,7 +91,8 @@ pub(crate) async fn group<S: Upkeep + Pending>(
     let notice = notice.text(&app, &inbox, &view.link()).await?;
     Ok(Page {
         status,
-        // A search may scan every payload, so auto-refresh it only while showing the outcome of a change.
+        // A text search may scan every payload, so do not auto-refresh search results. The exception is when a banner
+        // shows the progress or outcome of the operator's last action.
         live: !view.filter.is_search() || notice.is_some(),
         notice,
         ..Page::new(view.group, content)
@@ -123,8 +124,10 @@ async fn results<S: Pending>(
     Ok(html! { (causes) (messages) })
 }
 
-/// Counts the matching messages by error pattern, using the cached counts if possible. Returns `None` for an unfiltered
-/// tab other than Dead, which needs only its total.
+/// Counts the matching messages by error pattern, using the cached counts if possible.
+///
+/// Returns `None` if the page does not need these counts, because no filter is set and the tab is not the one for dead
+/// letters.
 async fn matching_errors<S: Pending>(
     inbox: &Inbox<S>,
     group: &GroupSummary,

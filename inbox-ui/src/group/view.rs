@@ -37,8 +37,8 @@ impl View {
         self.filter.link("group", &[("name", &self.group), ("after", cursor)])
     }
 
-    /// Returns the target for a bulk action on all messages that match `filter`. The action redirects back to this
-    /// page.
+    /// Returns the form data for a button that changes all messages that match `filter`, and then redirects back to
+    /// this page. `shown` is a checksum of those messages, used to detect changes before the click.
     pub(super) fn target(&self, filter: Filter, shown: Option<Snapshot>) -> Target {
         Target {
             group: self.group.clone(),
@@ -55,7 +55,8 @@ impl View {
 #[derive(Clone, Copy)]
 pub(super) struct Total {
     pub(super) count: u64,
-    /// Whether `count` covers both waiting and scheduled messages, because there were too many to count separately.
+    /// Whether `count` may be too high. This happens on the Waiting and Scheduled tabs if there are too many messages
+    /// to count each tab separately. `count` is then the sum of the two tabs.
     pub(super) is_upper_bound: bool,
     /// A snapshot (checksum) of the matching messages, or `None` if only their count is known.
     pub(super) shown: Option<Snapshot>,
