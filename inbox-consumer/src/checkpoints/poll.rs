@@ -42,9 +42,9 @@ pub(super) struct ShardPoll<'s> {
 impl<'s> ShardPoll<'s> {
     /// Combines a read of the checkpoint table with the broker's progress.
     ///
-    /// The caller must read `table` first and `progress` second. Every message that `progress` shows as acked was then
-    /// committed in the database that we read, unless the database has failed over since. In that case, the next
-    /// checkpoint write fails its compare-and-swap, so we store no wrong conclusion.
+    /// The caller must read `table` first and `progress` second. If the database fails over between the two reads,
+    /// `progress` may show acks for commits that the failover has lost. The next checkpoint write then fails its
+    /// compare-and-swap, because `table` predates the failover, so we do not mark those messages as finished.
     pub(super) fn new(
         shard: &'s ShardContext,
         seal: &'s Seal,

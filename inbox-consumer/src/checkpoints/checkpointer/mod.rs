@@ -69,8 +69,8 @@ struct PartitionTasks<'c, 's> {
 impl Checkpointer {
     /// Maintains the checkpoints until `shutdown`, and then writes them one last time.
     ///
-    /// A permanent failure stops the consumer if continuing could repeat or lose effects. After any other permanent
-    /// failure, the consumer continues without checkpoints.
+    /// A `Failure::Loss` stops the consumer, because an operator must decide what to do about effects that may be lost
+    /// or repeated. After any other permanent failure, the consumer continues without checkpoints.
     pub(super) async fn run(mut self, shutdown: CancellationToken) {
         let (shard, seal) = (&*self.shard, Seal::default());
         let poller = ShardPoller::new(shard, &self.shards, &seal, self.outcomes);

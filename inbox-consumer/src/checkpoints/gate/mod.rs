@@ -217,8 +217,8 @@ impl Gate for ReplayGate {
         self.held
     }
 
-    /// Returns how many messages the next fetch may request regardless of the prefetch limit, because we expect to skip
-    /// them as already finished.
+    /// Returns how many messages the next fetch may request even if that exceeds the prefetch's message limit, because
+    /// we expect to skip them as already finished. The byte limit still applies.
     fn replay_capacity(&self) -> usize {
         // Allow one full batch to be waiting, so that we can fetch the next batch while deciding what to skip in that
         // one.

@@ -142,8 +142,8 @@ impl ReplayTracker {
     /// Returns whether the `missing` deliveries may run now. These deliveries have no record but may have been
     /// processed before, so we report that their effects may be repeated.
     ///
-    /// Returns `false` if one of the messages has moved here from another shard. All shards must then merge their
-    /// checkpoints first.
+    /// Returns `false` if one of the messages has moved here from another shard, and the shards have not merged their
+    /// checkpoints for this batch yet. The caller retries after that merge.
     fn may_run(
         &mut self,
         held: &HeldDeliveries<'_, '_>,

@@ -16,9 +16,10 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader};
 use crate::checkpoints::shards::Shards;
 
-/// Returns the messages that look new to the `current` checkpoint, although a `stored` checkpoint lists them as
-/// finished. This happens when the broker's log is truncated: we cut the checkpoint back, but also store a copy of the
-/// old one. A delivery of such a message may still be on its way, and must not go straight to a worker.
+/// Returns the messages at or above `current.next` that any `stored` checkpoint lists as finished.
+///
+/// When the broker's log is truncated, we cut the checkpoint back, but also store a copy of the old one. Such messages
+/// then look new to `current`. A delivery of one may still be on its way, and must not go straight to a worker.
 ///
 /// Finds only anchors, the few messages whose ids a checkpoint stores.
 pub(crate) fn anchors_ahead(stored: &[Checkpoint], current: &Checkpoint) -> Vec<Anchor> {

@@ -9,8 +9,8 @@ use inbox_core::operators::Ranges;
 
 use crate::checkpoints::ledger::{AgreedState, Ledger};
 
-/// A shard's checkpoint after comparison with the broker's log. If the log was truncated, the checkpoint has been cut
-/// back to the part that is unchanged.
+/// A shard's checkpoint after comparison with the broker's log. If the broker has truncated the log or deleted recent
+/// messages, the checkpoint has been cut back to the part that we can still verify.
 pub(super) struct VerifiedCheckpoint {
     pub(super) checkpoint: Checkpoint,
     /// The current time by this shard's database clock. Clocks differ between shards, so we compare ages rather than

@@ -16,8 +16,8 @@ use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 
 /// Checks `checkpoint` against the broker's log, by rereading a few sample messages that the checkpoint remembers.
 ///
-/// If the log was truncated, returns the checkpoint cut back to the newest sample that still matches. Returns `None` if
-/// the checkpoint describes an entirely different log.
+/// If the newest samples are gone or different, as after a compaction or a truncation, returns the checkpoint cut back
+/// to the newest sample that still matches. Returns `None` if the checkpoint describes an entirely different log.
 pub(super) async fn verified_checkpoint(
     log: &LogReader,
     checkpoint: &Checkpoint,

@@ -205,7 +205,8 @@ impl Shards {
     }
 
     /// Returns whether every shard has a checkpoint for the partition that satisfies `proves`. Besides the current
-    /// checkpoints, this considers the old copies that we keep when a topic or stream is recreated. Cancel safe.
+    /// checkpoints, this considers archived copies, such as the one that we keep when the log is truncated. Cancel
+    /// safe.
     ///
     /// Shards must confirm each other's decisions only if there are several and no `shard_version` is set. In all other
     /// cases, this returns `true` without checking.

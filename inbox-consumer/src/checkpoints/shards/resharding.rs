@@ -139,7 +139,8 @@ impl Resharding {
     /// Reads the shards' checkpoints for a partition, and drops whatever we can no longer trust. Cancel safe.
     ///
     /// - If a shard's records were restored from an older backup without its checkpoint, the checkpoint is emptied.
-    /// - If the broker's log was truncated, the checkpoints are cut back to the unchanged part.
+    /// - If the broker has truncated its log or deleted recent messages, the checkpoints are cut back to the part that
+    ///   we can still verify.
     /// - A checkpoint that describes an entirely different log is omitted.
     ///
     /// Returns `None` if a shard has yet to create or migrate its checkpoint.

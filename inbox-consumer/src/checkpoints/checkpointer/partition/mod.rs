@@ -282,9 +282,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
 
         let sharding = ctx.shards.ready_sharding(ctx.shard, all, &self.name, self.sharding);
         self.sharding = sharding.or(self.sharding);
-        // When we lose the partition (`is_over`), our last write marks the checkpoint as no longer in use, which lets
-        // purges delete records freely. That would be wrong if the next owner is already using the checkpoint. Each
-        // assignment of the partition has its own `tenure`, so write only if the checkpoint still has ours.
+        // When we lose the partition (`is_over`), our last write may mark the checkpoint as no longer in use, so that
+        // purges stop keeping records for it. That would be wrong if the next owner is already using the checkpoint.
+        // Each assignment of the partition has its own `tenure`, so write only if the checkpoint still has ours.
         let is_own = |row: &&Checkpoint| sharding.is_some() && (!progress.is_over || row.tenure == progress.tenure);
         match (stored.filter(is_own), &mut self.window_state) {
             (Some(row), Some(state)) if state.window.is_taken_over(&update.observation, row) => {
