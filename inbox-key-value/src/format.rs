@@ -5,7 +5,7 @@
 //!
 //! | Key suffix | Value |
 //! | --- | --- |
-//! | `r`, id, 0 | the record: its timestamp, and its fingerprint (a hash of the message's content) if it has one |
+//! | `r`, id, 0 | the record: its timestamp, and its fingerprint (a payload hash) if it has one |
 //! | `r`, id, 1 | the byte 0, then the stored answer (the handler's result) |
 //! | `m`, id, 0 | the pending message without its headers and payload, as JSON |
 //! | `m`, id, 1 | a lease renewal: the fencing token and the new expiry |

@@ -49,7 +49,7 @@ impl<K: KeyValue> KeyValueInbox<K> {
         } else {
             self.purge_index(group, Index::Ended, cutoff).await?;
             self.purge_index(group, Index::Renewed, cutoff).await?;
-            // A group's timers are stored under a separate, internal group name (`slots`). That internal group has no
+            // A group's timers are stored in a separate, internal consumer group. That internal group has no
             // deduplication records, so no purge runs for it. We delete its expired lease renewals here instead.
             if let Ok(slots) = Slot::group(group) {
                 self.purge_index(&slots, Index::Renewed, cutoff).await?;

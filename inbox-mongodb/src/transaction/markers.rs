@@ -90,8 +90,10 @@ impl TxOps<'_, '_> {
         }
     }
 
-    /// Returns whether the message's pending row is just a temporary dead letter. This transaction writes one in place
-    /// of each running message that it deletes, in case a handler commits early, and removes it before its own commit.
+    /// Returns whether the message's pending row is just a temporary dead letter.
+    ///
+    /// Before the store hands out the session, it writes one in place of each running message that this transaction has
+    /// deleted, in case the handler commits early. The store removes them before its own commit.
     pub(crate) fn is_marker(&self, key: &Key) -> bool {
         matches!(&self.markers, Some(markers) if markers.dead_letters.contains(key))
     }

@@ -69,7 +69,7 @@ impl RecordSql {
     }
 
     /// Returns two statements that claim the message unless the `obstacle` query finds a row. `obstacle` runs in its
-    /// own statement so that it takes no locks, as it would inside the `INSERT`.
+    /// own statement, because it would take locks as a subquery of the `INSERT`.
     pub(crate) fn claim_unless(&self, obstacle: &str, group: &ConsumerGroup, delivery: Delivery) -> String {
         format!(
             "SELECT EXISTS ({obstacle}) INTO @inbox_found; INSERT {} SELECT {} FROM DUAL WHERE @inbox_found = 0",

@@ -206,8 +206,8 @@ pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
 /// `may_have_continued` says whether a handler may have run such later statements. It is `false` if the last thing that
 /// happened was a rollback by the server.
 async fn classify_early_end(tx: &mut MySqlTx, may_have_continued: bool) -> Result<EarlyEnd> {
-    // `markers` is `None` if no handler can commit: none runs, or the transaction uses XA, where the server rejects a
-    // handler's COMMIT. The transaction can then only have been rolled back.
+    // `markers` is `None` only if no handler can commit: none runs, or the transaction uses XA, where the server
+    // rejects a handler's COMMIT. The transaction can then only have been rolled back.
     let Some(markers) = &tx.markers else {
         return Ok(EarlyEnd::RolledBack);
     };

@@ -76,8 +76,8 @@ impl Records {
                 // A unique violation is either a rare race or comes from an extra unique index on the table. If it
                 // keeps repeating for one id, `claim_by_policy` returns a schema error, which ends this loop.
                 //
-                // We retry here instead of leaving that to the caller. The health check (`Inbox::probe`) uses a new id
-                // on each call, so it would never see a repeat, and would never report the index.
+                // We retry here instead of leaving that to the caller. `Inbox::probe` claims a new random id on each
+                // call, so it would never see a repeat, and would never report the index.
                 Err(error) if can_start_over && may_be_a_race::<P::Connection>(&error) => {
                     Box::pin(tx.start_over()).await?;
                 }

@@ -8,8 +8,8 @@ use crate::driver::Row;
 /// A SQL expression that is nonzero if the server is configured with synchronous standbys.
 pub(crate) const HAS_STANDBYS: &str = "octet_length(current_setting('synchronous_standby_names'))::bigint";
 
-/// The three columns of an [`Identity`]. Statements that write the inbox's tables also return these columns, so that we
-/// learn the identity without an extra round trip.
+/// The three columns of an [`Identity`]. Statements that claim messages, or that store or complete pending messages,
+/// also return these columns, so that we learn the identity without an extra round trip.
 pub(crate) const IDENTITY: &str = "\
 txid_current_if_assigned(), pg_backend_pid()::bigint, \
 octet_length(current_setting('synchronous_standby_names'))::bigint";

@@ -6,8 +6,8 @@
 //! - The primary restarts while the commit is waiting for the standby.
 //! - Someone cancels that wait. `COMMIT` then even succeeds, with a warning that drivers hide.
 //!
-//! The store therefore *confirms* that the standbys have caught up. It does so after it commits processed messages or
-//! leases, and before it reports a message as a duplicate.
+//! The store therefore *confirms* that the standbys have caught up. It does so after it commits a transaction that
+//! processes, stores or leases messages, and before it reports a message as a duplicate.
 //!
 //! If the role can read the standbys' WAL positions, we compare them with the primary's, which is conclusive.
 //! Otherwise, we commit a dummy transaction, which waits until all earlier commits have replicated. This fallback is
