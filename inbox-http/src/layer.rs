@@ -211,7 +211,8 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// A response is oversized if it exceeds [1 MiB](Inbox::MAX_ANSWER_BYTES). By default, the layer then rolls back
     /// the handler's changes and responds with 500. With this option:
     ///
-    /// - The layer commits the changes, and sends the response without storing it. Retries get a 409 response.
+    /// - The layer sends the response without storing it. If the status is below 400, the changes are committed, and
+    ///   retries get a 409 response.
     /// - The same applies to a streaming response that does not end in time. The layer waits for one second or a tenth
     ///   of the [timeout](Self::time_limit), whichever is less. It does not wait for server-sent events.
     ///

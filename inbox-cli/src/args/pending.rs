@@ -257,8 +257,8 @@ pub(crate) struct Retry {
     #[arg(long)]
     pub(crate) no_wait: bool,
 
-    /// Also retry messages whose error warns that the failed attempt may have committed its writes. A retry would
-    /// repeat those writes, so first verify that none were committed
+    /// Also retry messages whose error warns that their effects may already be stored. A retry would repeat those
+    /// effects, so first verify that none are stored
     #[arg(long)]
     pub(crate) effects_checked: bool,
 

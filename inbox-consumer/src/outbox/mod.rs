@@ -95,8 +95,9 @@ impl<S: Transactions> Outbox<S> {
     /// The outgoing id also stays unordered if the number is below `first`. Use 0 for a new outbox.
     ///
     /// **For an existing outbox, choose a constant that causes reach only after the deployment**, such as tomorrow's
-    /// timestamp, and never change it. After a database restore, old causes may be processed again. Their follow-ups
-    /// must get the same unordered ids as before, or receivers would not recognize them as duplicates.
+    /// timestamp if they have UUIDv7s, and never change it. After a database restore, old causes may be processed
+    /// again. Their follow-ups must get the same unordered ids as before, or receivers would not recognize them as
+    /// duplicates.
     ///
     /// All processes need the same setting. A relay warns at startup if the setting has changed.
     #[must_use]
@@ -175,8 +176,8 @@ impl<S: Transactions> Outbox<S> {
     /// Stores an outgoing message in `tx`, which can be a store transaction or, for PostgreSQL and MySQL, your driver's
     /// own transaction.
     ///
-    /// The outbox remembers each id for the [retention period](Relay::retention). Sending a remembered id again stores
-    /// nothing and returns [`Enqueued::Duplicate`].
+    /// The outbox remembers each id until its record is purged, for example after the [retention
+    /// period](Relay::retention). Sending a remembered id again stores nothing and returns [`Enqueued::Duplicate`].
     ///
     /// That is the result even if the id was first used for a different message. Such a conflict is logged, and counted
     /// in the `inbox.id_conflicts` metric. Use [`send_checked`](Self::send_checked) to get an error instead.

@@ -131,7 +131,8 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     /// been processed or dead-lettered.
     ///
     /// Whenever nothing is due, the virtual clock skips ahead to the next delayed message or timer. Schedules run only
-    /// when you call [`advance`](Self::advance), and rate limits do not apply.
+    /// when you call [`advance`](Self::advance), except for an extra run that an operator has requested. Rate limits do
+    /// not apply.
     ///
     /// If you give a message an [ordering key](NewMessage::ordering_key()), the handler sees it as [`Message::key`], as
     /// if the broker had set it.

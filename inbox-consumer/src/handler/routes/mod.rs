@@ -240,8 +240,9 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// route matches [CloudEvents](Route::cloud_event), the function receives each event's data instead of its
     /// envelope.
     ///
-    /// The function also runs for messages that match no route. Such a message becomes a dead letter, which can [block
-    /// later messages with its key](crate::Consumer::dead_letters_block_keys).
+    /// Unless you call [`ignore_unknown`](Self::ignore_unknown), the function also runs for messages that match no
+    /// route. Such a message becomes a dead letter, which can [block later messages with its
+    /// key](crate::Consumer::dead_letters_block_keys).
     ///
     /// There are some exceptions:
     ///
