@@ -148,8 +148,8 @@ pub struct LogProgress {
     /// A position below which the subscription has delivered nothing to any client. The consumer does not expect
     /// earlier messages to have been processed.
     ///
-    /// Set it if you know this position, but not [where the subscription started](Self::since). It is enough for one
-    /// client to report it.
+    /// Set it if you know this position, but not [where the subscription started](Self::since). Unlike `since`, it need
+    /// not be reported by all clients.
     pub first_delivery: Option<u64>,
     /// The number of deliveries to all clients, including redeliveries, since the subscription started or was last
     /// moved.

@@ -140,7 +140,7 @@ pub struct Checkpoint {
     /// The value of `anchor` (a sample message that identifies the log) when a consumer last verified it.
     ///
     /// Suppose that the topic is recreated unnoticed. `anchor` then advances to a message of the new topic, so looking
-    /// it up shows nothing wrong. This older message is missing from the new topic, which reveals the change.
+    /// it up shows nothing wrong. Finding a different message at this older anchor's position reveals the change.
     pub checked_anchor: Option<Anchor>,
     /// The subscription's message filter, or an empty string if it has none. `finished` is valid only for messages that
     /// this filter selects.

@@ -62,8 +62,8 @@ struct Row {
 struct Index {
     /// The former filters, without their ranges.
     former: Vec<FormerFilter>,
-    /// One list for each of the checkpoint's [`Ranges`] fields, in the order of [`all_ranges`]. Each entry describes
-    /// one page of ranges: the id of the row that stores the page, and the positions that the page spans.
+    /// One list for each [`Ranges`] value that [`all_ranges`] returns, in that order. Each entry describes one page of
+    /// ranges: the id of the row that stores the page, and the positions that the page spans.
     pages: Vec<Vec<(PartId, Range<u64>)>>,
 }
 

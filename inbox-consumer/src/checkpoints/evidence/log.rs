@@ -83,8 +83,8 @@ pub(crate) async fn verify_anchors(
         results: BTreeMap::new(),
     };
     let mut mismatches = Vec::new();
-    // The log must still have the newest message that the checkpoint remembers (`anchor`). It must also have each
-    // message that we have `seen` but that the checkpoint does not list as finished.
+    // The log must still have the newest message that the checkpoint remembers (`anchor`). That message confirms the
+    // finished positions up to it (`covered`). The log must also have each other message that we have `seen`.
     let (covered, new): (Vec<_>, Vec<_>) = seen.iter().partition(|anchor| checkpoint.covers(anchor.position));
     for anchor in checkpoint.anchor.iter().chain(new) {
         mismatches.extend((probes.probe(*anchor).await? != ProbeResult::Same).then_some(anchor.position));

@@ -179,8 +179,10 @@ fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
     checkpoint.sealed_at.filter(|_| !covers_nothing)
 }
 
-/// Returns the newest seal timestamp that `checkpoints` have stored. The seal is a dummy record whose timestamp we only
-/// ever advance. If it is older than the result, the records were restored from a backup and the checkpoints were not.
+/// Returns the newest seal timestamp that `checkpoints` have stored, ignoring those that claim no processed message.
+///
+/// The seal is a dummy record whose timestamp we only ever advance. If it is older than the result, the records were
+/// restored from a backup and the checkpoints were not.
 pub(crate) fn required_seal_time(checkpoints: &[Checkpoint]) -> Option<SystemTime> {
     checkpoints.iter().filter_map(sealed_at).max()
 }

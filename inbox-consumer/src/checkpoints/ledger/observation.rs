@@ -71,7 +71,8 @@ impl PartitionObservation<'_> {
         self.progress.shared_until
     }
 
-    /// Returns the position from which no message has been acked yet or delivered to another client.
+    /// Returns the position from which only this process may have received messages. It is never below the broker's
+    /// committed offset (`floor`).
     pub(crate) fn exclusive_from(&self) -> u64 {
         self.progress.floor.max(self.other_clients_until())
     }

@@ -50,7 +50,8 @@ impl Ledger {
         result
     }
 
-    /// Stores the current timestamp of the *seal*, a marker row among the deduplication records.
+    /// Stores the timestamp of the *seal*, a marker row among the deduplication records. The seal must have been set to
+    /// `time` after the commits of all messages that this checkpoint lists.
     ///
     /// Restoring only the records from a backup takes the seal back in time, but not the checkpoint. We detect such a
     /// restore by finding the seal older than the timestamp stored here.

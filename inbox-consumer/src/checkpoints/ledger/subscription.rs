@@ -184,8 +184,9 @@ impl Ledger {
         row.next = row.next.max(own_from);
     }
 
-    /// Stores the broker's current `tenure` in the checkpoint. The tenure is an epoch that changes with every rebalance
-    /// or rewind. Also discards the stored information about earlier acks that such an event may have invalidated.
+    /// Stores the broker's current `tenure` in the checkpoint. The tenure is an epoch that changes when the partition
+    /// is reassigned or the subscription is rewound. Also discards the stored information about earlier acks that such
+    /// an event may have invalidated.
     fn adopt_tenure(&mut self, observation: &PartitionObservation<'_>) {
         let (row, progress) = (&mut self.row, observation.progress);
         let last_number = observation.kind.last_number().unwrap_or(0);
@@ -220,7 +221,8 @@ impl Ledger {
         });
     }
 
-    /// Advances the checkpoint to the broker's committed offset in the normal case, which needs no record lookups.
+    /// Advances the checkpoint to the broker's committed offset in the normal case, which needs no scan for lost
+    /// commits.
     ///
     /// While consumers run, they poll the database and would notice a restore or failover. If they have noticed none
     /// since the messages were delivered, no commit can have been lost. Does nothing if the checkpoint has yet to pass

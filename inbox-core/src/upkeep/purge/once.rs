@@ -1,4 +1,5 @@
-//! [`Inbox::purge`]: deletes old records in small steps, but keeps those that consumers still need for crash recovery.
+//! [`Inbox::purge`]: deletes old records in small steps, but keeps those that a consumer's checkpoint (its stored
+//! progress) has not caught up with.
 
 use std::time::Duration;
 
