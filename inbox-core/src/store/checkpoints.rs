@@ -103,8 +103,8 @@ pub trait Checkpoints: Send + Sync {
     /// Returns whether the group has processed any message, that is, whether it has a committed record without a
     /// pending message. Cancel safe.
     ///
-    /// A consumer calls this before it switches a group from hashed to time-ordered message ids. After the switch, a
-    /// redelivery of a processed message would get a different id, miss its record, and be processed again.
+    /// A consumer calls this before a group starts using time-ordered message ids. A redelivery of a message that was
+    /// processed earlier would get a different id, miss its record, and be processed again.
     ///
     /// The call's cost may grow with the group's pending messages, but not with the number of other records.
     ///

@@ -266,9 +266,10 @@ pub trait Pending: InboxStore {
     ///    [`Take::isolates_interrupted`] is set. Otherwise, a store may, and should, treat them as waiting.
     ///
     /// For example, a consumer dequeues messages A, B and C with the same key, and crashes. The leases expire, so all
-    /// three messages are interrupted. The next call returns A alone. It also invalidates the leases of B and C, so
-    /// that the old consumer cannot settle them. B and C now have no holder, so they do not prevent the key from being
-    /// free. They still count as interrupted, so rule 4 later applies to each of them.
+    /// three messages are interrupted. The next call that isolates interrupted messages returns A alone. It also
+    /// invalidates the leases of B and C, so that the old consumer cannot settle them. B and C now have no holder, so
+    /// they do not prevent the key from being free. They still count as interrupted, so rule 4 later applies to each of
+    /// them.
     ///
     /// A message that was [stored](Self::park) as [`Running`](PendingState::Running) with token 0 is like B and C:
     /// interrupted, but without a holder.
@@ -359,8 +360,9 @@ pub trait Pending: InboxStore {
 
     /// Makes at most `limit` delayed messages due now, and returns their previous due times. Only the due time changes.
     ///
-    /// A consumer delays the messages that exceed a rate limit, and stores `reason` as their error. It calls this
-    /// method when the rate limit has spare capacity again. A message is eligible if all of the following hold:
+    /// A consumer delays the messages that exceed a rate limit or concurrency limit, and stores `reason` as their
+    /// error. It calls this method when the limit has spare capacity again. A message is eligible if all of the
+    /// following hold:
     ///
     /// - It is waiting.
     /// - It was [postponed](Self::postpone_batch) or [stored](Self::park) with exactly `reason` as its error.

@@ -207,8 +207,9 @@ impl<S: Transactions> Inbox<S> {
             {
                 // Stop at the failure: drop the later sub-batches (`parts`) and the rest of this one (`after`).
                 //
-                // We keep `after` if the handler may have committed the transaction itself. Its messages may then
-                // already be recorded as processed, so we run them again now rather than leave them for a redelivery.
+                // We keep `after` if the handler may have committed the transaction itself, because its messages may
+                // then already have records. The next attempt processes those that turn out to have no record. The
+                // others keep their error.
                 parts.clear();
                 if failure.recorded_positions.is_empty() {
                     after.clear();

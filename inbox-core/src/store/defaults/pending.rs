@@ -62,8 +62,9 @@ pub(crate) async fn bring_forward(
     from: SystemTime,
     limit: u32,
 ) -> Result<Vec<SystemTime>> {
-    // We need the store's current time, which only a read of the checkpoint table returns. Without that table, there is
-    // nothing to do: this function wakes messages that a rate limit delayed, and rate limits need the table too.
+    // We need the store's current time, which we can get only by reading the checkpoint table. Without that table, we
+    // bring nothing forward. Such a store cannot have rate limits, but it can have concurrency limits. A message that
+    // waits for one stays delayed until its fallback due time, which consumers keep short for such a store.
     let Some(checkpoints) = store.checkpoints() else {
         return Ok(Vec::new());
     };

@@ -142,8 +142,8 @@ impl NewMessage {
     pub(crate) fn fingerprint(&self) -> Fingerprint {
         let message = &self.message;
         // The delay can change when a call is repeated, so we normally leave it out. The exception is an id that the
-        // library generated. Two reminders that differ only in their delay get the same generated id, and the second
-        // must not be mistaken for a repeat of the first.
+        // library generated. If one message causes two reminders that differ only in their delay, both get the same
+        // generated id, and the second must not be mistaken for a repeat of the first.
         let delay = if self.has_derived_id() {
             self.delay
         } else {

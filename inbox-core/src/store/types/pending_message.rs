@@ -26,7 +26,8 @@ pub struct PendingMessage {
     /// A time on the store's clock, whose meaning depends on the state:
     ///
     /// - Waiting: when the next attempt is due.
-    /// - Running or leased: when the lease expires.
+    /// - Running: when the lease expires.
+    /// - Leased: when the lease expires or, if it was failed or released, when the message can be leased again.
     /// - Discarded: when the message was discarded.
     /// - Dead: always `None`.
     ///

@@ -169,7 +169,7 @@ mod tests {
         let in_millis = |older_than| Purge::older_than(older_than).cutoff_in_ticks(now, Duration::from_millis(1));
         assert_eq!(in_millis(Duration::from_secs(40)), 60_000);
         // The exact cutoff is just under 100,000 ms, and is rounded down as record timestamps are. A record stamped
-        // 99,999 may be newer than the exact cutoff, so it must be kept.
+        // 99,999 is not necessarily older than the exact cutoff, so it must be kept.
         assert_eq!(in_millis(Duration::from_nanos(1)), 99_999);
         assert_eq!(in_millis(Duration::MAX), i64::MIN);
     }
