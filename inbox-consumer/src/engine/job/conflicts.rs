@@ -78,8 +78,8 @@ impl Conflicts {
     /// the message's next transaction.
     pub(crate) fn back_off(&mut self, elapsed: Duration) -> Duration {
         let total = self.backoff_total.map_or(Duration::ZERO, |total| total + elapsed);
-        // Each delay is a third of the time spent so far. If delays doubled instead, a few unlucky messages would wait
-        // far longer than the contention lasts.
+        // Each delay is a third of the time spent so far, plus jitter. If delays doubled instead, a few unlucky
+        // messages would wait far longer than the contention lasts.
         let delay = (total / 3).clamp(MIN_BACKOFF, MAX_BACKOFF);
         let delay = RetryPolicy::never().with_pauses(delay, delay).pause_after(1);
         self.backoff_total = Some(total + delay);

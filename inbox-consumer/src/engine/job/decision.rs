@@ -126,7 +126,7 @@ pub(crate) enum Decision {
     Nack(Duration),
     /// We tried to save the message in the store for later, but that write failed. The message must not be acked.
     NotStored(Error),
-    /// A handler ended the transaction itself, for example with its own `COMMIT`, and left this message half processed.
+    /// The transaction ended early, for example through a handler's own `COMMIT`, and left this message half processed.
     /// A redelivery would be skipped as a duplicate or would repeat effects, so save the message in the store instead.
     Rescue(Error),
     /// The lease or delivery was lost, so the message now belongs to another consumer.

@@ -18,8 +18,8 @@ use crate::engine::options::Comparison;
 use crate::stored_texts::{IdMarker, StoredError};
 
 pub(crate) struct LateId {
-    /// The ids to record as processed. There is normally one. While the group migrates from hashed ids to sortable ids,
-    /// there is one in each format.
+    /// The ids to record as processed. There is normally one. While the group migrates from unordered ids to ordered
+    /// (sortable) ids, there is one in each format.
     pub(crate) deliveries: Vec<Delivery>,
     /// The id as the producer wrote it.
     text: String,

@@ -43,7 +43,8 @@ pub(crate) struct JobState {
     pub(crate) batch_limit: BatchLimit,
     /// Neither this job nor later jobs with its ordering key may start before this time.
     pub(crate) not_before: Option<Instant>,
-    /// Set if the job is delayed until `not_before` by a rate limit or a full store.
+    /// Set if the job is delayed until `not_before` by its route's rate limit or by a full store. Other messages should
+    /// overtake the job meanwhile. Not set for the consumer-wide rate limit, which would delay them too.
     pub(crate) waiting_for: Option<WaitingFor>,
     /// Whether the job counts toward the prefetch limit while it waits for free space in the store.
     pub(crate) prefetch: Prefetch,
@@ -89,7 +90,7 @@ pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
 /// What a delayed job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitingFor {
-    /// The start time that a rate limit has assigned to the job.
+    /// The start time that the route's rate limit has reserved for the job.
     RateLimit,
     /// Free space in the store.
     Space,
@@ -111,8 +112,9 @@ pub(crate) enum WaitLocation {
     /// Only in memory, because the job has state that the store would not keep. That state is either the result of the
     /// route's pre-transaction hook, or the fact that a crash interrupted an earlier attempt.
     Process,
-    /// Only in the store. Dequeuing the message has already counted its last attempt. If the process crashed while the
-    /// message waited in memory, the message would become a dead letter without that attempt having run.
+    /// Only in the store. Dequeuing the message has already counted its last attempt, and a consumer that runs its
+    /// steps under a lease grants no extra attempt after a crash. If the process crashed while the message waited in
+    /// memory, the message would become a dead letter without that attempt having run.
     Store,
 }
 
@@ -196,8 +198,9 @@ pub(crate) enum Progress {
     /// The message was dequeued from the store, but turns out to be processed already. For example, an earlier commit
     /// succeeded but its response was lost.
     AlreadySettled,
-    /// A handler ended the transaction itself, for example with its own `COMMIT`, and left this message half processed.
-    /// A redelivery cannot fix that: it would be skipped as a duplicate, or would repeat effects.
+    /// The transaction ended early and left this message half processed. For example, a handler ran its own `COMMIT`,
+    /// or Redis ran only some commands of a commit. A redelivery cannot fix that: it would be skipped as a duplicate,
+    /// or would repeat effects.
     Stranded(Error),
     /// The message must become a dead letter because its id is already recorded. There are two cases:
     ///

@@ -83,8 +83,9 @@ fn fallback_delay(shard: &AnyInbox, job: &Job) -> Duration {
 /// them.
 ///
 /// The transaction makes the same check, but by then a blocked message would already have counted against its rate
-/// limit, or run its route's pre-transaction step. We check early only for new broker deliveries on routes with a rate
-/// or concurrency limit, because those limits leave earlier messages waiting in the store.
+/// limit, or run its route's pre-transaction step. We check early only for new broker deliveries, and only if the route
+/// has a rate limit, or both a concurrency limit and a step. Those limits can leave earlier messages waiting in the
+/// store.
 fn keys_to_check(jobs: &[Job]) -> Vec<String> {
     let is_new = |job: &&Job| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
     let has_backlog = |job: &&Job| {

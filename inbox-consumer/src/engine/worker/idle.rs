@@ -32,7 +32,7 @@ impl IdleTime {
         self.since = Some(Instant::now());
         Box::pin(async move {
             let result = with_store_timeout(inbox, inbox.store().keep_open(tx)).await;
-            // The keepalive may have failed because an earlier handler ran its own `COMMIT` or `ROLLBACK`. Our rollback
+            // Handlers have already run, and one of them may have sent its own `COMMIT` or `ROLLBACK`. Our rollback
             // reports that only for `Abort::Application`, so use that variant even though the error came from the
             // store.
             result.map_err(|error| Abort::Application(classify(inbox, error.into())))

@@ -1,5 +1,4 @@
-//! Saves messages that we cannot leave to a redelivery, because a handler [ended their transaction](super::early_end)
-//! itself.
+//! Saves messages that we cannot leave to a redelivery, because their transaction [ended early](super::early_end).
 //!
 //! For example, a handler's `COMMIT` also commits the records of later messages in the batch. Those messages have not
 //! run, yet their redeliveries would be skipped as duplicates. Other messages may have committed some of their effects,
