@@ -336,9 +336,9 @@ const PURGE: &str = "\
 Keep records for longer than a producer might take to send a duplicate. Without checkpoints, also
 keep them for longer than the broker might redeliver a message, including manual replays.
 
-Records of pending messages are never deleted. If a group has an open checkpoint, the age is
-measured from that checkpoint instead of from now. It is safe to press Ctrl-C and rerun the command
-later. Redis expires old records automatically.
+Records of pending messages are kept, unless they were discarded longer ago than --older-than. If a
+group has an open checkpoint, the age is measured from that checkpoint instead of from now. It is
+safe to press Ctrl-C and rerun the command later. Redis expires old records automatically.
 
 JSON: group, records, deleted, older_than, cutoff, delay_seconds (caused by an open checkpoint)";
 
