@@ -95,7 +95,7 @@ impl<S: Transactions> Outbox<S> {
     /// The outgoing id also stays unordered if the number is below `first`. Use 0 for a new outbox.
     ///
     /// **For an existing outbox, choose a constant that causes reach only after the deployment**, such as tomorrow's
-    /// timestamp if they have UUIDv7s, and never change it. After a database restore, old causes may be processed
+    /// timestamp if their ids are UUIDv7, and never change it. After a database restore, old causes may be processed
     /// again. Their follow-ups must get the same unordered ids as before, or receivers would not recognize them as
     /// duplicates.
     ///
