@@ -345,7 +345,9 @@ pub fn for_rerun(facts: &Facts, service: Service, entry: Entry, id: MessageId, d
         && done.first_id == id
         && done.effects.iter().all(|effect| effect.id != id && !effect.is_reread);
     let is_first_with_its_id = done.first_id != id && done.effects.iter().all(|effect| effect.id != id);
-    let has_hidden_ids = is_first_with_its_id && case.was_in_unnoticed_failover(service, done);
+    // A process that repairs a loss has noticed the failover, and must write an anchor before it runs any message.
+    let was_repair = done.effects.first().is_some_and(|effect| effect.is_reread);
+    let has_hidden_ids = is_first_with_its_id && !was_repair && case.was_in_unnoticed_failover(service, done);
     first([
         (case.was_forgotten() || is_unknown, Excuse::Operator),
         (has_lost_repeat || is_late, Excuse::SecondCopy),
