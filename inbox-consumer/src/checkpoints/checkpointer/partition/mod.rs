@@ -52,8 +52,8 @@ pub(super) enum UpdateOutcome {
     WriteConflict(Option<Box<Checkpoint>>),
     /// The update is incomplete, and the next one should start immediately.
     MoreWork,
-    /// Another group member has taken over the checkpoint, and is checking for and rerunning messages that the database
-    /// has lost. Our deliveries wait until it is done.
+    /// Another process must write the checkpoint first, and our deliveries wait until a later poll. That process is
+    /// either rerunning messages that the database has lost, or may have processed them under different ids.
     Yielded,
     /// This consumer no longer maintains the checkpoint: the partition is not assigned to it, another owner has taken
     /// the checkpoint over, or the consumer is shutting down.
@@ -463,6 +463,7 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             resume = match gap_check {
                 GapCheck::Advanced => Some(GapResume::Immediately),
                 GapCheck::RetryLater => Some(GapResume::OnNextPoll),
+                GapCheck::Undecided => return Ok(UpdateOutcome::Yielded),
                 GapCheck::Lost(lost) => self.reprocess(update, &mut ledger, &verified, lost, gap.end).await?,
             };
             commit_ticket = self.ctx.seal.ticket();
