@@ -50,6 +50,13 @@ impl IdChange {
         })
     }
 
+    /// Returns whether a running process with the old ids may not have updated the checkpoint since the change.
+    ///
+    /// Returns `false` if the store's clock has jumped back, so that callers never wait for it to catch up.
+    pub(crate) fn is_recent(self, now: SystemTime) -> bool {
+        (self.noticed_at..self.noticed_at + LIVENESS_INTERVAL).contains(&now)
+    }
+
     /// Returns whether the given process may still derive message ids the old way.
     ///
     /// Processes that share a partition write heartbeats to its checkpoint (`sharers`). A process whose last heartbeat

@@ -41,8 +41,6 @@ pub(crate) struct GapScanState {
     /// processes share the partition, we wait briefly before reporting that. They may yet confirm in the checkpoint
     /// that they processed those messages, which makes the check unnecessary.
     waiting_since: Option<Instant>,
-    /// The time of the first poll at which we found missing records that a change of the id source may explain.
-    id_overlap_since: Option<Instant>,
     /// When our reads of messages from the broker started failing.
     failing_since: Option<Instant>,
 }
@@ -153,14 +151,14 @@ impl GapScan<'_, '_> {
             self.ledger.defer_gap_to_survey(excerpt.end, None);
         } else if let Some(last) = lost.iter().rfind(|fetched| self.overlaps_id_change(fetched)) {
             // The rule for deriving message ids has changed, so messages up to `last` may have records under their old
-            // ids. If a process with those ids is still running, it will soon say so in the checkpoint. Wait for that,
-            // because otherwise the change is no reason to leave the messages lost.
-            let since = *self.state.id_overlap_since.get_or_insert(self.observation.polled_at);
-            if self.observation.polled_at < since + LIVENESS_INTERVAL {
+            // ids. Just after the change, we do not know yet whether a process with those ids is still running, so wait
+            // until it has had time to update the checkpoint.
+            let row = self.ledger.row();
+            let change = IdChange::latest(&row.subscription, self.poll.stored(&row.partition));
+            if change.is_some_and(|change| change.is_recent(self.observation.now)) {
                 return Ok(GapCheck::Undecided);
             }
-            // The doubt remains, so report the messages instead of reprocessing them. Later messages can still be
-            // reprocessed.
+            // Report the messages instead of reprocessing them. Later messages can still be reprocessed.
             let first = if self.shards.is_unversioned() {
                 start
             } else {

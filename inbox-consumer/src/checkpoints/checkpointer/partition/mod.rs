@@ -463,7 +463,12 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             resume = match gap_check {
                 GapCheck::Advanced => Some(GapResume::Immediately),
                 GapCheck::RetryLater => Some(GapResume::OnNextPoll),
-                GapCheck::Undecided => return Ok(UpdateOutcome::Yielded),
+                // We are giving up the partition, so write the checkpoint and leave the gap to the next consumer.
+                GapCheck::Undecided if observation.progress.is_over => Some(GapResume::OnNextPoll),
+                GapCheck::Undecided => {
+                    self.ctx.gate.partitions.lock().close(&self.name);
+                    return Ok(UpdateOutcome::Yielded);
+                }
                 GapCheck::Lost(lost) => self.reprocess(update, &mut ledger, &verified, lost, gap.end).await?,
             };
             commit_ticket = self.ctx.seal.ticket();
