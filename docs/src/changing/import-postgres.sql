@@ -21,10 +21,15 @@ CREATE FUNCTION pg_temp.as_key(text) RETURNS text LANGUAGE sql AS
 
 INSERT INTO inbox_events (event_id, consumer_group, processed_at, fingerprint, answer)
 SELECT event_id, consumer_group, pg_temp.as_time(processed_at), fingerprint, decode(answer, 'hex') FROM old_events;
+-- PostgreSQL's store orders exports and bulk retries by created_at, then by id. SQLite stores only milliseconds, so we
+-- add 0, 1, 2, ... microseconds to keep the order within each millisecond.
 INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token, available_at, created_at, published_at,
     message_id, error, subject, origin, ordering_key, headers, payload)
 SELECT event_id, consumer_group, state, attempts, token,
-    pg_temp.as_time(available_at), pg_temp.as_time(created_at), pg_temp.as_time(published_at),
+    pg_temp.as_time(available_at),
+    pg_temp.as_time(created_at) + interval '1 microsecond'
+        * (row_number() OVER (PARTITION BY consumer_group, created_at ORDER BY position) - 1),
+    pg_temp.as_time(published_at),
     pg_temp.as_text(message_id), pg_temp.as_text(error), pg_temp.as_text(subject), pg_temp.as_text(origin),
     pg_temp.as_key(pg_temp.as_text(ordering_key)), headers, decode(payload, 'hex')
 FROM old_pending ORDER BY position;

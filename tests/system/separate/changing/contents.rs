@@ -1,6 +1,6 @@
 //! [`Contents`]: what a script must carry over.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox::{Checkpoint, ConsumerGroup, Fingerprint, Inbox, PendingFilter, PendingMessage, stored_ordering_key};
 
@@ -41,6 +41,16 @@ impl Contents {
             }
         }
         contents
+    }
+
+    /// Rounds each `created_at` down to `resolution`, because the SQLite import adds microseconds to break ties.
+    pub(crate) fn created_in_units_of(mut self, resolution: Duration) -> Self {
+        for pending in &mut self.pending {
+            let extra =
+                pending.created_at.duration_since(UNIX_EPOCH).unwrap().subsec_nanos() % resolution.subsec_nanos();
+            pending.created_at -= Duration::from_nanos(extra.into());
+        }
+        self
     }
 }
 

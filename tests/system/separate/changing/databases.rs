@@ -2,6 +2,7 @@
 
 use std::rc::Rc;
 use std::sync::LazyLock;
+use std::time::Duration;
 
 use inbox::postgres::{PostgresInbox, sqlx};
 use inbox::sqlite::SqliteInbox;
@@ -13,9 +14,18 @@ static PAGE: LazyLock<String> = LazyLock::new(|| {
     std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/src/changing.md")).unwrap()
 });
 
-pub(crate) trait Store: Transactions + Upkeep + Pending {}
+pub(crate) trait Store: Transactions + Upkeep + Pending {
+    /// The resolution of the store's timestamps.
+    const RESOLUTION: Duration;
+}
 
-impl<S: Transactions + Upkeep + Pending> Store for S {}
+impl Store for SqliteInbox {
+    const RESOLUTION: Duration = Duration::from_millis(1);
+}
+
+impl Store for PostgresInbox {
+    const RESOLUTION: Duration = Duration::from_micros(1);
+}
 
 pub(crate) trait Database {
     type Store: Store;

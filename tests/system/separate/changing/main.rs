@@ -9,20 +9,21 @@ mod service;
 use std::time::Duration;
 
 use inbox::operators::TimerRequest;
-use inbox::{Inbox, PendingState};
+use inbox::postgres::PostgresInbox;
+use inbox::{Inbox, NewMessage, PendingFilter, PendingState};
 
 use crate::contents::Contents;
 use crate::databases::{Database, Postgres, Sqlite, Store};
-use crate::service::{Service, YEAR, id, set_timer};
+use crate::service::{Service, YEAR, enqueue, id, set_timer};
 
 const TABLE: &str = "inbox_events";
 
 /// Leaves work in `old`, and expects all of it in the inbox that `change` returns.
-async fn survives<S: Store>(old: &Inbox<impl Store>, change: impl AsyncFnOnce() -> Inbox<S>) {
+async fn survives<Old: Store, New: Store>(old: &Inbox<Old>, change: impl AsyncFnOnce() -> Inbox<New>) {
     let service = Service::leave_work(old).await;
     let before = Contents::of(old).await;
     let new = change().await;
-    assert_eq!(Contents::of(&new).await, before);
+    assert_eq!(Contents::of(&new).await.created_in_units_of(Old::RESOLUTION), before);
 
     let (logs, _collecting) = inbox_test_support::Logs::warnings();
     service.finish_work(&new).await;
@@ -87,6 +88,13 @@ async fn merge_groups(database: impl Database) {
     service.finish_work(&database.open(TABLE, "invoicing").await).await;
 }
 
+async fn migrate(sqlite: &Sqlite, postgres: &Postgres) -> Inbox<PostgresInbox> {
+    postgres.open(TABLE, "billing").await;
+    sqlite.run("export-sqlite.sql").await.unwrap();
+    postgres.run("import-postgres.sql").await.unwrap();
+    postgres.open(TABLE, "billing").await
+}
+
 #[tokio::test]
 async fn group_is_renamed_on_sqlite() {
     rename_group(Sqlite::new()).await;
@@ -121,11 +129,26 @@ async fn tables_are_renamed_on_postgres() {
 async fn service_moves_from_sqlite_to_postgres() {
     let sqlite = Sqlite::new();
     let postgres = Postgres::beside(&sqlite);
-    let change = async || {
-        postgres.open(TABLE, "billing").await;
-        sqlite.run("export-sqlite.sql").await.unwrap();
-        postgres.run("import-postgres.sql").await.unwrap();
-        postgres.open(TABLE, "billing").await
-    };
+    let change = async || migrate(&sqlite, &postgres).await;
     Box::pin(survives(&sqlite.open(TABLE, "billing").await, change)).await;
+}
+
+#[tokio::test]
+async fn messages_from_the_same_millisecond_keep_their_order_in_postgres() {
+    let sqlite = Sqlite::new();
+    let postgres = Postgres::beside(&sqlite);
+    let old = sqlite.open(TABLE, "billing").await;
+    let names: Vec<_> = (0..20).map(|number| format!("payment {number}")).collect();
+    for name in &names {
+        enqueue(&old, NewMessage::new(name, "").unwrap().ordering_key("account")).await;
+    }
+    let same_time = "UPDATE inbox_pending SET created_at = (SELECT min(created_at) FROM inbox_pending);";
+    sqlite.execute(same_time).await.unwrap();
+
+    let mut export = migrate(&sqlite, &postgres).await.export(&PendingFilter::new());
+    let mut exported = Vec::new();
+    while let Some(pending) = export.next().await.unwrap() {
+        exported.push(pending.message.original_id);
+    }
+    assert_eq!(exported, names);
 }

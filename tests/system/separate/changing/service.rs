@@ -269,7 +269,7 @@ fn timer(name: &str) -> Timer {
     Timer::new(name, "").unwrap().id(name).subject("work")
 }
 
-async fn enqueue(inbox: &Inbox<impl Store>, message: NewMessage) {
+pub(crate) async fn enqueue(inbox: &Inbox<impl Store>, message: NewMessage) {
     let mut tx = inbox.store().begin().await.unwrap();
     assert_eq!(inbox.enqueue(&mut tx, message).await.unwrap(), Enqueued::New);
     inbox.store().commit(tx).await.unwrap();
