@@ -1,8 +1,11 @@
 //! [`Contents`]: what a script must carry over.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
-use inbox::{Checkpoint, ConsumerGroup, Fingerprint, Inbox, PendingFilter, PendingMessage, stored_ordering_key};
+use inbox::{
+    Checkpoint, ConsumerGroup, Fingerprint, Inbox, PendingFilter, PendingMessage, from_ticks, stored_ordering_key,
+    to_ticks,
+};
 
 use crate::databases::Store;
 use crate::service::{DELIVERED, id};
@@ -46,9 +49,7 @@ impl Contents {
     /// Rounds each `created_at` down to `resolution`, because the SQLite import adds microseconds to break ties.
     pub(crate) fn created_in_units_of(mut self, resolution: Duration) -> Self {
         for pending in &mut self.pending {
-            let extra =
-                pending.created_at.duration_since(UNIX_EPOCH).unwrap().subsec_nanos() % resolution.subsec_nanos();
-            pending.created_at -= Duration::from_nanos(extra.into());
+            pending.created_at = from_ticks(to_ticks(pending.created_at, resolution), resolution).unwrap();
         }
         self
     }
