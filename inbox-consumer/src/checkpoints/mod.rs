@@ -1,7 +1,7 @@
 //! Checkpoints record in the database which positions of the broker's log the consumer group has finished. We use them
 //! to skip replayed messages, and to reprocess acked messages that a restore or failover has lost.
 //!
-//! Start with `README.md` in this directory, which has a worked example and defines the terms.
+//! Start with `README.md` in this directory, which has a worked example and an index of the terms.
 //!
 //! | module | job |
 //! | --- | --- |

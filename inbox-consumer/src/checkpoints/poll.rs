@@ -26,8 +26,8 @@ pub(super) struct ShardPoll<'s> {
     pub(super) timeline: String,
     pub(super) notes: GroupNotes,
     pub(super) database_name: Option<DatabaseName>,
-    /// A token that stands for all commits that completed before this poll. `advance_seal` takes it, to make sure that
-    /// its own write comes after those commits.
+    /// Taken during this poll, so every commit that completed before the poll is older than the ticket. Pass it to
+    /// [`advance_seal`](Self::advance_seal).
     pub(super) commit_ticket: CommitTicket,
     pub(super) progress: BTreeMap<Arc<str>, LogProgress>,
     pub(super) peer_check: PeerCheck<'s>,
@@ -78,8 +78,8 @@ impl<'s> ShardPoll<'s> {
         })
     }
 
-    /// Returns all stored checkpoints of a partition. That includes those of other subscriptions, and the copies that
-    /// we archived when the log was replaced or the message ids changed.
+    /// Returns all stored checkpoints of a partition. That includes those of other subscriptions, and
+    /// [archives](crate::checkpoints::ledger::Ledger::to_archive).
     pub(super) fn stored(&self, partition: &str) -> &[Checkpoint] {
         self.stored.get(partition).map_or(&[], Vec::as_slice)
     }
@@ -96,15 +96,13 @@ impl<'s> ShardPoll<'s> {
     }
 
     /// Like [`kept_since`](Self::kept_since), returns a time since which no record has been purged, but without
-    /// querying the store. Uses what consumers last noted in the group's metadata row, so it can miss a recent purge.
+    /// querying the store. Uses the [notes](GroupNotes) as last written, so it can miss a recent purge.
     pub(super) fn kept_since_from_notes(&self) -> Option<SystemTime> {
         notes::kept_since(self.shard, &self.notes, self.now)
     }
 
-    /// Returns a time since which no record has been purged.
-    ///
-    /// To find out, we periodically insert dummy records (canaries). Purges delete the oldest records first, so if
-    /// Monday's canary still exists, so does every record written since Monday.
+    /// Returns a time since which no record has been purged, judging by the
+    /// [canaries](inbox_core::for_consumers::Canary) that still exist.
     ///
     /// The result is cached for this poll. Like every method of `ShardPoll`, this is cancel safe.
     pub(super) async fn kept_since(&self) -> Result<Option<SystemTime>> {
@@ -123,12 +121,12 @@ impl<'s> ShardPoll<'s> {
         self.table.lock().await.reset_at(partition)
     }
 
-    /// Makes sure that the seal was updated after the commits that `commit_ticket` stands for. Returns the seal's
-    /// timestamp, which the caller stores in the checkpoint.
+    /// Advances the [seal](Seal), unless an update has already done so since `commit_ticket` was taken. Returns the
+    /// seal's timestamp, which the caller stores in the checkpoint.
     ///
-    /// The seal is a dummy record that we keep among the deduplication records. If someone restores those records from
-    /// a backup but keeps the checkpoints, the seal's timestamp goes back too. A seal that is older than the
-    /// checkpoint's copy thus tells us that commits may be missing.
+    /// The seal must advance after the commits. Suppose that we advanced it, took a backup, and only then committed
+    /// message 7. If a checkpoint listed 7 with that timestamp, restoring the backup's records would lose 7, and the
+    /// seal would still match the checkpoint.
     pub(super) async fn advance_seal(&self, commit_ticket: CommitTicket) -> Result<SystemTime, Failure> {
         self.seal
             .advance(commit_ticket, self.shard, self.now, self.sealed_at)

@@ -26,13 +26,10 @@ use crate::store::to_ticks;
 /// - The *floor* is the position up to which the broker has the subscription's acks, such as Kafka's committed offset.
 /// - A *gap* is the range from the checkpoint's position, `next`, to the floor. After a crash or a restore, the
 ///   consumer reads the gap's messages from the log again, and reprocesses any that the database lost.
-/// - An *anchor* is a message that the checkpoint remembers by position, id and publish time. Looking it up shows
-///   whether the log has been truncated or recreated.
-/// - A *survey* backfills the checkpoint: it reads messages from the log, and marks those with a record as finished.
-/// - The *seal* is a dummy record whose timestamp only advances. If the timestamp goes back, the records were restored
-///   from a backup.
-/// - A *tenure* is an epoch reported by the broker. It changes whenever the floor may have jumped, as in a rebalance,
-///   or the log may have been replaced.
+/// - For *anchor*, see [`Anchor`].
+/// - For *survey*, see [`Unsurveyed`].
+/// - For *seal*, see [`sealed_at`](Self::sealed_at).
+/// - For *tenure*, see [`tenure`](Self::tenure).
 ///
 /// In this example, the group started at 20. Its consumer was processing 100 to 109 when a backup was taken. The backup
 /// is restored when the broker has acks up to 299, so the consumer checks 100 to 299:
@@ -85,7 +82,8 @@ pub struct Checkpoint {
     ///
     /// From here on, an acked message that has no record and is not in `finished` can be added to `left_out`. An
     /// earlier message may have been processed anyway: in another shard, or before this checkpoint lost some of its
-    /// `finished` positions.
+    /// `finished` positions. For example, if the first checkpoint was created at 300, a missing record at 250 says
+    /// nothing about this shard.
     #[serde(default)]
     pub accountable_from: u64,
     /// The shard configuration of the consumers that write this checkpoint.
@@ -122,22 +120,22 @@ pub struct Checkpoint {
     pub passed: Range<u64>,
     /// Positions whose messages may have been processed, but are not listed in `finished` yet.
     ///
-    /// A background scan looks up each message's deduplication record, and marks the message as finished if it has one.
-    /// Purges keep those records until the scan has checked them.
+    /// The [survey](Unsurveyed) works through these positions. Purges keep their records until it has checked them.
     #[serde(default)]
     pub unsurveyed: Option<Unsurveyed>,
-    /// A copy of the timestamp on the *seal*, a dummy record stored among the deduplication records.
+    /// A copy of the timestamp on the *seal*, a marker record that is stored among the deduplication records but
+    /// belongs to no message.
     ///
     /// Before a consumer adds positions to `finished`, it advances the seal's timestamp and copies it here. If someone
     /// later restores only the records from a backup, the seal becomes older than this copy. That tells us that
     /// `finished` may list messages whose effects are gone.
     #[serde(default)]
     pub sealed_at: Option<SystemTime>,
-    /// A recent message that consumers look up in the log, to verify that the log was not truncated or recreated.
+    /// The newest [`Anchor`], which consumers look up to verify that the log was not truncated or recreated.
     ///
     /// The lookup proves nothing about later positions, so a replay [never skips](Self::covers) those.
     pub anchor: Option<Anchor>,
-    /// The value of `anchor` (a sample message that identifies the log) when a consumer last verified it.
+    /// The value of `anchor` when a consumer last verified it.
     ///
     /// Suppose that the topic is recreated unnoticed. `anchor` then advances to a message of the new topic, so looking
     /// it up shows nothing wrong. Finding a different message at this older anchor's position reveals the change.
@@ -147,9 +145,9 @@ pub struct Checkpoint {
     pub filter: String,
     /// The position at which the subscription started or to which it was last moved, if the broker reports it.
     pub since: Option<u64>,
-    /// An opaque epoch that the broker reports for the subscription.
+    /// The *tenure*, an opaque epoch that the broker reports for the subscription.
     ///
-    /// It changes whenever the committed offset may have jumped or the log may have been replaced, as in a rebalance.
+    /// It changes whenever the floor may have jumped or the log may have been replaced, as in a rebalance.
     pub tenure: String,
     /// A random token by which one consumer tells the others to discard what they know about the partition.
     ///
@@ -238,9 +236,8 @@ impl Checkpoint {
 
     /// Returns whether the checkpoint *covers* `position`, meaning that a replay may skip the message there.
     ///
-    /// The position must be finished, and not after the [anchor](Self::anchor), a message by which we recognize the
-    /// log. Before you skip, verify that the log still contains the anchor message. A truncated or recreated log reuses
-    /// positions for new messages.
+    /// The position must be finished, and not after the [anchor](Self::anchor). Before you skip, verify that the log
+    /// still contains the anchor message. A truncated or recreated log reuses positions for new messages.
     pub fn covers(&self, position: u64) -> bool {
         self.covered_around(position).is_some()
     }
@@ -255,8 +252,8 @@ impl Checkpoint {
 
     /// Returns the position below which we can verify that the broker's log is unchanged.
     ///
-    /// We verify the log by looking up one remembered message, the [anchor](Self::anchor). That lookup would miss a
-    /// truncation after the anchor, so the result is the anchor's position plus one. It is zero without an anchor.
+    /// We verify the log by looking up the [anchor](Self::anchor). That lookup would miss a truncation after the
+    /// anchor, so the result is the anchor's position plus one. It is zero without an anchor.
     pub fn recognized_until(&self) -> u64 {
         self.anchor.map_or(0, |anchor| anchor.position + 1)
     }
@@ -324,8 +321,8 @@ impl Checkpoint {
 
     /// Forgets which messages are finished, so that the checkpoint no longer skips any. Also clears the anchor.
     ///
-    /// All positions that the subscription has [passed](Self::passed) are [queued](Self::unsurveyed) for a background
-    /// scan. The scan marks a message as finished again if it finds the message's deduplication record.
+    /// All positions that the subscription has [passed](Self::passed) are [queued](Self::unsurveyed) for the survey,
+    /// which marks a message as finished again if it finds the message's deduplication record.
     pub fn cover_nothing(&mut self, now: SystemTime) {
         let finished = mem::take(&mut self.finished);
         if let Some((first, last)) = finished.iter().next().zip(finished.iter().next_back()) {
@@ -340,10 +337,9 @@ impl Checkpoint {
         self.add_unsurveyed(self.passed.clone(), now);
     }
 
-    /// Queues `positions` for the background scan that looks up their messages' deduplication records, by extending
-    /// [`unsurveyed`](Self::unsurveyed).
+    /// Queues `positions` for the [survey](Unsurveyed), by extending [`unsurveyed`](Self::unsurveyed).
     ///
-    /// To keep those records for the scan, purges count the retention period back from `since` (or an earlier time)
+    /// To keep their records for the survey, purges count the retention period back from `since` (or an earlier time)
     /// instead of from now.
     pub fn add_unsurveyed(&mut self, positions: Range<u64>, since: SystemTime) {
         if positions.is_empty() {
@@ -361,8 +357,8 @@ impl Checkpoint {
         unsurveyed.later = (from < unsurveyed.positions.end).then_some((from, time.min(since)));
     }
 
-    /// Drops finished positions from the start of [`unsurveyed`](Self::unsurveyed), the range whose deduplication
-    /// records we still have to look up. Clears the range if it becomes empty.
+    /// Drops finished positions from the start of [`unsurveyed`](Self::unsurveyed). Clears the range if it becomes
+    /// empty.
     pub fn trim_unsurveyed(&mut self) {
         let Some(remaining) = &mut self.unsurveyed else { return };
         if let Some(finished) = self.finished.around(remaining.positions.start) {
@@ -473,7 +469,8 @@ pub struct FormerFilter {
 /// Log positions whose messages may have been processed, but that the checkpoint does not list as finished yet.
 ///
 /// Only its deduplication record shows that such a message is finished. Purges therefore keep the records until a
-/// consumer has read the messages from the log and looked up each record. Examples:
+/// *survey* has checked them: a background scan that reads the messages from the log, and marks those with a record as
+/// finished. Examples of such messages:
 ///
 /// - Messages that were processed before the first checkpoint existed.
 /// - Messages that a consumer may have processed just before it crashed and the subscription was rewound.

@@ -17,14 +17,14 @@ use super::{Anchor, Numbers, Ranges};
 #[serde(default)]
 #[non_exhaustive]
 pub struct Evidence {
-    /// Older sample messages by which we recognize the log, in ascending order of position.
+    /// Older [anchors](Anchor), in ascending order of position.
     ///
     /// If the log has lost its newest messages, we look these up to find out how much of the log is unchanged.
     pub earlier_anchors: Vec<Anchor>,
     /// Below this position, an ack is not enough to mark a position as finished.
     ///
     /// The log may have been truncated since the ack. A new message could then have the same position, and we would
-    /// wrongly skip it.
+    /// wrongly skip it. The [survey](super::Unsurveyed) must find the message's record instead.
     pub unrecognized_until: u64,
     /// Deliveries below this position may be replays of messages that were processed long ago.
     ///
@@ -52,15 +52,15 @@ pub struct Evidence {
     pub sharers: BTreeMap<u64, SystemTime>,
     /// When a consumer last found that a message was acked by a consumer that writes to a different database.
     pub shared_at: Option<SystemTime>,
-    /// Whether our consumers have tagged their acks with this database's id (its [`DatabaseName`]), from the
-    /// checkpoint's `next` position on. If so, we can tell our acks from those of consumers that use another database.
+    /// Whether our consumers have tagged their acks with the [`DatabaseName`], from the checkpoint's `next` position
+    /// on. If so, we can tell our acks from those of consumers that use another database.
     ///
     /// Only some brokers can store such a tag.
     pub is_named: bool,
     /// Positions that were already acked when the checkpoint was created, or when it restarted in a replaced log.
     ///
-    /// A restore may have lost these messages without our noticing. A background scan looks up their deduplication
-    /// records, and reports any that may be lost.
+    /// A restore may have lost these messages without our noticing. The [survey](super::Unsurveyed) looks up their
+    /// deduplication records, and reports any that may be lost.
     pub unexplained: Option<Unexplained>,
 }
 

@@ -1,8 +1,8 @@
 //! Checkpoints: a group's progress through a broker's log, stored as rows through [`Checkpoints`](crate::Checkpoints).
 //!
-//! The consumer decides what goes into a [`Checkpoint`], whose documentation defines the terms used here. This module
-//! reads and writes checkpoints with [`CheckpointTable`], and exposes them to operators. Row names and the fields of
-//! these types are part of the stored format.
+//! The consumer decides what goes into a [`Checkpoint`], whose documentation introduces the terms used here. This
+//! module reads and writes checkpoints with [`CheckpointTable`], and exposes them to operators. Row names and the
+//! fields of these types are part of the stored format.
 
 mod checkpoint;
 mod evidence;

@@ -10,15 +10,14 @@ use super::stalls::Stalls;
 use crate::message::MessageId;
 use crate::store::to_ticks;
 
-/// Group-wide state that consumers share through one row of the checkpoint table.
+/// Group-wide state, the *notes*, that consumers share through one row of the checkpoint table.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GroupNotes {
-    /// Dummy records that we insert and later look up, to see how far purges have got. Lists those that still existed
-    /// at the last check, oldest first.
+    /// The [canaries](Canary) that still existed at the last check, oldest first.
     pub canaries: Vec<Canary>,
-    /// When a consumer last found that one of the dummy records in `canaries` was gone. That means that deduplication
-    /// records were purged, expired or lost.
+    /// When a consumer last found that one of the `canaries` was gone. That means that deduplication records were
+    /// purged, expired or lost.
     pub canary_died_at: Option<SystemTime>,
     /// The topics or queues that the group's consumers read, each with the time at which a consumer last reported it.
     pub sources: BTreeMap<String, SystemTime>,
@@ -30,7 +29,7 @@ impl GroupNotes {
     /// The maximum interval at which a running consumer updates the notes.
     pub const INTERVAL: Duration = Duration::from_secs(60);
 
-    /// Returns the next canary to insert: a dummy record that we look up later to see how far purges have got.
+    /// Returns the next [`Canary`] to insert.
     ///
     /// Its id is derived from `self` instead of being random, so consumers that race all insert the same record.
     pub fn next_canary(&self, at: SystemTime) -> Canary {
@@ -52,9 +51,11 @@ impl GroupNotes {
     }
 }
 
-/// A marker record without a message, used to detect purges.
+/// A marker record without a message, which consumers insert periodically to tell lost records from purged ones.
 ///
-/// A canary ages like any other record. As long as it exists, no newer record has been purged or has expired.
+/// A canary ages like any other record, and purges delete the oldest records first. As long as a canary exists, no
+/// newer record has been purged or has expired. For example, if Monday's canary exists and a record from Tuesday is
+/// missing, a purge is not the cause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Canary {
     /// When the record was written, by the store's clock.

@@ -124,8 +124,7 @@ async fn reset(shard: &dyn Checkpoints, group: &ConsumerGroup) -> Result<usize> 
     let Some(first) = read_table(shard, group).await? else {
         return Ok(0);
     };
-    // List the parts (overflow rows of large checkpoints) before deleting anything. Parts that appear later may belong
-    // to new checkpoints, and must be kept.
+    // List the parts before deleting anything. Parts that appear later may belong to new checkpoints, and must be kept.
     let parts = first.all_parts().await?;
     let mut remaining = first.checkpoint_names();
     let count = remaining.len();

@@ -44,11 +44,9 @@ struct Stall {
 pub(crate) enum StallReason {
     /// No consumer is updating the checkpoint.
     NoConsumer,
-    /// The broker has acks beyond the checkpoint's position, and the consumer has yet to check whether the database
-    /// lost those messages.
+    /// The consumer has yet to check the checkpoint's [gap](Checkpoint) for lost messages.
     Gap,
-    /// The consumer has yet to finish a background scan that reads older messages from the log and looks up their
-    /// deduplication records.
+    /// The consumer has yet to finish the [survey](super::Unsurveyed).
     Survey,
 }
 

@@ -77,8 +77,8 @@ impl<'s> CheckpointTable<'s> {
         ))
     }
 
-    /// Reads only the main row of each checkpoint. A large checkpoint keeps most of its position ranges in additional
-    /// rows (*parts*), so those ranges are missing from the result.
+    /// Reads only the main row of each checkpoint. A large checkpoint keeps most of its position ranges in
+    /// [overflow rows](super::parts), so those ranges are missing from the result.
     pub(crate) async fn read_without_parts(store: &'s dyn Checkpoints, group: &'s ConsumerGroup) -> Result<Self> {
         let read = store.read_checkpoints(group, STATE_PREFIX).await?;
         let parts = CheckpointParts::default();
@@ -127,11 +127,7 @@ impl<'s> CheckpointTable<'s> {
         &self.parts
     }
 
-    /// Returns the id of the [seal](Checkpoint::sealed_at), a dummy record whose timestamp only advances. The id is the
-    /// same in every group.
-    ///
-    /// If the timestamp is older than a checkpoint expects, the records were restored from a backup and the checkpoint
-    /// was not.
+    /// Returns the id of the [seal](Checkpoint::sealed_at). The id is the same in every group.
     pub fn seal_id() -> MessageId {
         MessageId::from_uuid(SEAL_ID).unwrap_or_else(|_| unreachable!("only zero is invalid"))
     }
@@ -255,8 +251,8 @@ impl<'s> CheckpointTable<'s> {
         Ok(released)
     }
 
-    /// Cancels a checkpoint's background scan of older messages, because the scan is stuck. Purges may then delete the
-    /// records that the scan was going to look up.
+    /// Cancels a checkpoint's [survey](super::Unsurveyed), because it is stuck. Purges may then delete the records that
+    /// the survey was going to look up.
     ///
     /// We will never learn whether the remaining messages were processed. Their positions are added to `passed`, so
     /// that a replay treats them as possibly processed instead of new.
@@ -283,7 +279,7 @@ impl<'s> CheckpointTable<'s> {
         }
     }
 
-    /// Returns the bookkeeping row that the group's consumers share, or an empty value if none is stored.
+    /// Returns the group's [notes](GroupNotes), or an empty value if none is stored.
     pub fn notes(&self) -> Result<GroupNotes> {
         self.parse(NOTES_ROW).map(Option::unwrap_or_default)
     }

@@ -48,8 +48,7 @@ pub trait Checkpoints: Send + Sync {
     /// Creates, replaces or deletes one row with a compare-and-swap, and commits.
     ///
     /// Returns `false` and changes nothing unless both the row and the [timeline](CheckpointRows::timeline) match the
-    /// expected values. The timeline is a value that changes whenever the database may have lost commits, as in a
-    /// failover.
+    /// expected values.
     ///
     /// Both comparisons must run **on the connection that writes**. During a failover, another connection could reach a
     /// different server.
@@ -66,7 +65,7 @@ pub trait Checkpoints: Send + Sync {
     /// Returns `None` and changes nothing unless the record exists and its timestamp is exactly `expected`. Compare
     /// with the timestamp that a claim would report for a [duplicate](crate::Processed::at).
     ///
-    /// Consumers call this on one dummy record per group, the [seal](Checkpoint::sealed_at), and keep moving its
+    /// Consumers call this on one marker record per group, the [seal](Checkpoint::sealed_at), and keep moving its
     /// timestamp forward. If they later find an older timestamp, they know that the records were restored from a
     /// backup.
     ///
@@ -127,7 +126,7 @@ pub trait Checkpoints: Send + Sync {
     /// checkpoints, pausing the group, and forgetting messages.
     ///
     /// A shard's [`may_have_records`](Self::may_have_records) should return no false positives. Consumers write a few
-    /// dummy records to each shard, and the statistics use that method to find and subtract them.
+    /// marker records to each shard, and the statistics use that method to find and subtract them.
     fn per_shard(&self) -> Vec<Box<dyn Checkpoints + '_>> {
         Vec::new()
     }
@@ -182,7 +181,7 @@ impl CheckpointRows {
     /// Builds a compare-and-swap that sets the row `name` to `new`, or deletes it if `new` is `None`.
     ///
     /// The swap fails if the row has changed since this read. It also fails if the [`timeline`](Self::timeline) has
-    /// changed, which means that the database may have lost commits.
+    /// changed.
     pub fn swap<'s>(&'s self, name: &'s str, new: Option<&'s str>) -> CheckpointSwap<'s> {
         CheckpointSwap {
             name,
@@ -204,7 +203,6 @@ pub struct CheckpointSwap<'s> {
     pub expected: Option<&'s str>,
     /// The new value, or `None` to delete the row.
     pub new: Option<&'s str>,
-    /// The [timeline](CheckpointRows::timeline) that the database must still have. A different value means that the
-    /// database may have lost commits, as in a failover.
+    /// The [timeline](CheckpointRows::timeline) that the database must still have.
     pub timeline: &'s str,
 }

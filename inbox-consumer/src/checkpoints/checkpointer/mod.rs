@@ -192,10 +192,10 @@ impl PartitionTasks<'_, '_> {
         }
     }
 
-    /// Marks the checkpoints of this consumer's partitions as closed, when we can no longer read the broker's log.
+    /// Closes the checkpoints of this consumer's partitions when we can no longer read the broker's log.
     ///
-    /// An open checkpoint keeps purges from deleting the records that it has not accounted for yet. Without the log we
-    /// cannot advance our checkpoints, so leaving them open would block purges for nothing.
+    /// Without the log we cannot advance our checkpoints, so leaving them [open](inbox_core::Checkpoint::is_open) would
+    /// block purges for nothing.
     async fn abandon_checkpoints(&mut self) {
         let shard = self.ctx.shard;
         let (Ok(mut table), Some(log)) = (shard.table().await, &shard.log) else {

@@ -1,5 +1,5 @@
 //! The loop for one partition. It schedules checkpoint updates, and decides whether to skip deliveries that may be
-//! replays. When idle, it runs the survey, a background scan that adds older processed messages to the checkpoint.
+//! replays. When idle, it runs the [survey](crate::checkpoints::scan::Survey).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,17 +22,16 @@ use crate::checkpoints::ledger::{Ledger, PartitionKind, ReplayStatus, is_purge_p
 use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader};
 
-/// How long a partition may spend after each poll on its survey, the background scan that adds older processed messages
-/// to the checkpoint.
+/// How long a partition may spend after each poll on its [survey](crate::checkpoints::scan::Survey).
 const SURVEY_TIME_SLICE: Duration = Duration::from_millis(500);
 
-/// How long other work may postpone the survey, a background scan that looks up the records of older messages.
+/// How long other work may postpone the [survey](crate::checkpoints::scan::Survey).
 ///
-/// Purges keep those records for the survey, but only for a limited time. If the survey starved, a purge would
+/// Purges keep the records that the survey needs, but only for a limited time. If the survey starved, a purge would
 /// eventually delete records that the survey has not looked up yet.
 const MAX_SURVEY_WAIT: Duration = Duration::from_secs(5);
 
-/// The delay before retrying a failed survey (the background scan of older messages). The delay is long because each
+/// The delay before retrying a failed [survey](crate::checkpoints::scan::Survey). The delay is long because each
 /// failing request can itself take a long time.
 const SURVEY_BACKOFF: Duration = Duration::from_secs(30);
 
@@ -93,12 +92,11 @@ struct PartitionTask<'c, 's> {
     min_poll_seq: PollSeq,
     /// The number of consecutive updates whose write lost the compare-and-swap.
     write_conflicts: u32,
-    /// Whether the partition has archived copies of its checkpoint. We archive a copy when the broker's log is
-    /// replaced, or when a deployment changes how message ids are derived.
+    /// Whether the partition has any [archives](Ledger::to_archive).
     has_archives: bool,
     survey_due: Instant,
-    /// When the survey (the background scan of older messages) last had a full turn, or had nothing to do. Used to
-    /// detect that other work is starving it.
+    /// When the [survey](crate::checkpoints::scan::Survey) last had a full turn, or had nothing to do. Used to detect
+    /// that other work is starving it.
     surveyed_at: Instant,
     failure_guard: FailureGuard,
 }
@@ -172,7 +170,7 @@ impl<'s> PartitionTask<'_, 's> {
     /// Runs one checkpoint update, and returns when the next should start.
     ///
     /// Also decides whether to skip the deliveries that are waiting as possible replays. They keep waiting if we first
-    /// have to check whether the database has lost earlier, acked messages.
+    /// have to check a [gap](Ledger::gap).
     async fn step(&mut self, previous: NextUpdate) -> Result<NextUpdate, Failure> {
         let (poller, mailbox) = (&self.ctx.poller, Arc::clone(&self.mailbox));
         let pending = mailbox.pending.lock().clone();
@@ -273,8 +271,7 @@ impl<'s> PartitionTask<'_, 's> {
         let kind = poll.progress.get(&self.name).map(PartitionKind::of);
         let needs_anchor = kind.is_some_and(|kind| needs_first_anchor(kind, &checkpoint));
         let mut gates = self.ctx.gate.partitions.lock();
-        // An anchor is a message that the checkpoint remembers in order to recognize the log. Without one, every
-        // delivery must still be checked by this task in two cases:
+        // Without an anchor, every delivery must still be checked by this task in two cases:
         // - We still have to store the first anchor, and may use the next delivery for that.
         // - The log may have been replaced before (`has_archives`). If the broker went back to the old log, we would
         //   not notice, and would process its replayed messages as new.
@@ -321,9 +318,8 @@ impl<'s> PartitionTask<'_, 's> {
         let mut stored = table.checkpoints()?;
         stored.retain(|checkpoint| checkpoint.partition == *self.name);
         let is_new = |checkpoint: &Checkpoint| {
-            // Purges normally keep the records of messages that a checkpoint has not caught up with. They ignore a
-            // checkpoint that `is_released`, so a message that looks new may have been processed and its record purged.
-            // Archived copies of a checkpoint are always released, so a partition that has one never passes this test.
+            // Purges ignore a released checkpoint, so a message that looks new may have been processed and its record
+            // purged. Archives are always released, so a partition that has one never passes this test.
             !checkpoint.is_released
                 && checks
                     .iter()
@@ -342,11 +338,11 @@ impl<'s> PartitionTask<'_, 's> {
         table.write(ledger.row()).await
     }
 
-    /// Runs the survey, the background scan of older messages, if other work has kept it from running for
+    /// Runs the [survey](crate::checkpoints::scan::Survey) if other work has kept it from running for
     /// `MAX_SURVEY_WAIT`.
     ///
-    /// The scan gets as much extra time as the last checkpoint update took (`update_duration`), because a slow database
-    /// slows down the scan's requests too.
+    /// The survey gets as much extra time as the last checkpoint update took (`update_duration`), because a slow
+    /// database slows down the survey's requests too.
     async fn run_survey_if_starved(&mut self, update_duration: Duration) -> Result<(), Failure> {
         let has_work = self.updater.survey().is_some_and(|survey| survey.has_work());
         if has_work && self.surveyed_at.elapsed() < MAX_SURVEY_WAIT {
@@ -361,8 +357,8 @@ impl<'s> PartitionTask<'_, 's> {
         Ok(())
     }
 
-    /// Spends one time slice on the survey, which reads older messages from the log and marks those that have a record
-    /// as finished. Only one partition's survey reads at a time. Cancel safe.
+    /// Spends one time slice on the [survey](crate::checkpoints::scan::Survey). Only one partition's survey reads at a
+    /// time. Cancel safe.
     async fn run_survey(&mut self) -> Result<(), Failure> {
         let (ctx, deadline) = (self.ctx, Instant::now() + SURVEY_TIME_SLICE);
         let poll = ctx.poller.cached(PollSeq::ANY, SealCheck::Skip).and_then(Result::ok);
@@ -397,8 +393,8 @@ impl<'s> PartitionTask<'_, 's> {
         // Require a fresh poll. Earlier ones predate the broker's final acks, and shutdown may have cancelled an update
         // in the middle of its write.
         self.min_poll_seq = self.ctx.poller.next_seq();
-        // Before stopping, spend one more time slice on the survey, the background scan that adds older processed
-        // messages to the checkpoint. Otherwise a consumer that only runs briefly would never finish that scan.
+        // Before stopping, spend one more time slice on the survey. Otherwise a consumer that only runs briefly would
+        // never finish its survey.
         let _ = timeout(SURVEY_TIME_SLICE, self.run_survey()).await;
         while self.step(NextUpdate::Immediately).await? == NextUpdate::Immediately {
             tokio::task::yield_now().await;

@@ -16,12 +16,12 @@ use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::checkpoints::shards::Shards;
 use crate::engine::acks::outcomes::{DeliveryOutcome, DeliveryOutcomes};
 
-/// How many times we try to write the group's metadata row (its notes) or the database name, when other consumers are
-/// writing the same row.
+/// How many times we try to write the group's [notes](GroupNotes) or the [database name](DatabaseName), when other
+/// consumers are writing the same row.
 const MAX_NOTES_ATTEMPTS: usize = 5;
 
-/// After updating the group's metadata row (its notes), we wait this many times as long as the update took, within
-/// limits. This makes the updates less frequent on a slow database.
+/// After updating the group's [notes](GroupNotes), we wait this many times as long as the update took, within limits.
+/// This makes the updates less frequent on a slow database.
 const NOTES_DELAY_FACTOR: u32 = 4;
 
 /// A poll's sequence number. To get a poll that starts after some event, call `next_seq` after the event and pass the
@@ -33,12 +33,9 @@ impl PollSeq {
     pub(super) const ANY: Self = Self(0);
 }
 
-/// Whether a poll also checks for a partial restore, which rolls back the records and effects but not the checkpoints.
+/// Whether a poll also checks the [seal](Seal), to detect a restore of the records and effects but not the checkpoints.
 /// The checkpoints would then make us skip messages whose effects are gone, so we must `Verify` before skipping any
 /// delivery.
-///
-/// The seal is a timestamp that we store both among the records and in each checkpoint. After a partial restore, the
-/// copy among the records is the older one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SealCheck {
     Skip,
@@ -112,8 +109,8 @@ impl<'s> ShardPoller<'s> {
         PollSeq(self.polls_started.load(Ordering::SeqCst))
     }
 
-    /// Returns whether any poll has got past its first database access, the update of the group's metadata row. If so,
-    /// we know that the store supports checkpoints.
+    /// Returns whether any poll has got past its first database access, the update of the group's [notes](GroupNotes).
+    /// If so, we know that the store supports checkpoints.
     pub(super) fn has_succeeded(&self) -> bool {
         self.has_succeeded.load(Ordering::Relaxed)
     }
@@ -160,8 +157,8 @@ impl<'s> ShardPoller<'s> {
 
     /// Records that this process is not consuming, as on a standby.
     ///
-    /// A checkpoint that is stuck blocks purges of old records until a timeout. Idle time must not count toward that
-    /// timeout, because the checkpoint has no chance to advance.
+    /// Idle time must not count toward the timeout for stuck checkpoints (see [`PollerState::active_since`]), because a
+    /// checkpoint has no chance to advance.
     pub(super) async fn mark_idle(&self) {
         self.state.lock().await.active_since = None;
     }
@@ -179,9 +176,8 @@ impl<'s> ShardPoller<'s> {
         let mut table = read().await?;
         let mut progress = Vec::new();
         if let Some(log) = &shard.log {
-            // Canaries are dummy records that purges delete like any other. While a canary exists, we know that no
-            // newer record was purged, so a missing record must have been lost. If a restore has removed all canaries,
-            // write a new one now. We will need it to recover from the next restore.
+            // If a restore has removed all canaries, write a new one now. Without a canary, we could not tell lost
+            // records from purged ones after the next restore.
             if table.notes()?.canaries.is_empty() {
                 self.update_notes(state).await?;
                 table = read().await?;
@@ -206,8 +202,8 @@ impl<'s> ShardPoller<'s> {
 
     async fn update_notes(&self, state: &mut PollerState) -> Result<(), Failure> {
         let (shard, started_at) = (self.shard, Instant::now());
-        // A checkpoint that is stuck blocks purges of old records until a timeout, and `active_since` is the clock for
-        // that timeout. Stop the clock during a broker outage, when no checkpoint can advance.
+        // `active_since` times how long checkpoints have been stuck. Stop that clock during a broker outage, when no
+        // checkpoint can advance.
         //
         // We have to ask the broker whether it is up. A successful poll does not prove that, because a Kafka client
         // reports its partitions from memory.
@@ -221,19 +217,18 @@ impl<'s> ShardPoller<'s> {
             let mut table = shard.table().await?;
             let is_first = !self.has_succeeded() || table.notes()?.canaries.is_empty();
             let is_written = notes::update(shard, &mut table, active_for).await?;
-            // If another consumer wrote the group's metadata row first, our update can usually wait until next time.
-            // Retry now in two cases:
-            // - `is_first`: the update may have to create the first canary, a dummy record whose deletion reveals a
-            //   purge. A canary must exist before the first checkpoint does.
+            // If another consumer wrote the notes first, our update can usually wait until next time. Retry now in two
+            // cases:
+            // - `is_first`: the update may have to create the first canary, which must exist before the first
+            //   checkpoint does.
             // - The broker has no log, so there are no checkpoints. This task's only job is then to list our topics or
-            //   queue in that row.
+            //   queue in the notes.
             if is_written || (!is_first && shard.log.is_some()) {
                 break;
             }
         }
         if shard.log.is_some() {
-            // The seal is a dummy record whose timestamp we use to detect restores. Purges delete it like any other
-            // record once it is old, so refresh the timestamp even while the group is idle.
+            // Purges delete the seal like any other record once it is old, so advance it even while the group is idle.
             let table = shard.table().await?;
             let required = required_seal_time(&table.checkpoints()?);
             self.seal
@@ -242,16 +237,15 @@ impl<'s> ShardPoller<'s> {
         }
         // This function blocks checkpoint updates, so run it less often if the database is slow.
         //
-        // Limit that backoff, because this function also writes canaries: dummy records whose survival proves that no
-        // newer record was purged. We rerun a message that a restore has lost only if we have that proof.
+        // Limit that backoff, because this function also writes canaries. We rerun a message that a restore has lost
+        // only if a canary rules out a purge.
         let interval = notes::update_interval(shard.retention);
         let delay = (NOTES_DELAY_FACTOR * started_at.elapsed()).clamp(interval, 2 * interval);
         state.notes_due = Instant::now() + delay.min(GroupNotes::INTERVAL);
         Ok(())
     }
 
-    /// Tells the broker client to tag its acks with this database's name, a random id that is stored in the database.
-    /// The tag lets us tell our acks from those of a consumer that uses another database.
+    /// Tells the broker client to tag its acks with the [database name](DatabaseName).
     ///
     /// Generates the name on first use. If a failover has lost the stored name, writes it back.
     async fn sync_database_name(&self, log: &LogReader, state: &mut PollerState) -> Result<(), Failure> {

@@ -10,12 +10,13 @@ const MAX_PERMITS: u32 = 64;
 /// The size of a planned log read, which determines how many permits it takes.
 #[derive(Clone, Copy)]
 pub(super) enum ReadKind {
-    /// Rereads a few single messages, to check that the log is still the one that the checkpoint describes.
+    /// Rereads the [anchors](inbox_core::operators::Anchor), to check that the log is still the one that the checkpoint
+    /// describes.
     Anchors,
-    /// Reads acked messages to check that the database has not lost their records. That is usually about one second's
-    /// worth of messages, and at most one full batch.
+    /// Reads a [gap](crate::checkpoints::ledger::Ledger::gap). That is usually about one second's worth of messages,
+    /// and at most one full batch.
     Gap,
-    /// Reads full batches of older messages, to add the processed ones to the checkpoint.
+    /// Reads full batches for a [survey](crate::checkpoints::scan::Survey).
     Survey,
 }
 

@@ -1,5 +1,5 @@
-//! Chooses the checkpoint to use when we start reading a partition: a new one, the stored one, or an archived copy. A
-//! copy is archived when the broker's log is replaced, and is used again if that log comes back.
+//! Chooses the checkpoint to use when we start reading a partition: a new one, the stored one, or an
+//! [archive](Ledger::to_archive).
 
 use inbox_core::Checkpoint;
 use inbox_core::for_consumers::{Canary, GroupNotes};
@@ -78,14 +78,11 @@ fn has_old_records(shard: &ShardContext, poll: &ShardPoll<'_>) -> bool {
     poll.notes.canary_died_at.is_some() || poll.notes.canaries.iter().any(is_old)
 }
 
-/// The saved copies of one partition's checkpoint, for one subscription.
-///
-/// A checkpoint has to start over when the broker's log is replaced, or when a deployment changes how message ids are
-/// derived. We save a copy first. If the change is later undone, we resume from that copy.
+/// The [archives](Ledger::to_archive) of one partition's checkpoint, for one subscription.
 pub(super) struct ArchivedCheckpoints<'f> {
     all: Vec<&'f Checkpoint>,
-    /// The archived copy that we resumed from, for `clean_up` to delete. `None` if we resumed from no copy, or if the
-    /// copy must be kept because the broker's log matches only part of it.
+    /// The archive that we resumed from, for `clean_up` to delete. `None` if we resumed from no archive, or if the
+    /// archive must be kept because the broker's log matches only part of it.
     returned: Option<&'f Checkpoint>,
 }
 
@@ -104,9 +101,9 @@ impl<'f> ArchivedCheckpoints<'f> {
     /// Brings the checkpoint in `ledger` in line with the broker's log, which may have been truncated or replaced.
     /// `own` says how well that checkpoint matches the log.
     ///
-    /// 1. Looks for an archived copy that matches more of the log, as when the broker has gone back to an earlier log.
+    /// 1. Looks for an archive that matches more of the log, as when the broker has gone back to an earlier log.
     /// 2. Archives the current checkpoint, if it may be needed again.
-    /// 3. Switches `ledger` to the better copy, if there is one, and drops the positions that the log no longer
+    /// 3. Switches `ledger` to the better archive, if there is one, and drops the positions that the log no longer
     ///    matches.
     ///
     /// Returns `false` if the write in step 2 loses its compare-and-swap.
@@ -165,10 +162,10 @@ impl<'f> ArchivedCheckpoints<'f> {
         Ok(true)
     }
 
-    /// Saves a copy of the checkpoint, so that we can resume from it if its log comes back. Returns `false` if the
-    /// write loses its compare-and-swap.
+    /// Stores an [archive](Ledger::to_archive) of the checkpoint, so that we can resume from it if its log comes back.
+    /// Returns `false` if the write loses its compare-and-swap.
     ///
-    /// Does nothing if the checkpoint has no anchor, a past message by which we could recognize that log.
+    /// Does nothing if the checkpoint has no [anchor](Anchor), because we could not recognize that log.
     pub(super) async fn archive(
         &self,
         poll: &ShardPoll<'_>,
@@ -193,12 +190,12 @@ impl<'f> ArchivedCheckpoints<'f> {
     }
 }
 
-/// Returns whether to save a copy of a checkpoint before we drop the positions that no longer match the broker's log.
-/// We need the copy in two cases:
+/// Returns whether to [archive](Ledger::to_archive) a checkpoint before we drop the positions that no longer match the
+/// broker's log. We need the archive in two cases:
 ///
 /// - The log was replaced or is empty, and the broker may go back to the old one.
 /// - The broker replayed some finished messages, and then lost them in a truncation. A process may still hold those
-///   deliveries. Only the copy can then tell that process to skip them.
+///   deliveries. Only the archive can then tell that process to skip them.
 pub(super) async fn needs_archive(
     log: &LogReader,
     observation: &PartitionObservation<'_>,
@@ -207,10 +204,9 @@ pub(super) async fn needs_archive(
 ) -> Result<bool, Failure> {
     match log_match {
         LogMatch::Diverged { .. } | LogMatch::Empty => Ok(true),
-        // The newest messages that the checkpoint remembers are gone from the log. That is harmless if they were simply
-        // deleted, but not if the log was truncated. To tell which, ask the broker whether the log now ends before
-        // those messages. The subscription's position is no help, because JetStream does not move it back after a
-        // truncation.
+        // The newest anchors are gone from the log. That is harmless if they were simply deleted, but not if the log
+        // was truncated. To tell which, ask the broker whether the log now ends before those messages. The
+        // subscription's position is no help, because JetStream does not move it back after a truncation.
         LogMatch::AnchorsDeleted {
             has_older_messages: true,
             ..
@@ -223,7 +219,7 @@ pub(super) async fn needs_archive(
     }
 }
 
-/// Returns whether deliveries must wait until the checkpoint stores an anchor, the position and id of one message.
+/// Returns whether deliveries must wait until the checkpoint stores an [anchor](Anchor).
 ///
 /// Suppose that we process messages, and a new deployment then derives message ids differently. It would not find our
 /// records, so it would take the messages for lost and run them again. The anchor prevents that: the new deployment
@@ -234,8 +230,7 @@ pub(super) fn needs_first_anchor(kind: PartitionKind, row: &Checkpoint) -> bool 
     row.anchor.is_none() && (kind == PartitionKind::Owned || row.evidence.unrecognized_until == 0)
 }
 
-/// Reads the next message to be processed, for use as the checkpoint's first anchor. An anchor is a message that the
-/// checkpoint remembers, so that we can tell later whether the broker still has the same log.
+/// Reads the next message to be processed, for use as the checkpoint's first [anchor](Anchor).
 ///
 /// We do not wait for the first ack to provide an anchor, because a database backup may be taken before then. After
 /// restoring that backup, we could not tell which log the checkpoint describes.

@@ -18,7 +18,7 @@ use crate::checkpoints::shards::Shards;
 use crate::engine::outage::{Outage, is_fatal};
 use crate::engine::source::standby::Role;
 
-/// The checkpointer's connection to the consumer loop and to the gate, which holds back deliveries that may be replays.
+/// The checkpointer's connection to the consumer loop and to the [gate](crate::checkpoints::gate).
 pub(crate) struct GateHandle {
     pub(crate) partitions: Arc<Mutex<PartitionGates>>,
     pub(crate) events: mpsc::UnboundedSender<(usize, CheckpointerEvent)>,
@@ -37,7 +37,7 @@ pub(super) struct TaskContext<'s> {
     pub(super) read_limiter: ReadLimiter,
     pub(super) has_warned_of_skips: AtomicBool,
     /// Whether this process derives message ids differently from the process that wrote the checkpoints. We find out by
-    /// rereading a message whose id a checkpoint stores. The first such comparison decides for all partitions.
+    /// rereading an [anchor](inbox_core::operators::Anchor). The first such comparison decides for all partitions.
     pub(super) has_other_ids: OnceCell<bool>,
     is_ready: AtomicBool,
     warning: SharedGuard<()>,

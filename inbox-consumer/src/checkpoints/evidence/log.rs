@@ -1,7 +1,7 @@
 //! Checks that the broker's log is still the one that a checkpoint describes.
 //!
-//! A recreated or truncated log reuses positions. To detect that, a checkpoint stores *anchors* (the position, id and
-//! publish time of a few messages), and we compare them with the messages that the log has now.
+//! A recreated or truncated log reuses positions. To detect that, we compare the checkpoint's [anchors](Anchor) with
+//! the messages that the log has now.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use inbox_core::operators::Anchor;
 use crate::checkpoints::ledger::{LogMatch, anchors_of, end_of};
 use crate::checkpoints::servers::{Failure, LogReader};
 
-/// The result of looking up an anchor, a past message that the checkpoint remembers, at its position in the log.
+/// The result of looking up an [`Anchor`] at its position in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ProbeResult {
     Same,
@@ -53,8 +53,8 @@ impl ProbeResult {
     }
 }
 
-/// Returns whether this process derives message ids differently from the one that wrote the checkpoint. Rereads
-/// `anchor`, a past message that the checkpoint remembers, and compares the ids.
+/// Returns whether this process derives message ids differently from the one that wrote the checkpoint. Rereads the
+/// message of `anchor` and compares the ids.
 ///
 /// Returns `None` if the read fails or the log no longer has that message. Cancel safe.
 pub(crate) async fn has_other_id(log: &LogReader, partition: &str, anchor: Anchor) -> Option<bool> {
@@ -65,12 +65,12 @@ pub(crate) async fn has_other_id(log: &LogReader, partition: &str, anchor: Ancho
     }
 }
 
-/// Checks whether the broker's log was truncated or replaced since the checkpoint was written. The checkpoint stores a
-/// few sample messages (anchors), and we check that each is still at its position in the log. Cancel safe.
+/// Checks whether the broker's log was truncated or replaced since the checkpoint was written, by looking up its
+/// [anchors](Anchor). Cancel safe.
 ///
 /// - `seen`: more messages to check, which this process has received or read from the log.
-/// - `unacked`: the positions that other clients may have received but not yet acked. Starts at the broker's committed
-///   offset.
+/// - `unacked`: the positions that other clients may have received but not yet acked. Starts at the
+///   [floor](crate::broker::LogProgress::floor).
 pub(crate) async fn verify_anchors(
     log: &LogReader,
     checkpoint: &Checkpoint,
@@ -83,8 +83,8 @@ pub(crate) async fn verify_anchors(
         results: BTreeMap::new(),
     };
     let mut mismatches = Vec::new();
-    // The log must still have the newest message that the checkpoint remembers (`anchor`). That message confirms the
-    // finished positions up to it (`covered`). The log must also have each other message that we have `seen`.
+    // The log must still have the newest anchor, which confirms the finished positions up to it (`covered`). The log
+    // must also have each other message that we have `seen`.
     let (covered, new): (Vec<_>, Vec<_>) = seen.iter().partition(|anchor| checkpoint.covers(anchor.position));
     for anchor in checkpoint.anchor.iter().chain(new) {
         mismatches.extend((probes.probe(*anchor).await? != ProbeResult::Same).then_some(anchor.position));
@@ -102,9 +102,9 @@ pub(crate) async fn verify_anchors(
     };
 
     let mut confirmed = None;
-    // Find out how far the log is unchanged. Compare the checkpoint's sample messages (anchors) with the log, oldest
-    // first, and stop at the first that differs. A match after that point would be misleading: a consumer may have
-    // stored that sample from the new log, before it noticed that the log had been replaced.
+    // Find out how far the log is unchanged. Compare the checkpoint's anchors with the log, oldest first, and stop at
+    // the first that differs. A match after that point would be misleading: a consumer may have stored that anchor from
+    // the new log, before it noticed that the log had been replaced.
     for anchor in anchors_of(checkpoint).filter(|anchor| anchor.position < first_mismatch) {
         match probes.probe(anchor).await? {
             ProbeResult::Same => confirmed = Some(anchor),
@@ -164,8 +164,8 @@ async fn subscription_has_passed(log: &LogReader, checkpoint: &Checkpoint, posit
         .any(|progress| *progress.partition == checkpoint.partition && position < progress.shared_until))
 }
 
-/// Caches the lookups of a checkpoint's sample messages, so that one verification of the log does not read the same
-/// message from the broker twice.
+/// Caches the lookups of [anchors](Anchor), so that one verification of the log does not read the same message from the
+/// broker twice.
 struct ProbeCache<'p> {
     log: &'p LogReader,
     partition: &'p str,

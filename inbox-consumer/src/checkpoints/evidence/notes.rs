@@ -1,8 +1,5 @@
-//! Maintains the group's *notes*, a database row that its consumers share. The row lists the topics or queues that they
-//! read, and the group's canaries.
-//!
-//! A *canary* is a record without a message. Purges delete the oldest records first, so while a canary exists, no newer
-//! record has been purged. That lets us tell a record lost in a restore from a purged one.
+//! Maintains the group's [notes](GroupNotes), and uses the [canaries](Canary) listed there to tell a record lost in a
+//! restore from a purged one.
 //!
 //! This module also removes the "do not skip" marks that `Inbox::forget` leaves, once those messages have been
 //! reprocessed.
@@ -23,20 +20,19 @@ const MAX_DENSE_CANARIES: usize = 100;
 /// Returns how often to call [`update`]: every quarter of the `retention`, but at least one second and at most
 /// `GroupNotes::INTERVAL` apart.
 ///
-/// Each call can insert only one canary, a dummy record that we look up later to see how far purges have got. With a
-/// longer interval, the canaries would be too far apart to show that.
+/// Each call can insert only one [canary](Canary). With a longer interval, the canaries would be too far apart to show
+/// how far purges have got.
 pub(crate) fn update_interval(retention: Option<Duration>) -> Duration {
     let quarter = retention.map_or(Duration::MAX, |retention| retention / 4);
     quarter.clamp(Duration::from_secs(1), GroupNotes::INTERVAL)
 }
 
-/// Updates the bookkeeping row that the group's consumers share. Returns `false` if another consumer wrote the row
-/// first.
+/// Updates the group's [notes](GroupNotes). Returns `false` if another consumer wrote the row first.
 ///
 /// The row lists:
 ///
 /// - the topics or queues that the consumers read;
-/// - the canaries, dummy records that we look up later to see how far purges have got;
+/// - the [canaries](Canary);
 /// - the checkpoints that have stopped advancing, and for how long.
 ///
 /// `active_for` is how long this consumer has continuously had partitions without being paused.
@@ -56,10 +52,10 @@ pub(crate) async fn update(
     if shard.log.is_some() {
         prune_deleted_canaries(shard, &mut notes, now).await?;
         let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
-        // A canary is a dummy record. While it exists, we know that no newer record has been purged. We rerun a lost
-        // message only with that proof, and may need it from a canary half a retention older than the message. Purges
-        // delete canaries after a full retention, so widely spaced ones could leave none that is old enough. Keep them
-        // at most a quarter of the retention apart, unless we already have `MAX_DENSE_CANARIES`.
+        // We rerun a lost message only if a canary rules out a purge, and that canary may have to be half a retention
+        // older than the message. Purges delete canaries after a full retention, so widely spaced ones could leave none
+        // that is old enough. Keep them at most a quarter of the retention apart, unless we already have
+        // `MAX_DENSE_CANARIES`.
         let is_dense = notes.canaries.len() < MAX_DENSE_CANARIES;
         let max_spacing = shard
             .retention
@@ -68,8 +64,8 @@ pub(crate) async fn update(
         let spacing = (notes.canaries.first().map_or(Duration::ZERO, age) / 4).min(max_spacing);
         let spacing = spacing.max(update_interval(shard.retention));
         if notes.canaries.last().is_none_or(|newest| age(newest) >= spacing) {
-            // We are about to insert a dummy record (a canary) and save its id in `notes`. First check that we are
-            // allowed to write `notes`. Otherwise, every restart would insert a record and then fail to save its id.
+            // We are about to insert a canary and save its id in `notes`. First check that we are allowed to write
+            // `notes`. Otherwise, every restart would insert a record and then fail to save its id.
             if !table.write_notes(&notes).await? {
                 return Ok(false);
             }
@@ -125,8 +121,8 @@ async fn find_missing(shard: &ShardContext, ids: impl Iterator<Item = MessageId>
 
 /// Removes from `notes` the newest canary that is gone from the store, and all older canaries.
 ///
-/// A canary is a dummy record, and we take its survival as proof that no newer record was purged. If Tuesday's canary
-/// is gone, Monday's can no longer prove that, even if it still exists.
+/// If Tuesday's [canary](Canary) is gone, Monday's no longer proves that all newer records exist, even if Monday's is
+/// still there.
 async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
     let missing = find_missing(shard, notes.canaries.iter().map(Canary::id)).await?;
     let is_deleted = |canary: &Canary| missing.contains(&Delivery::new(canary.id()));
@@ -139,8 +135,7 @@ async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, no
 
 /// Returns whether we can rule out a purge as the reason why a message delivered after `since` has no record.
 ///
-/// We regularly insert canaries, dummy records that purges delete like any other. Purges delete the oldest records
-/// first. If a canary from before `since` still exists, the message's record cannot have been purged.
+/// That takes a [canary](Canary) from before `since` that still exists.
 pub(crate) async fn rules_out_purge(
     shard: &ShardContext,
     notes: GroupNotes,
@@ -159,8 +154,8 @@ pub(crate) async fn rules_out_purge(
     Ok(notes.canary_died_at.is_none_or(|died| died <= since) || margin >= needed)
 }
 
-/// Checks which canaries (marker records whose deletion reveals a purge) still exist in the store. Returns `notes`
-/// without the deleted canaries and any older ones.
+/// Checks which [canaries](Canary) still exist in the store. Returns `notes` without the deleted canaries and any older
+/// ones.
 pub(crate) async fn without_deleted_canaries(
     shard: &ShardContext,
     mut notes: GroupNotes,
@@ -172,8 +167,7 @@ pub(crate) async fn without_deleted_canaries(
 
 /// Returns a time such that no record written after it has been purged or has expired.
 ///
-/// The result is based on the oldest canary in `notes`. A canary is a dummy record, and purges delete the oldest
-/// records first, so all records newer than a surviving canary are intact. Returns `None` if there is no canary.
+/// The result is based on the oldest [canary](Canary) in `notes`. Returns `None` if there is no canary.
 pub(crate) fn kept_since(shard: &ShardContext, notes: &GroupNotes, now: SystemTime) -> Option<SystemTime> {
     let oldest = notes.canaries.first()?.at;
     // Records can also expire, and not always oldest first. If the time to live was shortened, new records expire

@@ -1,9 +1,4 @@
-//! [`Seal`]: detects that the records were restored from a backup while newer checkpoints stayed in place. Those
-//! checkpoints would skip messages whose effects are gone.
-//!
-//! The *seal* is a record without a message. Before a checkpoint marks more messages as finished, we advance the seal's
-//! timestamp and store that timestamp in the checkpoint. Any backup of the records therefore either contains the
-//! commits of all those messages, or has a seal older than the checkpoint requires.
+//! [`Seal`]: detects that the records were restored from a backup while newer checkpoints stayed in place.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -17,7 +12,7 @@ use crate::checkpoints::ledger::Ledger;
 use crate::checkpoints::servers::{Failure, ShardContext};
 use crate::engine::options::Checkpointing;
 
-/// The precision of the timestamp on the seal, the marker record by which we detect restores.
+/// The precision of the [seal](Seal)'s timestamp.
 const PRECISION: Duration = Duration::from_millis(1);
 
 /// A purge deletes roughly oldest first, but may delete records in any order if their ages differ by less than this.
@@ -29,17 +24,17 @@ const AGE_PRECISION: Duration = Duration::from_secs(1);
 /// How long to wait for a purge that may be running to finish, before checking the oldest record again.
 const PURGE_WAIT: Duration = Duration::from_secs(1);
 
-/// How many times we try to read or update the seal, the marker record by which we detect restores, while other
-/// consumers are updating it too.
+/// How many times we try to read or update the [seal](Seal) while other consumers are updating it too.
 const MAX_ATTEMPTS: usize = 20;
 
-/// Detects that the message records were restored from a backup while the checkpoints were not.
+/// Detects that the message records were restored from a backup while the checkpoints were not. Those checkpoints would
+/// skip messages whose effects are gone.
 ///
-/// The *seal* is a dummy record stored among the message records. Before a checkpoint marks more messages as finished,
-/// we advance the seal's timestamp and copy it into the checkpoint. A restore of the records rolls the seal back, so
-/// the seal is then older than the checkpoint's copy.
+/// The *seal* is a marker record, one that belongs to no message. Before a checkpoint marks more messages as finished,
+/// we advance the seal's timestamp and copy it into the checkpoint. Any backup of the records therefore either contains
+/// the commits of all those messages, or has a seal older than the checkpoint's copy.
 ///
-/// Caches the last known timestamp, so that one update of the seal serves all partitions.
+/// This struct caches the last known timestamp, so that one update of the seal serves all partitions.
 #[derive(Default)]
 pub(crate) struct Seal {
     state: Mutex<SealState>,
@@ -50,18 +45,18 @@ pub(crate) struct Seal {
 enum SealState {
     #[default]
     Unknown,
-    /// The marker record had this timestamp when we last read it.
+    /// The seal had this timestamp when we last read it.
     Seen(SystemTime),
-    /// We wrote this timestamp to the marker record. A caller whose ticket is no higher than this one took its ticket
-    /// before the write started, so it can reuse the timestamp instead of writing again.
+    /// We wrote this timestamp to the seal. A caller whose ticket is no higher than this one took its ticket before the
+    /// write started, so it can reuse the timestamp instead of writing again.
     Written(SystemTime, CommitTicket),
 }
 
-/// Marks a point in time, so that a caller can later ask for a seal update that started after that point.
+/// Marks a point in time, so that a caller can later ask for an update of the [seal](Seal) that started after that
+/// point.
 ///
-/// The seal is a dummy record that we update after messages commit. If a restored backup has the update, we know that
-/// it has those commits too. A caller takes a ticket once its messages have committed. Any update that starts later
-/// will do for that caller, so several callers can share one update.
+/// A backup that has such an update also has every earlier commit, so a caller takes a ticket once its messages have
+/// committed. Any update that starts later will do for that caller, so several callers can share one update.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CommitTicket(u64);
 
@@ -70,9 +65,8 @@ impl Seal {
         CommitTicket(self.updates_started.load(Ordering::SeqCst))
     }
 
-    /// Advances the timestamp of the seal, the dummy record by which we detect restores, and returns that timestamp. If
-    /// an earlier call has already done so since `commit_ticket` was taken, returns that call's timestamp instead.
-    /// Cancel safe.
+    /// Advances the seal's timestamp and returns it. If an earlier call has already done so since `commit_ticket` was
+    /// taken, returns that call's timestamp instead. Cancel safe.
     ///
     /// - `commit_ticket`: take it after the messages have committed. Any backup that has the returned timestamp then
     ///   has those commits too.
@@ -90,9 +84,9 @@ impl Seal {
             match *state {
                 SealState::Written(time, ticket) if commit_ticket <= ticket => return Ok(time),
                 SealState::Written(seen, _) | SealState::Seen(seen) => {
-                    // The checkpoints say that this record's timestamp has already reached `required`. If it is older
-                    // now, the records were restored from a backup, and overwriting it would hide that. We therefore
-                    // never expect less than `required`. After a restore, the compare-and-swap then fails, and
+                    // The checkpoints say that the seal's timestamp has already reached `required`. If it is older now,
+                    // the records were restored from a backup, and overwriting it would hide that. We therefore never
+                    // expect less than `required`. After a restore, the compare-and-swap then fails, and
                     // `verified_table` below handles the restore.
                     let expected = required.map_or(seen, |required| required.max(seen));
                     let new =
@@ -126,10 +120,10 @@ impl SealState {
     async fn verified_table<'s>(&mut self, shard: &'s ShardContext) -> Result<CheckpointTable<'s>, Failure> {
         let mut has_reported = false;
         for _ in 0..MAX_ATTEMPTS {
-            // A restore of the records shows as a checkpoint that is newer than the seal, a timestamped dummy record.
-            // Read the seal first. If we read the checkpoints first, another consumer could notice the restore, reset
-            // the checkpoints and advance the seal between our reads. We would compare the invalid checkpoints with the
-            // new seal, and see nothing wrong.
+            // A restore of the records shows as a checkpoint that is newer than the seal. Read the seal first. If we
+            // read the checkpoints first, another consumer could notice the restore, reset the checkpoints and advance
+            // the seal between our reads. We would compare the invalid checkpoints with the new seal, and see nothing
+            // wrong.
             let time = read_seal_time(shard).await?;
             let mut table = shard.table().await?;
             let mut newer = table.checkpoints()?;
@@ -139,9 +133,8 @@ impl SealState {
                 return Ok(table);
             };
             let is_restored = time.is_some() || has_older_record(shard, newest).await?;
-            // What looks like a restore may be a race. After we read the seal record, another consumer may have
-            // advanced it and written a checkpoint with the new time. Read the seal again, and start over if it has
-            // changed.
+            // What looks like a restore may be a race. After we read the seal, another consumer may have advanced it
+            // and written a checkpoint with the new time. Read the seal again, and start over if it has changed.
             if read_seal_time(shard).await? != time {
                 continue;
             }
@@ -165,8 +158,7 @@ fn seal_key(shard: &ShardContext) -> Key {
     Key::new(shard.store.group().clone(), CheckpointTable::seal_id())
 }
 
-/// Returns the checkpoint's copy of the seal timestamp. The seal is a dummy record stored among the message records. If
-/// the seal is older than this copy, the records were restored from a backup.
+/// Returns the checkpoint's copy of the [seal](Seal)'s timestamp.
 ///
 /// Returns `None` if the checkpoint does not claim that any message was processed, because a restore cannot make such a
 /// checkpoint wrong.
@@ -181,14 +173,12 @@ fn sealed_at(checkpoint: &Checkpoint) -> Option<SystemTime> {
 
 /// Returns the newest seal timestamp that `checkpoints` have stored, ignoring those that claim no processed message.
 ///
-/// The seal is a dummy record whose timestamp we only ever advance. If it is older than the result, the records were
-/// restored from a backup and the checkpoints were not.
+/// If the [seal](Seal) is older than the result, the records were restored from a backup and the checkpoints were not.
 pub(crate) fn required_seal_time(checkpoints: &[Checkpoint]) -> Option<SystemTime> {
     checkpoints.iter().filter_map(sealed_at).max()
 }
 
-/// Reads the timestamp of the seal, the marker record by which we detect restores. Returns `None` if the record does
-/// not exist.
+/// Reads the [seal](Seal)'s timestamp. Returns `None` if the seal does not exist.
 async fn read_seal_time(shard: &ShardContext) -> Result<Option<SystemTime>> {
     for _ in 0..MAX_ATTEMPTS {
         match shard.store.peek(CheckpointTable::seal_id()).await {
@@ -208,9 +198,9 @@ async fn read_seal_time(shard: &ShardContext) -> Result<Option<SystemTime>> {
 
 /// Returns whether the store has a record that is clearly older than `sealed_at`.
 ///
-/// We call this when the seal, a dummy record last updated at `sealed_at`, has disappeared. Either a purge deleted it,
-/// or someone restored a backup from before the seal existed. A purge would have deleted the older records too, so
-/// finding one means that there was a restore.
+/// We call this when the [seal](Seal), last updated at `sealed_at`, has disappeared. Either a purge deleted it, or
+/// someone restored a backup from before the seal existed. A purge would have deleted the older records too, so finding
+/// one means that there was a restore.
 async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result<bool> {
     let age = shard.table().await?.now().duration_since(sealed_at).unwrap_or_default();
     // If the missing record has outlived the store's time to live, assume that it expired. Older records can still
@@ -228,9 +218,8 @@ async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result
     if !older_record_exists().await? {
         return Ok(false);
     }
-    // The seal record is gone while older records remain, which suggests a restore. But if the seal was past the
-    // retention, a purge may be running right now and not have reached those records yet. Give it time to finish, and
-    // check again.
+    // The seal is gone while older records remain, which suggests a restore. But if the seal was past the retention, a
+    // purge may be running right now and not have reached those records yet. Give it time to finish, and check again.
     if !is_within_retention {
         sleep(PURGE_WAIT).await;
         return older_record_exists().await;
@@ -238,7 +227,7 @@ async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result
     Ok(true)
 }
 
-/// Recreates the seal, the dummy record by which we detect restores, after it has disappeared for an unknown reason.
+/// Recreates the [seal](Seal) after it has disappeared for an unknown reason.
 ///
 /// It may just have been purged or have expired, so we keep the checkpoints. A restore is possible too, so we warn.
 async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {

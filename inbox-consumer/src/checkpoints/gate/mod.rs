@@ -1,8 +1,8 @@
 //! The [`ReplayGate`] sits between the broker and the workers. It holds a delivery back if the message may have been
 //! processed before, or if messages that the database has lost must be reprocessed first.
 //!
-//! A held delivery waits for the checkpointer, the task that maintains the checkpoints, to decide whether to skip it.
-//! The checkpointer must read the broker's and the database's state **after** the delivery arrived. Older state could
+//! A held delivery waits for the [checkpointer](crate::checkpoints::checkpointer) to decide whether to skip it. The
+//! checkpointer must read the broker's and the database's state **after** the delivery arrived. Older state could
 //! predate a database restore or a recreated topic, and make us skip a message that has to run.
 //!
 //! Later deliveries from the same partition wait too, but other partitions carry on.
@@ -73,8 +73,8 @@ impl ReplayGate {
         self.shards.push(None);
     }
 
-    /// Adds a shard (database) that has a checkpointer, the task that maintains its checkpoints. Returns two handles
-    /// for that task:
+    /// Adds a shard (database) that has a [checkpointer](crate::checkpoints::checkpointer). Returns two handles for
+    /// that task:
     ///
     /// - the shared state that says which deliveries may go straight to the workers;
     /// - the channel on which we ask whether to skip each of the other deliveries.

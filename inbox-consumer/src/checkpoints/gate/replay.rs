@@ -1,7 +1,7 @@
 //! Decides whether to skip or process deliveries that the broker may be replaying, for example after an offset reset.
 //!
-//! A delivery is *in doubt* if it may have been processed before, but the checkpoint does not list it as finished. If
-//! it has no record either, we process it with a warning, or stop the consumer under `StopAtLoss`.
+//! If a delivery is [in doubt](ReplayStatus::InDoubt) and has no record, we process it with a warning, or stop the
+//! consumer under `StopAtLoss`.
 
 use std::mem;
 use std::sync::Arc;
@@ -22,9 +22,9 @@ use crate::engine::options::Checkpointing;
 #[derive(Default)]
 pub(crate) struct ReplayTracker {
     doubt: DoubtState,
-    /// Whether the current batch of deliveries has already triggered a merge of all shards' checkpoints. We trigger one
+    /// Whether the current batch of deliveries has already [forced a resharding](Shards::assume_move). We force one
     /// when a message that used to belong to another shard arrives here unannounced. The batch is then retried, and
-    /// this flag keeps the retry from triggering another merge.
+    /// this flag keeps the retry from forcing another.
     has_assumed_move: bool,
 }
 
@@ -59,8 +59,7 @@ pub(crate) struct HeldDeliveries<'w, 's> {
     pub(crate) has_warned_of_skips: &'w AtomicBool,
 }
 
-/// A delivery that is not [new](ReplayStatus::New): according to the checkpoint, its message is finished or may have
-/// been processed before.
+/// A delivery that is not [new](ReplayStatus::New), so it is either finished or [in doubt](ReplayStatus::InDoubt).
 #[derive(Clone, Copy)]
 struct ReplayedDelivery<'r> {
     /// The delivery's index in [`HeldDeliveries::checks`].
@@ -72,9 +71,9 @@ struct ReplayedDelivery<'r> {
 impl ReplayTracker {
     /// Adjusts an in-memory `checkpoint` so that we warn only once per replay.
     ///
-    /// We normally hold back a delivery that may have been processed before, and warn if it could run a second time.
-    /// After that warning, the returned checkpoint shows the remaining such messages as new, so they go straight to the
-    /// workers. We stop adjusting once the replay is past those messages, or the subscription is rewound again.
+    /// We normally hold back a delivery that is [in doubt](ReplayStatus::InDoubt), and warn if it could run a second
+    /// time. After that warning, the returned checkpoint shows the remaining such messages as new, so they go straight
+    /// to the workers. We stop adjusting once the replay is past those messages, or the subscription is rewound again.
     pub(crate) fn without_reported_doubt(&mut self, checkpoint: Checkpoint) -> Checkpoint {
         let DoubtState::Reported(next) = self.doubt else {
             return checkpoint;
@@ -139,8 +138,8 @@ impl ReplayTracker {
         }))
     }
 
-    /// Returns whether the `missing` deliveries may run now. These deliveries have no record but may have been
-    /// processed before, so we report that their effects may be repeated.
+    /// Returns whether the `missing` deliveries may run now. These deliveries have no record and are
+    /// [in doubt](ReplayStatus::InDoubt), so we report that their effects may be repeated.
     ///
     /// Returns `false` if one of the messages has moved here from another shard, and the shards have not merged their
     /// checkpoints for this batch yet. The caller retries after that merge.
@@ -180,8 +179,7 @@ impl ReplayTracker {
 }
 
 impl<'w> HeldDeliveries<'w, '_> {
-    /// Returns the indexes of the [stale] deliveries that we can skip as finished. A delivery is stale if its message
-    /// has since disappeared from the broker's log, as in a truncation.
+    /// Returns the indexes of the [stale] deliveries that we can skip as finished.
     async fn stale_and_finished(&self) -> Result<Vec<usize>, Failure> {
         let mut indexes = Vec::new();
         for (index, check) in self.checks.iter().enumerate() {
@@ -196,8 +194,8 @@ impl<'w> HeldDeliveries<'w, '_> {
         Ok(indexes)
     }
 
-    /// Returns the deliveries in this batch that, according to the checkpoint, are finished or may have been processed
-    /// before. Omits messages that an operator has asked to run again with `forget`.
+    /// Returns the deliveries in this batch that, according to the checkpoint, are finished or
+    /// [in doubt](ReplayStatus::InDoubt). Omits messages that an operator has asked to run again with `forget`.
     async fn replayed(&self) -> Result<Vec<ReplayedDelivery<'w>>, Failure> {
         let replayed = self.checks.iter().enumerate().filter_map(|(index, check)| {
             let status = check.replay_status(self.checkpoint, &*self.log.inner);

@@ -4,8 +4,8 @@
 //! truncated to offset 90. We cut the checkpoint back as well, because new messages will reuse the offsets from 90 on.
 //! The waiting delivery now looks new, and would run a second time.
 //!
-//! We keep a copy of the checkpoint from before the truncation. A checkpoint stores a few messages, its *anchors*, by
-//! position, id and publish time. If the delivery matches a finished anchor in that copy, we can still skip it.
+//! We [archive](crate::checkpoints::ledger::Ledger::to_archive) the checkpoint as it was before the truncation. If the
+//! delivery matches a finished [anchor](Anchor) in that archive, we can still skip it.
 
 use inbox_core::Checkpoint;
 use inbox_core::operators::Anchor;
@@ -18,10 +18,11 @@ use crate::checkpoints::shards::Shards;
 
 /// Returns the messages at or above `current.next` that any `stored` checkpoint lists as finished.
 ///
-/// When the broker's log is truncated, we cut the checkpoint back, but also store a copy of the old one. Such messages
-/// then look new to `current`. A delivery of one may still be on its way, and must not go straight to a worker.
+/// When the broker's log is truncated, we cut the checkpoint back, but also
+/// [archive](crate::checkpoints::ledger::Ledger::to_archive) the old one. Such messages then look new to `current`. A
+/// delivery of one may still be on its way, and must not go straight to a worker.
 ///
-/// Finds only anchors, the few messages whose ids a checkpoint stores.
+/// Finds only [anchors](Anchor), because a checkpoint stores the ids of no other messages.
 pub(crate) fn anchors_ahead(stored: &[Checkpoint], current: &Checkpoint) -> Vec<Anchor> {
     let mut ahead = Vec::new();
     for row in stored {

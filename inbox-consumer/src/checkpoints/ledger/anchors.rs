@@ -1,8 +1,7 @@
 //! Updates a checkpoint after checking whether the broker's log has been truncated, compacted or recreated.
 //!
-//! We recognize a log by its *anchors*, a few past messages whose position, id and publish time the checkpoint stores.
-//! They lie at exponentially growing distances from the newest. If the log still has an anchor's message, we assume
-//! that the earlier positions are unchanged too.
+//! We recognize a log by the checkpoint's [anchors](Anchor), which lie at exponentially growing distances from the
+//! newest. If the log still has an anchor's message, we assume that the earlier positions are unchanged too.
 
 use std::mem;
 
@@ -14,33 +13,36 @@ use super::replay_status::end_of;
 use super::report::{Report, Warning};
 use super::row::Ledger;
 
-/// How many of a checkpoint's newest anchors we always keep. An anchor is a sample message that we look up later to
-/// check that the log is unchanged, and we trust the checkpoint only up to the newest one that we find. Keeping several
-/// means that we lose little if compaction deletes the very newest.
+/// How many of a checkpoint's newest [anchors](Anchor) we always keep. We trust the checkpoint only up to the newest
+/// anchor that the log still has, so keeping several means that we lose little if compaction deletes the very newest.
 const RECENT_ANCHORS: usize = 4;
 
-/// Whether the broker's log is still the one that a checkpoint describes. We find out by looking up the checkpoint's
-/// anchors, a few past messages whose positions and ids it stores.
+/// Whether the broker's log is still the one that a checkpoint describes, judging by the checkpoint's
+/// [anchors](Anchor).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LogMatch {
-    /// The log looks unchanged: it still has the newest message that the checkpoint remembers, and we found no
-    /// unexpected message elsewhere. Also used if there was nothing to compare.
+    /// The log looks unchanged: it still has the checkpoint's newest anchor, and we found no unexpected message
+    /// elsewhere. Also used if there was nothing to compare.
     Same,
     /// A recent message that we looked up is gone, but we found no sign that the log was replaced or truncated. The
     /// broker has probably just deleted the message, as compaction or a work queue does.
     AnchorsDeleted {
-        /// The newest message that the checkpoint remembers and the log still has, before the first missing one that we
-        /// noticed.
+        /// The anchor up to which we still trust the checkpoint, or `None` if no anchor qualifies.
+        ///
+        /// For example, the anchors are at 10, 50, 90 and 99, and compaction has deleted 90 and 99. This is then the
+        /// anchor at 50, and the positions above 50 stop counting as finished. Only anchors below the lowest position
+        /// that failed the check qualify.
         confirmed: Option<Anchor>,
-        /// Whether the log may still have any message that the group has finished.
+        /// Whether the log may still have any message that the group has finished. If not, as in a work queue, the
+        /// survey need not read the old positions.
         has_older_messages: bool,
     },
     /// The log has none of the messages that the group has finished, and ends before a message that we expected to
     /// find. Either all messages were deleted, or the broker started without its data files. If those files are put
     /// back, the old messages reappear.
     Empty,
-    /// The log has different messages where the checkpoint expects its sample messages (anchors), or ends before them.
-    /// Either the log was recreated or truncated, or the consumer now derives message ids differently.
+    /// The log has different messages where the checkpoint expects its anchors, or ends before them. Either the log was
+    /// recreated or truncated, or the consumer now derives message ids differently.
     Diverged {
         confirmed: Option<Anchor>,
         log_end: u64,
@@ -51,13 +53,14 @@ pub(crate) enum LogMatch {
 }
 
 impl LogMatch {
-    /// Returns the position below which we know that the log is unchanged. The checkpoint stores a few sample messages,
-    /// and this is the position just after the newest one that we have confirmed in the log.
+    /// Returns the position below which we know that the log is unchanged: one past the
+    /// [confirmed anchor](Self::confirmed_anchor), or zero without one.
     pub(crate) fn recognized_until(self, checkpoint: &Checkpoint) -> u64 {
         position_after(self.confirmed_anchor(checkpoint))
     }
 
-    /// Returns the newest of the checkpoint's anchors (sample messages that identify the log) that the log still has.
+    /// Returns the newest [anchor](Anchor) that we have confirmed in the log. We trust the checkpoint only up to that
+    /// anchor.
     pub(crate) const fn confirmed_anchor(self, checkpoint: &Checkpoint) -> Option<Anchor> {
         match self {
             Self::Same => checkpoint.anchor,
@@ -71,7 +74,7 @@ fn position_after(anchor: Option<Anchor>) -> u64 {
     anchor.map_or(0, |anchor| anchor.position + 1)
 }
 
-/// Sorts `anchors`, the sample messages by which we recognize a log, and thins them to a logarithmic number.
+/// Sorts `anchors` and thins them to a logarithmic number, to keep the checkpoint small.
 ///
 /// Keeps the [`RECENT_ANCHORS`] newest. The rest are bucketed by their distance from the newest, in powers of four, and
 /// each bucket keeps its oldest and newest anchor.
@@ -89,8 +92,8 @@ pub(crate) fn thin_anchors(anchors: &mut Vec<Anchor>) {
 }
 
 impl Ledger {
-    /// Updates the checkpoint after its sample messages (anchors) were looked up in the log. Positions above the newest
-    /// one that still matches stop counting as finished, because they may hold different messages now.
+    /// Updates the checkpoint after its [anchors](Anchor) were looked up in the log. Positions above the newest one
+    /// that still matches stop counting as finished, because they may hold different messages now.
     pub(crate) fn on_anchors_verified(&mut self, observation: &PartitionObservation<'_>, log_match: LogMatch) {
         self.event("recognized", |this| match log_match {
             LogMatch::Same => this.row.checked_anchor = this.row.anchor,
@@ -106,8 +109,7 @@ impl Ledger {
         });
     }
 
-    /// Stores the `seen` messages in the checkpoint as anchors. We look anchors up later to detect that the broker's
-    /// log was replaced.
+    /// Stores the `seen` messages in the checkpoint as [anchors](Anchor).
     ///
     /// The caller must be sure that the log was not already replaced when it read `seen`. One way is to read `seen`
     /// first, and then verify the existing anchors.
@@ -115,12 +117,12 @@ impl Ledger {
         self.event("anchored", |this| this.add_anchors(seen));
     }
 
-    /// Handles the case that the last acked message, just below the broker's committed offset (`floor`), is missing
-    /// from the log.
+    /// Handles the case that the last acked message, just below the [floor](crate::broker::LogProgress::floor), is
+    /// missing from the log.
     ///
     /// The log may have been truncated, and new messages may then reuse positions that are already acked. We therefore
-    /// do not mark the newly acked positions as finished. We leave them to a background scan, which checks that each
-    /// message has a record.
+    /// do not mark the newly acked positions as finished. We leave them to the
+    /// [survey](crate::checkpoints::scan::Survey), which checks that each message has a record.
     pub(crate) fn on_floor_not_found(&mut self, observation: &PartitionObservation<'_>) {
         self.event("floor not found", |this| {
             let (row, floor) = (&mut this.row, observation.progress.floor);
@@ -157,9 +159,9 @@ impl Ledger {
             .max(self.row.accountable_from);
         let uncovered = self.uncover_after(confirmed);
         let first = uncovered.iter().next().map(|first| first.start);
-        // We no longer count the `uncovered` positions as finished. Queue them for the background scan, which reads
-        // each message and marks it as finished again if it has a record. If the broker has deleted all finished
-        // messages, as a work queue does, there is nothing to read there, so start at the committed offset (`floor`).
+        // We no longer count the `uncovered` positions as finished. Queue them for the survey, which marks each message
+        // with a record as finished again. If the broker has deleted all finished messages, as a work queue does, there
+        // is nothing to read there, so start at the floor.
         let start = if has_older_messages {
             first.unwrap_or(u64::MAX).min(self.row.next)
         } else {
@@ -174,12 +176,13 @@ impl Ledger {
         }
     }
 
-    /// Restarts the checkpoint at the broker's committed offset, after the log was replaced or truncated. The log is
-    /// unchanged up to the message `confirmed`, so the checkpoint keeps its finished positions up to there.
+    /// Restarts the checkpoint at the [floor](crate::broker::LogProgress::floor), after the log was replaced or
+    /// truncated. The log is unchanged up to the message `confirmed`, so the checkpoint keeps its finished positions up
+    /// to there.
     ///
     /// Later positions may already be acked, but we cannot tell whether our consumers processed the messages that are
-    /// there now. A background scan marks such a message as finished if it has a record. If it has none, we do not
-    /// rerun it.
+    /// there now. The [survey](crate::checkpoints::scan::Survey) marks such a message as finished if it has a record.
+    /// If it has none, we do not rerun it.
     pub(super) fn restart_in_new_log(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -203,14 +206,14 @@ impl Ledger {
         }
         row.add_unsurveyed(row.next.min(cut)..log_end.max(exclusive_from), row.complete_at);
         let mut unexplained = row.next.min(cut).max(observation.progress.since.unwrap_or(0));
-        // `unexplained` is where a background scan starts looking for acked messages whose records were lost. If an
-        // earlier scan is unfinished, include its range. The new log may still have those messages, and their loss
-        // would otherwise go unreported.
+        // `unexplained` is where the survey starts looking for acked messages whose records were lost. If an earlier
+        // survey is unfinished, include its range. The new log may still have those messages, and their loss would
+        // otherwise go unreported.
         if let Some(previous) = &row.evidence.unexplained {
             unexplained = unexplained.min(previous.positions.start);
         }
         // After a database restore, we look for lost commits only from `next` on. Other processes may still commit any
-        // message from the broker's committed offset (`floor`) on, so `next` must not start any higher.
+        // message from the floor on, so `next` must not start any higher.
         row.next = observation.progress.floor;
         row.reread_from = exclusive_from;
         row.since = observation.progress.since;
@@ -225,7 +228,7 @@ impl Ledger {
     /// positions that were removed.
     ///
     /// We do not know whether the log still has the same messages at those positions. We therefore mark them as
-    /// "possibly processed", rather than treating them as new.
+    /// [in doubt](super::ReplayStatus::InDoubt), rather than treating them as new.
     pub(super) fn uncover_after(&mut self, confirmed: Option<Anchor>) -> Ranges {
         let (row, cut) = (&mut self.row, position_after(confirmed));
         let mut uncovered = row.finished.clone();
@@ -244,8 +247,8 @@ impl Ledger {
         uncovered
     }
 
-    /// Stops treating positions at or above `end` as possibly processed. Used when the log ends at `end`, so that any
-    /// message that appears there later must be new.
+    /// Stops treating positions at or above `end` as [in doubt](super::ReplayStatus::InDoubt). Used when the log ends
+    /// at `end`, so that any message that appears there later must be new.
     pub(super) fn limit_doubt_to(&mut self, end: u64) {
         let row = &mut self.row;
         row.passed = row.passed.start.min(end)..row.passed.end.min(end);

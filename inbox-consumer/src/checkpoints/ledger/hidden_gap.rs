@@ -2,7 +2,7 @@
 //! that the broker considers unacked because of a crash or a rewind.
 //!
 //! The broker will deliver these messages again, and only their records prevent a second run. We therefore add their
-//! positions to the checkpoint's `unsurveyed` range. Purges keep the records that this range may need.
+//! positions to the checkpoint's [unsurveyed](Checkpoint::unsurveyed) range, which makes purges keep those records.
 
 use std::time::SystemTime;
 
@@ -37,7 +37,8 @@ pub(crate) fn records_needed_since(checkpoint: &Checkpoint) -> SystemTime {
 ///
 /// A checkpoint can make purges wait until the group has consumed a range of positions. If that range extends past the
 /// end of the log, purges would wait for messages that do not exist. We need the end whenever the checkpoint has a
-/// range beyond the committed offset, or is about to get one after a crash or an offset reset.
+/// range beyond the [floor](crate::broker::LogProgress::floor), or is about to get one after a crash or an offset
+/// reset.
 pub(crate) fn needs_log_end(observation: &PartitionObservation<'_>, checkpoint: &Checkpoint) -> bool {
     let unsurveyed_end = checkpoint.unsurveyed.iter().map(|unsurveyed| unsurveyed.positions.end);
     may_have_hidden_gap(observation, checkpoint)
@@ -52,9 +53,9 @@ fn may_have_hidden_gap(observation: &PartitionObservation<'_>, checkpoint: &Chec
     checkpoint.is_open || observation.has_moved(checkpoint) || has_later_deliveries(observation, checkpoint)
 }
 
-/// Returns whether other clients have received messages beyond both the checkpoint and the broker's committed offset.
-/// This can happen even if the checkpoint shows a clean shutdown: one process stops, and another then receives
-/// deliveries and crashes.
+/// Returns whether other clients have received messages beyond both the checkpoint and the
+/// [floor](crate::broker::LogProgress::floor). This can happen even if the checkpoint shows a clean shutdown: one
+/// process stops, and another then receives deliveries and crashes.
 fn has_later_deliveries(observation: &PartitionObservation<'_>, checkpoint: &Checkpoint) -> bool {
     observation.other_clients_until() > checkpoint.next.max(observation.progress.floor)
 }
@@ -110,7 +111,7 @@ impl Ledger {
     /// positions.
     ///
     /// A message at such a position may now have no record although it was processed. We mark the positions as
-    /// "possibly processed", so that the operator is warned if such a message is delivered again.
+    /// [in doubt](super::ReplayStatus::InDoubt), so that the operator is warned if such a message is delivered again.
     pub(super) fn extend_doubt_if_purged(&mut self, kept_since: Option<SystemTime>) {
         let row = &mut self.row;
         if let Some(unsurveyed) =

@@ -4,7 +4,7 @@
 //! | module | events |
 //! | --- | --- |
 //! | [`origin`] | a subscription gets its first checkpoint; a log that had been replaced comes back |
-//! | [`anchors`] | the sample messages that the checkpoint stores were compared with the broker's log |
+//! | [`anchors`] | the checkpoint's anchors were compared with the broker's log |
 //! | [`other_ids`] | a deployment has changed how message ids are derived |
 //! | [`subscription`] | this process starts watching a partition; the broker confirms more acks |
 //! | [`scans`] | a range of the log was compared with the records |
@@ -23,7 +23,8 @@
 //!   position only if a consumer of this database acked the message, or if we found its record.
 //!
 //! A position can be below `next` without being `finished`, for example if we do not know who acked it. We list it as
-//! `unsurveyed` until a background scan has looked for its record.
+//! [unsurveyed](inbox_core::Checkpoint::unsurveyed) until the [survey](crate::checkpoints::scan::Survey) has looked for
+//! its record.
 
 mod anchors;
 mod hidden_gap;

@@ -71,19 +71,24 @@ impl PartitionObservation<'_> {
         self.progress.shared_until
     }
 
-    /// Returns the position from which only this process may have received messages. It is never below the broker's
-    /// committed offset (`floor`).
+    /// Returns the position from which only this process may have received messages. It is never below the
+    /// [floor](LogProgress::floor).
+    ///
+    /// For example, if the floor is 100 and another client has received messages up to 109, the result is 110. That
+    /// client may still commit and ack 100 to 109 without our seeing it.
     pub(crate) fn exclusive_from(&self) -> u64 {
         self.progress.floor.max(self.other_clients_until())
     }
 
-    /// Returns the positions that other clients may have received but not yet acked. The range starts at the broker's
-    /// committed offset (`floor`).
+    /// Returns the positions that other clients may have received but not yet acked. The range starts at the
+    /// [floor](LogProgress::floor).
     pub(crate) fn unacked(&self) -> Range<u64> {
         self.progress.floor..self.exclusive_from()
     }
 
     /// Returns an upper bound (exclusive) on the positions that a worker of any process had received before this poll.
+    ///
+    /// Deliveries that this process is still holding back do not count, because they cannot have been committed yet.
     pub(crate) fn dispatched_until(&self) -> u64 {
         self.exclusive_from()
             .max(self.admitted_until.min(self.progress.delivered_until))

@@ -1,5 +1,5 @@
-//! Creates a subscription's first checkpoint. Also archives a copy of a checkpoint when the broker's log is replaced,
-//! and resumes from that copy if the old log comes back.
+//! Creates a subscription's first checkpoint. Also [archives](Ledger::to_archive) a checkpoint, and resumes from an
+//! archive.
 
 use std::time::SystemTime;
 
@@ -10,14 +10,13 @@ use super::observation::PartitionObservation;
 use super::report::{Report, Warning};
 use super::row::{Ledger, rule_out_reruns};
 
-/// How many copies of superseded checkpoints a subscription keeps, per partition and [`ArchiveReason`]. We keep them in
-/// case a replaced log comes back or a change of message ids is rolled back.
+/// How many [archives](Ledger::to_archive) a subscription keeps, per partition and [`ArchiveReason`].
 const MAX_ARCHIVES: usize = 3;
 
 const ARCHIVE_MARKER: &str = " (former log ";
 
-/// Why we archived a copy of a checkpoint. The copy is stored under a modified subscription name, whose suffix encodes
-/// this reason.
+/// Why we [archived](Ledger::to_archive) a checkpoint. The suffix of the archive's subscription name encodes this
+/// reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ArchiveReason {
     LogChanged,
@@ -33,8 +32,8 @@ impl ArchiveReason {
     }
 }
 
-/// Returns whether `row` is a copy of a checkpoint, saved when a process that derives message ids differently took
-/// over.
+/// Returns whether `row` was [archived](Ledger::to_archive) because a process with a different
+/// [id source](crate::IdSource) took over.
 pub(super) fn is_id_change_archive(row: &Checkpoint) -> bool {
     row.subscription.ends_with(ArchiveReason::IdsChanged.suffix())
 }
@@ -49,20 +48,21 @@ pub(crate) enum AbsenceReason {
     /// The new checkpoint ignores earlier messages, instead of scanning them to find out which were processed.
     Reset(u64),
     /// An operator deleted the checkpoints with a reset command while this process was using one. The new checkpoint
-    /// ignores all messages below the broker's committed offset.
+    /// ignores all messages below the [floor](crate::broker::LogProgress::floor).
     ResetWhileRunning,
     /// A checkpoint existed, but a database restore has lost it.
     ///
-    /// Consumers tag their acks with their database's id, and never ack before they have a checkpoint. The broker has
-    /// acks with our tag from `position` on, so there must have been a checkpoint.
+    /// Consumers tag their acks with their [database name](inbox_core::for_consumers::DatabaseName), and never ack
+    /// before they have a checkpoint. The broker has acks with our tag from `position` on, so there must have been a
+    /// checkpoint.
     Lost { position: u64, delivered_after: SystemTime },
 }
 
-/// Returns the subscription name under which we store the copy of a superseded checkpoint, such as
+/// Returns the subscription name under which we store an [archive](Ledger::to_archive), such as
 /// `billing (former log 1)`.
 ///
-/// Storing the copy as an ordinary checkpoint row keeps version 0.1.3 of this library compatible. That version takes
-/// the copy for another subscription's checkpoint, and deletes it too when an operator resets the checkpoints.
+/// Storing the archive as an ordinary checkpoint row keeps version 0.1.3 of this library compatible. That version takes
+/// the archive for another subscription's checkpoint, and deletes it too when an operator resets the checkpoints.
 fn archive_name(subscription: &str, number: usize, reason: ArchiveReason) -> String {
     format!("{subscription}{ARCHIVE_MARKER}{number}{}", reason.suffix())
 }
@@ -74,7 +74,8 @@ pub(crate) fn is_archive_of(subscription: &str, row: &Checkpoint) -> bool {
 /// Returns the position up to which acked messages have been checked for commits that the database lost.
 ///
 /// This is normally the checkpoint's `next`. It is lower while the messages that were acked before the checkpoint
-/// existed (`unexplained`) are still waiting for that check.
+/// existed (`unexplained`) are still waiting for that check. For example, if a first checkpoint starts at 300 and the
+/// [survey](crate::checkpoints::scan::Survey) has checked the earlier messages only up to 120, the result is 120.
 pub(super) fn explained_until(row: &Checkpoint) -> u64 {
     let unexplained = row.evidence.unexplained.as_ref();
     unexplained.map_or(row.next, |unexplained| row.next.min(unexplained.positions.start))
@@ -100,7 +101,7 @@ impl Ledger {
         // filter, and then the most recently written.
         //
         // We cannot merge several. They may describe different logs, as when the topic was recreated, and we can check
-        // only one checkpoint's sample messages against the current log.
+        // only one checkpoint's anchors against the current log.
         let predecessor = current
             .clone()
             .max_by_key(|other| (other.filter == progress.filter, other.written_at));
@@ -169,9 +170,8 @@ impl Ledger {
         row.anchor = inherited.anchor;
         row.checked_anchor = inherited.checked_anchor;
         row.evidence.earlier_anchors = inherited.evidence.earlier_anchors;
-        // The anchor is a message that we reread later to check that the log has not been truncated. A truncation above
-        // the anchor would pass that check, and we would skip the new messages that reuse those positions. Keep
-        // finished positions only up to the anchor.
+        // We would not notice a truncation of the log above the anchor, and we would skip the new messages that reuse
+        // those positions. Keep finished positions only up to the anchor.
         row.finished.truncate(row.recognized_until());
         row.left_out = inherited.left_out;
         row.accountable_from = inherited.accountable_from;
@@ -193,13 +193,15 @@ impl Ledger {
         self.event("may be a mirror", |this| this.row.evidence.replayed_until = end);
     }
 
-    /// Returns a copy of this checkpoint to archive, in case a replaced log comes back or a change of message ids is
-    /// rolled back.
+    /// Returns an *archive*: a copy of this checkpoint, stored under a modified subscription name.
     ///
-    /// There are [`MAX_ARCHIVES`] slots for each `reason`. If all are full, the copy overwrites the oldest.
+    /// A checkpoint has to start over when the broker's log is replaced or the [id source](crate::IdSource) changes. If
+    /// the old log comes back or the change is rolled back, we resume from the archive.
     ///
-    /// - `archives`: the copies that are already stored.
-    /// - `in_use`: a stored copy that we are about to resume from, which must not be overwritten.
+    /// There are [`MAX_ARCHIVES`] slots for each `reason`. If all are full, the new archive overwrites the oldest.
+    ///
+    /// - `archives`: the archives that are already stored.
+    /// - `in_use`: an archive that we are about to resume from, which must not be overwritten.
     pub(crate) fn to_archive(
         &self,
         observation: &PartitionObservation<'_>,
@@ -226,8 +228,8 @@ impl Ledger {
         copy
     }
 
-    /// Resumes from the [copy of the checkpoint](Self::to_archive) that we saved when its log was replaced, because
-    /// that log is back. For example, a broker started with an empty disk and now has its old disk again.
+    /// Resumes from the [archive](Self::to_archive) that we saved when its log was replaced, because that log is back.
+    /// For example, a broker started with an empty disk and now has its old disk again.
     pub(crate) fn on_former_log_returned(&mut self, observation: &PartitionObservation<'_>, archive: &Checkpoint) {
         self.event("returned", |this| {
             this.resume_from_archive(archive);
@@ -238,8 +240,8 @@ impl Ledger {
         });
     }
 
-    /// Replaces the current checkpoint with `archive`, a copy saved earlier, but keeps the current subscription name.
-    /// Returns the replaced checkpoint.
+    /// Replaces the current checkpoint with `archive`, but keeps the current subscription name. Returns the replaced
+    /// checkpoint.
     pub(super) fn resume_from_archive(&mut self, archive: &Checkpoint) -> Checkpoint {
         let replaced = std::mem::replace(&mut self.row, archive.clone());
         self.row.subscription.clone_from(&replaced.subscription);

@@ -1,11 +1,10 @@
-//! Handles a deployment that changes the *id source*, the rule by which the consumer derives message ids.
+//! Handles a deployment that changes the [id source](crate::IdSource), and so the ids of the messages.
 //!
 //! Records are looked up by message id. After the change, we cannot find the older records, so their messages look lost
 //! and would run again.
 //!
-//! To detect the change, the checkpoint stores the position, publish time and id of a few messages (*anchors*). We
-//! reread one from the log. If only its id differs, we assume that the id source has changed, and do not reprocess the
-//! older messages.
+//! To detect the change, we reread an [anchor](Anchor) from the log. If only its id differs, we assume that the id
+//! source has changed, and do not reprocess the older messages.
 //!
 //! We never skip a delivery on this evidence, because a different log could have the same publish times.
 
@@ -20,16 +19,16 @@ use super::report::{Reason, Report, Warning};
 use super::row::{Ledger, rule_out_reruns};
 use super::window::LIVENESS_INTERVAL;
 
-/// For this long after a deployment changes how message ids are derived, error reports name that change as the likely
-/// cause of missing records.
+/// For this long after the [id source](crate::IdSource) changes, error reports name that change as the likely cause of
+/// missing records.
 const LIKELY_CAUSE_PERIOD: Duration = Duration::from_secs(60);
 
 /// A running process notices within this time that another one has changed the checkpoint: one poll interval, plus
 /// request latency.
 const MAX_DETECTION_DELAY: Duration = Duration::from_millis(1_500);
 
-/// The most recent change in how consumers derive message ids, as seen in one partition. The first process to notice a
-/// change saves a copy of the old checkpoint, and we read these details from that copy.
+/// The most recent change of the [id source](crate::IdSource), as seen in one partition. The first process to notice a
+/// change [archives](Ledger::to_archive) the old checkpoint, and we read these details from that archive.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct IdChange {
     pub(crate) noticed_at: SystemTime,
@@ -50,7 +49,8 @@ impl IdChange {
         })
     }
 
-    /// Returns whether a running process with the old ids may not have updated the checkpoint since the change.
+    /// Returns whether the change is so recent that a running process with the old ids may not have updated the
+    /// checkpoint since. Until then, the checkpoint cannot show whether such a process exists.
     ///
     /// Returns `false` if the store's clock has jumped back, so that callers never wait for it to catch up.
     pub(crate) fn is_recent(self, now: SystemTime) -> bool {
@@ -83,8 +83,8 @@ impl IdChange {
     }
 }
 
-/// Returns the time until which a process may have kept using the old rule for deriving message ids, or `None` if no
-/// change of that rule matters here.
+/// Returns the time until which a process may have kept using the old [id source](crate::IdSource), or `None` if no
+/// change of the id source matters here.
 ///
 /// A process notices such a change only at its next poll. Until that poll, it writes records under the old ids, where
 /// we cannot find them. Messages delivered before the returned time may therefore look lost, but must not be
@@ -102,8 +102,8 @@ pub(crate) fn mixed_ids_until(
         // back.
         //
         // An older change matters only if the partition has one owner at a time (Kafka), and the owner had not stopped
-        // cleanly. That owner may have processed messages beyond the committed offset. On a shared partition, we have
-        // already forbidden reprocessing such messages by raising `reread_from`.
+        // cleanly. That owner may have processed messages beyond the floor. On a shared partition, we have already
+        // forbidden reprocessing such messages by raising `reread_from`.
         .filter(|row| {
             observation.now < row.written_at + LIVENESS_INTERVAL
                 || (observation.kind == PartitionKind::Owned && row.is_open)
@@ -121,8 +121,8 @@ pub(crate) struct OtherIds<'c> {
     /// An archived checkpoint to resume from, if one fits the log better than the current checkpoint. For example,
     /// after a deployment is rolled back, the checkpoint from before that deployment has the right message ids again.
     pub(crate) archive: Option<&'c Checkpoint>,
-    /// The newest message that the checkpoint remembers and that we found unchanged in the log, with the same id. If
-    /// `archive` is set, this refers to that checkpoint instead of the current one.
+    /// The newest anchor that we found unchanged in the log, with the same id. If `archive` is set, this is an anchor
+    /// of that checkpoint instead of the current one.
     pub(crate) confirmed: Option<Anchor>,
     pub(crate) log_end: u64,
 }
@@ -141,16 +141,16 @@ impl Ledger {
             }
             this.restart_in_new_log(observation, found.confirmed, found.log_end);
             this.set_unexplained(explained_until..observation.exclusive_from(), false);
-            // Store one message's position in the checkpoint, with the id that we derive for it. A process that still
-            // uses the old rule will reread that message, derive a different id, and notice the change too.
+            // Store an anchor with the id that we derive. A process that still uses the old id source will reread that
+            // message, derive a different id, and notice the change too.
             this.add_anchors(&[found.anchor]);
             this.rejoin_sharers(observation);
             this.reports.push(Report::Warning(Warning::IdsChanged));
         });
     }
 
-    /// Handles the period after a change in how message ids are derived. Call this once this process is known to use
-    /// the new ids.
+    /// Handles the period after a change of the [id source](crate::IdSource). Call this once this process is known to
+    /// use the new ids.
     ///
     /// Other processes on the partition may still be writing records under the old ids. We cannot find those records,
     /// so their messages would look lost. We therefore forbid reprocessing until each process has either timed out, or

@@ -1,4 +1,4 @@
-//! [`ReplayStatus`]: whether a message is new, possibly processed or finished, according to a checkpoint.
+//! [`ReplayStatus`]: whether a message is new, in doubt or finished, according to a checkpoint.
 
 use inbox_core::Checkpoint;
 use inbox_core::operators::{Anchor, FormerFilter};
@@ -7,8 +7,8 @@ use crate::broker::{Fetched, Log};
 
 /// Whether a checkpoint shows a message as processed, judging by the message's position.
 ///
-/// A recreated or truncated log reuses positions. Before trusting this status, check that the log still has the message
-/// that the checkpoint remembers as its `anchor`.
+/// A recreated or truncated log reuses positions. Before trusting this status, check that the log still has the
+/// checkpoint's [anchor](Anchor).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ReplayStatus {
     /// The message is safe to hand to a worker. If it was processed before, its record still exists and deduplicates
@@ -54,7 +54,7 @@ pub(crate) fn is_finished(checkpoint: &Checkpoint, log: &dyn Log, fetched: &Fetc
         || ReplayStatus::of(checkpoint, log, fetched.receipt, &fetched.message.subject) == ReplayStatus::Finished
 }
 
-/// Returns a checkpoint's anchors, the sample messages by which we recognize its log, oldest first.
+/// Returns a checkpoint's [anchors](Anchor), oldest first.
 pub(crate) fn anchors_of(checkpoint: &Checkpoint) -> impl Iterator<Item = Anchor> {
     checkpoint
         .evidence
@@ -66,16 +66,15 @@ pub(crate) fn anchors_of(checkpoint: &Checkpoint) -> impl Iterator<Item = Anchor
 
 /// Returns whether the checkpoint shows this exact message as finished, rather than just its position.
 ///
-/// This can be true only for the few messages whose id and publish time the checkpoint stores (its anchors). The result
-/// holds even if the log has since been truncated or replaced.
+/// This can be true only for the checkpoint's [anchors](Anchor). The result holds even if the log has since been
+/// truncated or replaced.
 pub(crate) fn has_finished_anchor(checkpoint: &Checkpoint, log: &dyn Log, anchor: Anchor, subject: &str) -> bool {
     // The finished ranges also span messages that the subscription's filter excluded, which were never processed.
     let is_selected = || checkpoint.filter.is_empty() || log.selects(&checkpoint.filter, subject) == Some(true);
     checkpoint.covers(anchor.position) && anchors_of(checkpoint).any(|own| own == anchor) && is_selected()
 }
 
-/// Returns the position from which the checkpoint has a definite answer for every message: either
-/// [new](ReplayStatus::New) or finished. For an earlier message, it may be unable to tell.
+/// Returns the position from which no message is [in doubt](ReplayStatus::InDoubt).
 pub(crate) fn in_doubt_until(checkpoint: &Checkpoint) -> u64 {
     let former = checkpoint.former.iter().map(|former| end_of(&former.finished));
     former.fold(checkpoint.passed.end, u64::max)

@@ -50,11 +50,8 @@ impl Ledger {
         result
     }
 
-    /// Stores the timestamp of the *seal*, a marker row among the deduplication records. The seal must have been set to
-    /// `time` after the commits of all messages that this checkpoint lists.
-    ///
-    /// Restoring only the records from a backup takes the seal back in time, but not the checkpoint. We detect such a
-    /// restore by finding the seal older than the timestamp stored here.
+    /// Stores the timestamp of the [seal](crate::checkpoints::evidence::Seal). The seal must have been set to `time`
+    /// after the commits of all messages that this checkpoint lists.
     pub(crate) fn set_sealed_at(&mut self, time: SystemTime) {
         self.event("sealed", |this| this.row.sealed_at = Some(time));
     }
@@ -67,7 +64,7 @@ impl Ledger {
     /// Stops listing any message as finished. Used when the deduplication records were restored from a backup but the
     /// checkpoint was not, so it may list messages whose effects are gone.
     ///
-    /// A background scan later adds back the messages whose records still exist.
+    /// The [survey](crate::checkpoints::scan::Survey) later adds back the messages whose records still exist.
     pub(crate) fn discard_coverage(&mut self, now: SystemTime) {
         self.event("disowned", |this| {
             this.uncover_after(None);
@@ -80,7 +77,7 @@ impl Ledger {
     /// Gives up on the checkpoint, because the consumer can no longer read the broker's log to advance it.
     ///
     /// Purges normally keep old records until the checkpoint has caught up with them. That will not happen now, so we
-    /// tell purges to stop waiting, and cancel the pending scan of older messages.
+    /// tell purges to stop waiting, and cancel the pending [survey](crate::checkpoints::scan::Survey).
     pub(crate) fn abandon(&mut self) {
         self.event("abandoned", |this| {
             this.row.is_open = false;
@@ -103,8 +100,8 @@ impl Ledger {
 
     /// Avoids warning twice about the same replay.
     ///
-    /// We warn when a replayed message may have been processed before. After the first warning, this relabels the
-    /// replay's remaining "possibly processed" messages as new. Call it only on an in-memory copy of the checkpoint,
+    /// We warn when a replayed message is [in doubt](super::ReplayStatus::InDoubt). After the first warning, this
+    /// relabels the replay's remaining messages in doubt as new. Call it only on an in-memory copy of the checkpoint,
     /// and never store the result.
     pub(crate) fn clear_reported_doubt(&mut self) {
         self.event("doubt reported", |this| {
@@ -118,16 +115,15 @@ impl Ledger {
 
     /// Returns whether the checkpoint may count more messages as committed to the database than `previous` did.
     ///
-    /// If so, the caller must refresh the *seal* before writing the checkpoint. The seal is a timestamped row among the
-    /// records, and we detect a restore by its timestamp going back. Without the refresh, a restore could undo the new
-    /// commits and leave that timestamp unchanged.
+    /// If so, the caller must advance the [seal](crate::checkpoints::evidence::Seal) before writing the checkpoint.
+    /// Otherwise, a restore could undo the new commits and leave the seal unchanged.
     pub(crate) fn has_more_commits_than(&self, previous: &Checkpoint) -> bool {
         let (new, old) = (&self.row.evidence, &previous.evidence);
         self.row.finished != previous.finished || new.acked != old.acked || new.numbers.last() > old.numbers.last()
     }
 
     /// Forgets which deliveries this database's consumers have acked. The checkpoint stores that in two forms: as log
-    /// positions, and as the sequence numbers that some brokers give to deliveries.
+    /// positions, and as [delivery numbers](super::PartitionKind::Shared).
     pub(super) fn clear_ack_evidence(&mut self) {
         self.row.evidence.acked = Ranges::default();
         self.row.evidence.numbers = Numbers::default();

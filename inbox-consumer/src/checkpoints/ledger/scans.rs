@@ -1,6 +1,4 @@
-//! Applies the results of scans that read a range of the log and look up each message's record. A *gap scan* looks for
-//! commits that a restore or failover has lost. A *survey* adds older processed messages to the checkpoint in the
-//! background.
+//! Applies the results of [gap](Ledger::gap) scans and [surveys](crate::checkpoints::scan::Survey) to a checkpoint.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -21,24 +19,23 @@ const OTHER_DATABASE_TTL: Duration = Duration::from_secs(10 * 60);
 /// process.
 const MAX_TRUSTED_REREADS: u32 = 2;
 
-/// Results of the survey that are not yet written to the checkpoint. The survey is a background scan that reads
-/// messages from the log and marks those with a record as finished.
+/// Results of the [survey](crate::checkpoints::scan::Survey) that are not yet written to the checkpoint.
 #[derive(Debug, Default)]
 pub(crate) struct SurveyFindings {
-    /// The positions that the scan has examined.
+    /// The positions that the survey has examined.
     pub(crate) positions: Range<u64>,
     pub(crate) finished: Ranges,
-    /// Sample messages that the scan read. We look them up again later, to verify that the log still has the same
-    /// messages at the `finished` positions.
+    /// Anchors for the messages that the survey read. They let us verify later that the log still has the same messages
+    /// at the `finished` positions.
     pub(crate) anchors: Vec<Anchor>,
     pub(crate) left_out: Ranges,
     /// The position and status of each examined message that belongs to this shard, in log order.
     pub(crate) statuses: Vec<(u64, RecordStatus)>,
-    /// Whether the scan is stuck, because reading its next messages has failed at least twice in a row.
+    /// Whether the survey is stuck, because reading its next messages has failed at least twice in a row.
     pub(crate) is_blocked: bool,
 }
 
-/// The result of looking up the record of an acked message during a background scan of the log.
+/// The result of looking up the record of an acked message during a [survey](crate::checkpoints::scan::Survey).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordStatus {
     /// The message needs no report, usually because it has a record or another shard confirms that it was processed.
@@ -52,10 +49,12 @@ pub(crate) enum RecordStatus {
 }
 
 impl Ledger {
-    /// Returns the *gap*: the acked positions that we must check for lost commits.
+    /// Returns the *gap*: the acked positions whose commits a restore or failover may have lost without any consumer
+    /// noticing. We read those messages from the log again, and look up their records.
     ///
     /// While a consumer runs, it polls the database and would notice a restore or failover. The gap runs from the
-    /// checkpoint's `next` to where that polling began, or to the broker's committed offset if that is lower.
+    /// checkpoint's `next` to where that polling began, or to the [floor](crate::broker::LogProgress::floor) if that is
+    /// lower. For example, if `next` is 100 and we start at a floor of 300, the gap is 100..300.
     pub(crate) fn gap(&self, observation: &PartitionObservation<'_>, window: &ObservationWindow) -> Option<Range<u64>> {
         Some(self.row.next..observation.progress.floor.min(window.watched_from)).filter(|gap| !gap.is_empty())
     }
@@ -66,8 +65,8 @@ impl Ledger {
         shared_at.is_some_and(|time| self.row.complete_at < time + OTHER_DATABASE_TTL)
     }
 
-    /// Advances the checkpoint to `end`, after a scan for lost commits has found or reprocessed every message up to
-    /// there. `seen` identifies the scanned messages, in log order.
+    /// Advances the checkpoint to `end`, after a scan of the [gap](Ledger::gap) has found or reprocessed every message
+    /// up to there. `seen` identifies the scanned messages, in log order.
     pub(crate) fn on_gap_finished(&mut self, end: u64, seen: &[Anchor]) {
         self.event("gap finished", |this| {
             // Mark positions as finished only up to the last message that we saw. If the log ends there, new messages
@@ -86,8 +85,8 @@ impl Ledger {
         });
     }
 
-    /// Advances the checkpoint to `end` without reprocessing any message on the way. A background scan (the survey)
-    /// later looks up the records of those messages.
+    /// Advances the checkpoint to `end` without reprocessing any message on the way. The
+    /// [survey](crate::checkpoints::scan::Survey) later looks up the records of those messages.
     ///
     /// If we already know that one of the messages may be lost, `first` holds its position and our reason for not
     /// reprocessing it. We then report that effects may be missing from that position to `end`.
@@ -113,8 +112,8 @@ impl Ledger {
         })
     }
 
-    /// Merges the findings of the survey, the background scan that looks up the records of acked messages, into the
-    /// checkpoint. Reports acked messages that have no record.
+    /// Merges the findings of the [survey](crate::checkpoints::scan::Survey) into the checkpoint. Reports acked
+    /// messages that have no record.
     ///
     /// Two parameters help to explain a missing record:
     ///
@@ -166,8 +165,9 @@ impl Ledger {
         });
     }
 
-    /// Reports the acked messages that the background scan has not checked for lost records yet. Called when the scan
-    /// is stuck: a corrupt message can block it forever, and a loss would then go unreported.
+    /// Reports the acked messages that the [survey](crate::checkpoints::scan::Survey) has not checked for lost records
+    /// yet. Called when the survey is stuck: a corrupt message can block it forever, and a loss would then go
+    /// unreported.
     ///
     /// Reports nothing if the messages' records may simply have been purged.
     fn report_unexplained(&mut self) {

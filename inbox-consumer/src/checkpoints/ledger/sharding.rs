@@ -13,8 +13,8 @@ use super::row::Ledger;
 /// What the checkpoints of all shards agree on for one partition. Resharding rolls every checkpoint back to this state,
 /// which stays correct no matter which shard a message moves to.
 pub(crate) struct AgreedState {
-    /// Positions that some shards list as finished, but not all. They stop counting as finished until a background scan
-    /// finds their records.
+    /// Positions that some shards list as finished, but not all. They stop counting as finished until the
+    /// [survey](crate::checkpoints::scan::Survey) finds their records.
     pub(crate) disputed: Ranges,
     /// The history of disagreements between shards about which positions are finished:
     ///
@@ -34,9 +34,8 @@ pub(crate) struct AgreedState {
 impl Ledger {
     /// Creates a new shard's checkpoint from that of the shard that is furthest ahead.
     ///
-    /// Before writing the checkpoint, the caller must write the shard's *seal* and pass its timestamp to
-    /// `set_sealed_at`. The seal is a marker row among the records. If its timestamp ever goes back, we know that the
-    /// records were restored from a backup.
+    /// Before writing the checkpoint, the caller must write the shard's [seal](crate::checkpoints::evidence::Seal) and
+    /// pass its timestamp to `set_sealed_at`.
     pub(crate) fn for_new_shard(
         furthest: &Checkpoint,
         agreed: &AgreedState,
@@ -91,7 +90,7 @@ impl Ledger {
         });
     }
 
-    /// Downgrades all finished positions to "possibly processed".
+    /// Downgrades all finished positions to [in doubt](super::ReplayStatus::InDoubt).
     ///
     /// Resharding keeps a position finished only if all shards agree on it. They cannot if this checkpoint describes a
     /// log that has since been replaced, as when the topic was recreated.

@@ -30,9 +30,9 @@ pub(crate) struct WindowStart {
 }
 
 impl Ledger {
-    /// Starts watching the partition, as after a process start, a rebalance or a failover. Reconciles the checkpoint
-    /// with what happened while we were not watching: a crash, an offset reset, a filter change, or acks by consumers
-    /// that use another database.
+    /// Starts a [window](ObservationWindow), as after a process start, a rebalance or a failover. Reconciles the
+    /// checkpoint with what happened while we were not watching: a crash, an offset reset, a filter change, or acks by
+    /// consumers that use another database.
     pub(crate) fn start_window(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -44,8 +44,8 @@ impl Ledger {
                 this.cover_known_acks();
             }
             if let (None, Some(end)) = (this.row.anchor, start.log_end) {
-                // The checkpoint may list positions beyond the end of the log as possibly processed. Clear that mark,
-                // because a message that is published there later must be new.
+                // The checkpoint may list positions beyond the end of the log as in doubt. Clear that mark, because a
+                // message that is published there later must be new.
                 //
                 // Keep the mark for deliveries that we have already received (below `held_until`). The log may have
                 // been replaced since they arrived, so they could still be replays from the old log.
@@ -81,9 +81,8 @@ impl Ledger {
 
     /// Marks as finished the positions that the checkpoint lists as acked by this database's consumers.
     ///
-    /// The broker may still redeliver those messages. Normally their records would catch the duplicates, because a
-    /// checkpoint makes purges keep the records that it needs. Call this if that protection was lifted (`is_released`),
-    /// so the records may be gone.
+    /// The broker may still redeliver those messages. Normally their records would catch the duplicates. Call this if
+    /// the checkpoint was [released](inbox_core::Checkpoint::is_released), so the records may be gone.
     fn cover_known_acks(&mut self) {
         let row = &mut self.row;
         let mut acked = row.evidence.acked.clone();
@@ -98,12 +97,11 @@ impl Ledger {
         self.reports.push(Report::Warning(Warning::FilterChanged));
     }
 
-    /// Removes the finished positions above the checkpoint's newest anchor. An anchor is a message that we remember and
-    /// later look up in the log, to detect a truncation.
+    /// Removes the finished positions above the checkpoint's newest [anchor](inbox_core::operators::Anchor).
     ///
     /// Suppose that the anchor is at 90, and positions up to 99 are finished. If the log is truncated at 95, the anchor
-    /// still matches, and we would skip the new messages at 95 to 99. We therefore drop 91 to 99, and let a background
-    /// scan look up their records.
+    /// still matches, and we would skip the new messages at 95 to 99. We therefore drop 91 to 99, and let the
+    /// [survey](crate::checkpoints::scan::Survey) look up their records.
     fn uncover_unrecognized(&mut self) {
         let row = &mut self.row;
         let unrecognized = row.recognized_until()..end_of(&row.finished);
@@ -114,7 +112,8 @@ impl Ledger {
     /// Adjusts the checkpoint to a possible offset reset. Decides where to start looking for acked messages that the
     /// database has lost, and which of those we may reprocess.
     ///
-    /// For example, the checkpoint has accounted for the acks below 100, and the broker's committed offset is now 300:
+    /// For example, the checkpoint has accounted for the acks below 100, and the
+    /// [floor](crate::broker::LogProgress::floor) is now 300:
     ///
     /// 1. No reset: we check 100 to 299, and may reprocess any lost message.
     /// 2. A reset forward to 200: we check 200 to 299. The reset skipped 100 to 199, so we do not reprocess those.
@@ -132,11 +131,10 @@ impl Ledger {
             self.reports.push(Report::Warning(Warning::ShardsChanged));
         }
         // `since` is the position at which the subscription started or was last reset. A rewind to that same position
-        // leaves `since` unchanged. It only changes `tenure`, the broker's epoch for the subscription, so treat every
-        // new `tenure` as a possible rewind.
+        // leaves `since` unchanged. It only changes `tenure`, so treat every new `tenure` as a possible rewind.
         let rewound_to = (row.tenure != progress.tenure).then(|| progress.since.unwrap_or(0));
-        // After a rewind to 0, other clients may already have received 0 to 9 without acking them. `next`, the first
-        // position whose ack we have yet to account for, must then go back to 0 rather than to 10.
+        // After a rewind to 0, other clients may already have received 0 to 9 without acking them. `next` must then go
+        // back to 0 rather than to 10.
         let end = rewound_to.map_or(exclusive_from, |since| since.max(progress.floor).min(exclusive_from));
         let stopped_at = row.next.min(end);
 
@@ -168,7 +166,8 @@ impl Ledger {
     /// Moves the checkpoint past positions that an operator skipped with an offset reset, or that consumers of another
     /// database acked. Those messages may have no record here, and we would otherwise reprocess them as lost.
     ///
-    /// Some of the messages may have been processed here after all, so a background scan looks up their records.
+    /// Some of the messages may have been processed here after all, so the [survey](crate::checkpoints::scan::Survey)
+    /// looks up their records.
     fn exclude_foreign_acks(&mut self, observation: &PartitionObservation<'_>) {
         let row = &mut self.row;
         let mut own_from = match observation.move_since(row) {
@@ -184,9 +183,8 @@ impl Ledger {
         row.next = row.next.max(own_from);
     }
 
-    /// Stores the broker's current `tenure` in the checkpoint. The tenure is an epoch that changes when the partition
-    /// is reassigned or the subscription is rewound. Also discards the stored information about earlier acks that such
-    /// an event may have invalidated.
+    /// Stores the broker's current [tenure](crate::broker::LogProgress::tenure) in the checkpoint. Also discards the
+    /// stored information about earlier acks that a rebalance or rewind may have invalidated.
     fn adopt_tenure(&mut self, observation: &PartitionObservation<'_>) {
         let (row, progress) = (&mut self.row, observation.progress);
         let last_number = observation.kind.last_number().unwrap_or(0);
@@ -202,7 +200,8 @@ impl Ledger {
         row.tenure.clone_from(&progress.tenure);
     }
 
-    /// Advances the checkpoint toward the broker's committed offset, as far as is possible without reading the log.
+    /// Advances the checkpoint toward the [floor](crate::broker::LogProgress::floor), as far as is possible without
+    /// reading the log.
     pub(crate) fn follow_acks(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -221,12 +220,11 @@ impl Ledger {
         });
     }
 
-    /// Advances the checkpoint to the broker's committed offset in the normal case, which needs no scan for lost
-    /// commits.
+    /// Advances the checkpoint to the [floor](crate::broker::LogProgress::floor) in the normal case, in which there is
+    /// no [gap](Ledger::gap).
     ///
-    /// While consumers run, they poll the database and would notice a restore or failover. If they have noticed none
-    /// since the messages were delivered, no commit can have been lost. Does nothing if the checkpoint has yet to pass
-    /// older acks, from a time when no consumer was polling.
+    /// Messages from [`watched_from`](ObservationWindow::watched_from()) on need no check for lost commits. Does
+    /// nothing if the checkpoint has yet to pass older acks.
     fn advance_over_watched(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let floor = observation.progress.floor;
         if !(window.watched_from..floor).contains(&self.row.next) {
@@ -245,8 +243,8 @@ impl Ledger {
     /// Marks acked positions as finished if only this database's consumers can have acked them. That saves looking up
     /// their records.
     ///
-    /// The broker numbers its deliveries, and our consumers store the numbers that they receive in the checkpoint. If
-    /// no number is missing, no delivery went to a consumer that uses another database.
+    /// The proof comes from the [delivery numbers](PartitionKind::Shared) that our consumers have stored in the
+    /// checkpoint. See [`ObservationWindow::acks_proven_by`].
     fn cover_by_delivery_numbers(&mut self, window: &ObservationWindow) {
         let unsurveyed = self
             .row
@@ -261,8 +259,8 @@ impl Ledger {
         }
     }
 
-    /// Copies what this process has seen into the checkpoint, where the other processes can use it: its acks, the
-    /// broker's sequence numbers of its deliveries, and anchors (sample messages that identify the log).
+    /// Copies what this process has seen into the checkpoint, where the other processes can use it: its acks, its
+    /// [delivery numbers](PartitionKind::Shared) and its [anchors](inbox_core::operators::Anchor).
     fn merge_evidence(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let mut anchors = window.unwritten.anchors.clone();
         anchors.retain(|anchor| self.row.evidence.unrecognized_until <= anchor.position);
@@ -303,8 +301,8 @@ impl Ledger {
     /// Advances the checkpoint's position (`next`) to `end`. Of the positions that it passes, those in `finished` are
     /// marked as finished.
     ///
-    /// The rest are acked too, but possibly by a consumer that uses another database. We queue them for a background
-    /// scan that looks up their records.
+    /// The rest are acked too, but possibly by a consumer that uses another database. We queue them for the
+    /// [survey](crate::checkpoints::scan::Survey), which looks up their records.
     fn advance_and_cover(&mut self, end: u64, mut finished: Ranges) {
         let start = self.row.next.max(self.row.evidence.unrecognized_until);
         finished.remove([0..start, end..u64::MAX]);
@@ -343,9 +341,9 @@ impl Ledger {
             }
             row.complete_at = row.complete_at.max(candidate.1);
         }
-        // If the last consumer stopped cleanly, claim the checkpoint by storing our `tenure`, the broker's id for our
-        // assignment of the partition. When we stop, we make our final write only if the checkpoint has our `tenure`,
-        // because any other value may belong to the partition's next owner.
+        // If the last consumer stopped cleanly, claim the checkpoint by storing our `tenure`. When we stop, we make our
+        // final write only if the checkpoint has our `tenure`, because any other value may belong to the partition's
+        // next owner.
         if !row.is_open {
             row.tenure.clone_from(&progress.tenure);
         }

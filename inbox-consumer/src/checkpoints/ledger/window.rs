@@ -1,4 +1,4 @@
-//! [`ObservationWindow`]: what this process has learned about one partition while polling it without interruption.
+//! [`ObservationWindow`]: what this process has learned about one partition since the last interruption.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -20,16 +20,16 @@ pub(crate) const LIVENESS_INTERVAL: Duration = Duration::from_secs(3);
 /// How many snapshots of the broker's progress we keep, at most one per poll.
 ///
 /// On a shared partition, we compare snapshots from before a delivery and after its ack to prove that the message was
-/// processed in this database. If a handler is so slow that the earlier snapshot is gone, a background scan looks up
-/// the message's record instead.
+/// processed in this database. If a handler is so slow that the earlier snapshot is gone, the
+/// [survey](crate::checkpoints::scan::Survey) looks up the message's record instead.
 const MAX_SAMPLES: usize = 32;
 
 /// The shortest time in which we assume that a broker can crash and restart. A crash can lose the newest messages of
 /// the log, so we treat any pause in deliveries of at least this length as a possible truncation.
 pub(crate) const MIN_BROKER_DOWNTIME: Duration = Duration::from_millis(500);
 
-/// An uninterrupted series of polls of one partition, during which the subscription and the log stayed the same and the
-/// database lost no commits. A rebalance, rewind, restore or failover ends the window.
+/// An uninterrupted series of polls of one partition, called a *window*, during which the subscription and the log
+/// stayed the same and the database lost no commits. A rebalance, rewind, restore or failover ends the window.
 #[derive(Debug)]
 pub(crate) struct ObservationWindow {
     tenure: String,
@@ -37,20 +37,19 @@ pub(crate) struct ObservationWindow {
     generation: String,
     exclusive_from: u64,
     next: u64,
-    /// Messages at or above this position first reached a worker after this process began watching the partition.
+    /// Messages at or above this position first reached a worker after the window started.
     pub(super) start_position: u64,
-    /// Messages at or above this position need no check for lost commits. Ever since they were delivered, some consumer
-    /// has been polling the database, and has seen no restore or failover.
+    /// See [`Self::watched_from()`].
     pub(super) watched_from: u64,
     /// A pair such as `(500, 12:00)`, which means that no message from position 500 on had reached a worker by 12:00.
     ///
     /// Once the checkpoint has advanced to 500, we set its `complete_at` to 12:00. Purges count the retention back from
     /// `complete_at`, so they keep the records of all messages from 500 on.
     pub(super) pending_complete_at: (u64, SystemTime),
-    /// When this uninterrupted series of polls started, by the store's clock.
+    /// When the window started, by the store's clock.
     pub(super) started_at: SystemTime,
-    /// Whether the checkpoint was released when we began watching the partition. A checkpoint normally makes purges
-    /// keep the records that it still needs. A released one does not, so those records may be gone.
+    /// Whether the checkpoint was [released](Checkpoint::is_released) when the window started. If so, records that it
+    /// needs may be gone.
     pub(super) was_released: bool,
     baseline: ProgressSample,
     /// The broker's progress at recent polls, oldest first. A poll that shows no change adds no sample.
@@ -94,8 +93,8 @@ impl ProgressSample {
         state(self) == state(other)
     }
 
-    /// Returns the sequence numbers of the deliveries that the broker made between an `earlier` sample and this one, or
-    /// `None` if it does not number deliveries.
+    /// Returns the [delivery numbers](PartitionKind::Shared) that the broker used between an `earlier` sample and this
+    /// one, or `None` if it does not number deliveries.
     const fn numbers_since(&self, earlier: &Self) -> Option<Range<u64>> {
         match (earlier.kind, self.kind) {
             (PartitionKind::Shared { last_number: first }, PartitionKind::Shared { last_number: last }) => {
@@ -138,13 +137,13 @@ impl ObservationWindow {
         }
     }
 
-    /// Returns whether what we learned from earlier polls still holds, given a new poll and the stored checkpoint.
-    /// Returns `false` after any of these events:
+    /// Returns whether the window continues, given a new poll and the stored checkpoint. Returns `false` after any of
+    /// these events:
     ///
     /// - A rebalance, a rewind or a change of the subscription's filter.
     /// - A database restore or failover.
-    /// - Another process changed the checkpoint's `generation`, which tells all processes to start over.
-    /// - The checkpoint was released, which allows purges to delete records that it still needs.
+    /// - Another process changed the checkpoint's [generation](Checkpoint::generation).
+    /// - The checkpoint was [released](Checkpoint::is_released).
     pub(crate) fn is_continued_by(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let is_same_subscription = self.tenure == observation.progress.tenure
             && self.exclusive_from <= observation.exclusive_from()
@@ -165,6 +164,8 @@ impl ObservationWindow {
 
     /// Returns whether this process may have made commits that the stored checkpoint (`row`) does not account for yet.
     /// Returns `false` if a later owner of the partition has written the checkpoint in the meantime.
+    ///
+    /// After a failover, this tells us whether we must still write the checkpoint before giving up the partition.
     pub(crate) fn has_commits_after(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         self.next < observation.admitted_until && (self.tenure == row.tenure || row.written_at <= self.started_at)
     }
@@ -181,7 +182,7 @@ impl ObservationWindow {
     }
 
     /// Records a new poll, along with this process's acks and nacks from before that poll. The caller must first check
-    /// with [`is_continued_by`](Self::is_continued_by) that no rebalance, rewind, restore or failover came in between.
+    /// with [`is_continued_by`](Self::is_continued_by) that the poll belongs to this window.
     pub(crate) fn observe(
         &mut self,
         observation: &PartitionObservation<'_>,
@@ -203,8 +204,8 @@ impl ObservationWindow {
         }
 
         // Ignore two kinds of deliveries:
-        // - Those from before we began watching the partition. A failover may have lost their commits, or the log may
-        //   have been replaced since.
+        // - Those from before the window started. A failover may have lost their commits, or the log may have been
+        //   replaced since.
         // - Those beyond what the broker now says it has delivered. They may come from a log that no longer exists.
         let is_new = |outcome: &DeliveryOutcome| {
             self.start_position <= outcome.anchor.position || self.baseline.kind.last_number() < outcome.number
@@ -247,13 +248,18 @@ impl ObservationWindow {
         &self.unwritten.anchors_to_check
     }
 
-    /// Returns the position after the last message that this process has seen since it last wrote the checkpoint.
+    /// Returns the position after the last message that this process has seen since it last wrote the checkpoint, or
+    /// zero if it has seen none. If the [floor](crate::broker::LogProgress::floor) is higher, the caller may have to
+    /// read an [anchor](Anchor) from the log, because this process did not see the last acked message.
     pub(crate) fn seen_until(&self) -> u64 {
         self.unwritten.anchors.last().map_or(0, |last| last.position + 1)
     }
 
     /// Returns the position from which messages need no check for lost commits. Ever since those messages were
     /// delivered, some consumer has been polling the database, and has seen no restore or failover.
+    ///
+    /// For example, we start at position 300, so the value is 300. If another running process has been polling since
+    /// position 100, we adopt 100, and need not check 100..300.
     pub(crate) const fn watched_from(&self) -> u64 {
         self.watched_from
     }
@@ -262,8 +268,7 @@ impl ObservationWindow {
         self.was_released
     }
 
-    /// Returns the position at which the survey should stop for now. The survey is a background scan that looks up the
-    /// records of acked messages.
+    /// Returns the position at which the [survey](crate::checkpoints::scan::Survey) should stop for now.
     ///
     /// If several processes share the partition, the survey leaves out the last few seconds of acks. The other
     /// processes are probably about to report those acks in the checkpoint, which makes the lookups unnecessary.
@@ -278,12 +283,17 @@ impl ObservationWindow {
         settled.unwrap_or(&self.baseline).floor
     }
 
-    /// Returns the positions whose acks can only have come from this process.
+    /// Returns the positions whose acks can only have come from this process: those below the
+    /// [floor](crate::broker::LogProgress::floor) that first reached a worker during this window, and that the broker
+    /// has given to no other client.
     pub(super) fn own_acks(&self, observation: &PartitionObservation<'_>) -> Range<u64> {
         self.start_position.max(observation.other_clients_until())..observation.progress.floor
     }
 
     /// Returns a range of acked positions that provably were not delivered to a consumer that uses another database.
+    ///
+    /// If the [survey](crate::checkpoints::scan::Survey) finds no record for such a message, we can rule out that
+    /// another database processed it.
     pub(crate) fn exclusive_positions(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> Range<u64> {
         let Some(first_number) = self.baseline.kind.last_number() else {
             return self.own_acks(observation);
@@ -303,11 +313,14 @@ impl ObservationWindow {
         start..self.samples.iter().rfind(is_complete).unwrap_or(&self.baseline).floor
     }
 
-    /// Returns the positions that only this database's consumers can have acked.
+    /// Returns the acked positions that we can mark as finished without looking up their records, because no consumer
+    /// of another database can have received them.
     ///
-    /// The broker numbers its deliveries, and `numbers` holds the numbers that our consumers received. Suppose that the
-    /// broker made deliveries 11 to 20 between two polls. If `numbers` has all ten, none of those deliveries went to a
-    /// consumer that uses another database.
+    /// `numbers` holds the [delivery numbers](PartitionKind::Shared) that this database's consumers received. Suppose
+    /// that the broker made deliveries 11 to 20 between two polls, for positions 100 to 109. If `numbers` has all ten,
+    /// and nothing suggests a skipped position or a broker crash, the result includes those positions as the
+    /// [floor](crate::broker::LogProgress::floor) passes them. If 15 is missing, another database may have processed
+    /// one of the ten messages, so the result includes none of them.
     pub(super) fn acks_proven_by(&self, numbers: &Numbers, has_filter: bool) -> Ranges {
         let mut acks = Ranges::default();
         let mut samples = self.samples.iter();

@@ -1,5 +1,4 @@
-//! Checks a *gap*: messages that the broker considers acked, but that the checkpoint has not accounted for. The
-//! database may have lost their commits.
+//! Checks a [gap](Ledger::gap) for messages whose commits the database has lost.
 //!
 //! If the consumer merely crashed, every message in the gap has a record. After a database restore or failover, some
 //! have none. We reprocess those only if nothing else, such as a purge or an offset reset, can explain the missing
@@ -26,12 +25,11 @@ use crate::checkpoints::shards::{RoutedMessage, Shards};
 /// restart.
 const UNREADABLE_LOG_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The timeout for checking whether a deployment has changed how message ids are derived. That check reads messages
-/// from other partitions, and an unreadable one must not hold up this partition.
+/// The timeout for checking whether the [id source](crate::IdSource) has changed. That check reads messages from other
+/// partitions, and an unreadable one must not hold up this partition.
 const ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What we remember between batches while checking acked messages for lost commits. Reset after a rebalance, rewind,
-/// restore or failover.
+/// What we remember between the batches of a [gap](Ledger::gap). Reset when the [window](ObservationWindow) ends.
 #[derive(Default)]
 pub(crate) struct GapScanState {
     /// Whether we have already compared the broker's total number of deliveries with the number of acked messages, and
@@ -45,7 +43,7 @@ pub(crate) struct GapScanState {
     failing_since: Option<Instant>,
 }
 
-/// The result of checking one batch of acked messages for lost commits with [`GapScan::check_next`].
+/// The result of checking one batch of a [gap](Ledger::gap) with [`GapScan::check_next`].
 pub(crate) enum GapCheck {
     /// The checkpoint has moved past the batch, and none of its messages needs to be reprocessed.
     Advanced,
@@ -77,9 +75,8 @@ pub(crate) struct GapScan<'g, 's> {
 }
 
 impl GapScan<'_, '_> {
-    /// Looks up the records of the first few hundred messages in a gap, a range of acked positions whose commits the
-    /// database may have lost. Either advances the checkpoint past them, or returns the lost messages that must be
-    /// reprocessed first.
+    /// Looks up the records of the first few hundred messages in a [gap](Ledger::gap). Either advances the checkpoint
+    /// past them, or returns the lost messages that must be reprocessed first.
     pub(crate) async fn check_next(mut self, Range { start, mut end }: Range<u64>) -> Result<GapCheck, Failure> {
         let row = self.ledger.row();
         // Messages below `reread_from` must not be reprocessed even if they have no record, for example because an
@@ -147,12 +144,12 @@ impl GapScan<'_, '_> {
         } else if was_moved {
             // All of this shard's messages have a record, but an offset reset may have skipped messages of other
             // shards. Marking the whole range as finished would count those as processed too. Leave the range to the
-            // survey, the background scan that looks up records in every shard.
+            // survey, which looks up records in every shard.
             self.ledger.defer_gap_to_survey(excerpt.end, None);
         } else if let Some(last) = lost.iter().rfind(|fetched| self.overlaps_id_change(fetched)) {
-            // The rule for deriving message ids has changed, so messages up to `last` may have records under their old
-            // ids. Just after the change, we do not know yet whether a process with those ids is still running, so wait
-            // until it has had time to update the checkpoint.
+            // The id source has changed, so messages up to `last` may have records under their old ids. Just after the
+            // change, we do not know yet whether a process with those ids is still running, so wait until it has had
+            // time to update the checkpoint.
             let row = self.ledger.row();
             let change = IdChange::latest(&row.subscription, self.poll.stored(&row.partition));
             if change.is_some_and(|change| change.is_recent(self.observation.now)) {
@@ -244,19 +241,19 @@ impl GapScan<'_, '_> {
             .map_or(complete_at, |time| time.max(complete_at))
     }
 
-    /// Returns whether the message may have gone to a process that still derived message ids by an earlier rule. Its
-    /// record would then be stored under an id that we do not look up.
+    /// Returns whether the message may have gone to a process that still used an earlier [id source](crate::IdSource).
+    /// Its record would then be stored under an id that we do not look up.
     fn overlaps_id_change(&self, fetched: &Fetched<u64>) -> bool {
         let row = self.ledger.row();
         mixed_ids_until(self.observation, &row.subscription, self.poll.stored(&row.partition))
             .is_some_and(|end| self.earliest_delivery(fetched) < end)
     }
 
-    /// Returns whether other partitions show that a deployment has changed how message ids are derived. If so, `first`
-    /// may only look lost because its record is stored under the old id.
+    /// Returns whether other partitions show that the [id source](crate::IdSource) has changed. If so, `first` may only
+    /// look lost because its record is stored under the old id.
     ///
-    /// We normally detect such a change by rereading the anchor, a past message whose id the checkpoint stores. We turn
-    /// to other partitions only if this checkpoint has no anchor.
+    /// We normally detect such a change by rereading the [anchor](Anchor). We turn to other partitions only if this
+    /// checkpoint has no anchor.
     async fn other_partitions_show_id_change(&self, first: &Fetched<u64>) -> bool {
         let row = self.ledger.row();
         if row.anchor.is_some() {
@@ -270,8 +267,7 @@ impl GapScan<'_, '_> {
             return true;
         }
         // The other partitions' consumers may not have noticed a change of message ids yet, so check for ourselves.
-        // Each checkpoint stores the id of one past message (its anchor). Reread that message, and see whether we
-        // derive a different id for it.
+        // Reread each checkpoint's anchor, and see whether we derive a different id for it.
         let others: Vec<_> = partitions()
             .flatten()
             .filter(|other| other.subscription == row.subscription && other.partition != row.partition)
@@ -328,8 +324,7 @@ impl GapScan<'_, '_> {
         let time = first.message.published_at.unwrap_or(row.complete_at);
         let has_returned = changed_at.is_some_and(|changed| time < changed);
         Ok(match first.message.published_at {
-            // The log still has the message that the checkpoint remembers (its anchor), and nothing else suggests a
-            // different log.
+            // The log still has the checkpoint's anchor, and nothing else suggests a different log.
             _ if row.anchor.is_some() && !is_unexplained && !has_returned => false,
             // In any log, a record is newer than its message. If nothing has been purged since the message was
             // published, a purge cannot explain the missing record.

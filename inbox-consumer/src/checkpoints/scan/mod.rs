@@ -1,10 +1,8 @@
 //! Finds out which messages in a range of the broker's log have been processed. A deduplication record does not store
 //! its message's position, so a scan reads the messages from the broker and looks up each id.
 //!
-//! - A [`GapScan`] looks for acked messages whose commits a restore or failover has lost. They must be reprocessed
-//!   before newer messages.
-//! - A [`Survey`] runs in the background and reprocesses nothing. It only adds older processed messages to the
-//!   checkpoint.
+//! - A [`GapScan`] finds lost messages, which must be reprocessed before newer messages.
+//! - A [`Survey`] reprocesses nothing. It only marks processed messages as finished.
 
 mod gap;
 mod survey;

@@ -1,8 +1,7 @@
-//! [`Survey`]: a background scan that adds older processed messages to a checkpoint. It reads acked messages from the
-//! broker and marks those with a record as finished. A replay then skips them even after their records are purged.
+//! [`Survey`]: adds older processed messages to a checkpoint.
 //!
-//! It also looks up messages that belong to other shards, because a resharding may route them to this shard in a later
-//! replay.
+//! A survey also looks up messages that belong to other shards, because a resharding may route them to this shard in a
+//! later replay.
 
 use std::ops::Range;
 use std::time::SystemTime;
@@ -15,13 +14,15 @@ use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext, excerpt_anchors};
 use crate::checkpoints::shards::{OtherShards, RecordLookup, RoutedMessage, Shards};
 
-/// A background scan that finds one partition's older processed messages, so that the checkpoint can list them as
-/// finished. It runs between checkpoint updates, and each update stores its results. It is dropped after a rebalance,
-/// rewind, restore or failover.
+/// A *survey* is a background scan that backfills one partition's checkpoint. It reads acked messages from the broker,
+/// and marks those with a record as finished. A replay then skips them even after their records are purged.
+///
+/// The survey runs between checkpoint updates, and each update stores its results. It is dropped when the
+/// [window](crate::checkpoints::ledger::ObservationWindow) ends.
 pub(crate) struct Survey {
     /// The partition's checkpoint, as of its last update.
     checkpoint: Checkpoint,
-    /// The acked positions that the scan has yet to read.
+    /// The acked positions that the survey has yet to read.
     remaining: Range<u64>,
     /// The results that have not been written to the checkpoint yet.
     findings: SurveyFindings,
@@ -32,10 +33,10 @@ pub(crate) struct Survey {
 }
 
 impl Survey {
-    /// Plans a scan of the checkpoint's `unsurveyed` range, the positions whose records we have yet to look up. The
-    /// scan stops before `end`. Returns `None` if there is nothing to do.
+    /// Plans a survey of the checkpoint's [unsurveyed](Checkpoint::unsurveyed) range that stops before `end`. Returns
+    /// `None` if there is nothing to do.
     ///
-    /// Normally continues where the `previous` scan stopped. Starts afresh if the start of `unsurveyed` has moved
+    /// Normally continues where the `previous` survey stopped. Starts afresh if the start of `unsurveyed` has moved
     /// outside the positions that `previous` has read, for example because another process got further.
     pub(crate) fn plan(previous: Option<Self>, checkpoint: &Checkpoint, end: u64, shards: &Shards) -> Option<Self> {
         let unsurveyed = match &checkpoint.unsurveyed {
@@ -74,9 +75,9 @@ impl Survey {
         !self.findings.finished.is_empty()
     }
 
-    /// Returns whether this scan must start over.
+    /// Returns whether this survey must start over.
     ///
-    /// The scan does not look up positions that the checkpoint already lists as finished. Another process can later
+    /// The survey does not look up positions that the checkpoint already lists as finished. Another process can later
     /// take positions off that list, for example if it suspects that the log was truncated. If the `current` checkpoint
     /// has lost positions that we skipped, we must go back and look up their records.
     pub(crate) fn is_stale(&self, current: &Checkpoint) -> bool {
@@ -111,7 +112,7 @@ impl Survey {
             }
         }
         let excerpt = log.read(&checkpoint.partition, self.remaining.clone()).await;
-        // Consider the scan stuck only after two failed reads in a row, which are 30 seconds apart. A single failure
+        // Consider the survey stuck only after two failed reads in a row, which are 30 seconds apart. A single failure
         // may be a brief broker outage.
         self.findings.is_blocked = self.last_read_failed && excerpt.is_err();
         self.last_read_failed = excerpt.is_err();

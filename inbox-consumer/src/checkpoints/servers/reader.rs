@@ -65,8 +65,8 @@ impl LogReader {
         self.message_request(self.inner.message_at(partition, position)).await
     }
 
-    /// Reads the message at a position, ignoring the subscription's filter. Returns its position, id and publish time,
-    /// which a checkpoint can store to recognize the log later.
+    /// Reads the message at a position, ignoring the subscription's filter. Returns an [anchor](Anchor) for that
+    /// message.
     pub(crate) async fn anchor_at(&self, partition: &str, position: u64) -> Result<Option<Anchor>, Failure> {
         let message = self.message_at(partition, position).await?;
         Ok(message.map(|message| Anchor::new(position, &message)))

@@ -32,8 +32,8 @@ pub(crate) struct ShardContext {
     pub(crate) index: usize,
     /// `None` if checkpoints are turned off, or the broker has no log that we can read by position.
     pub(crate) log: Option<LogReader>,
-    /// The topics or queue that this consumer reads. We record them in the group's metadata row, even if the broker has
-    /// no log and so gets no checkpoints.
+    /// The topics or queue that this consumer reads. We record them in the group's
+    /// [notes](inbox_core::for_consumers::GroupNotes), even if the broker has no log and so gets no checkpoints.
     pub(crate) source: Option<String>,
     pub(crate) mode: Checkpointing,
     pub(crate) retention: Option<Duration>,
@@ -44,9 +44,8 @@ pub(crate) struct ShardContext {
     pub(crate) counts: LiveCounts,
     reused_ids: Arc<ReusedIds>,
     has_checkpointer: AtomicBool,
-    /// Whether we have warned that a deployment has changed how message ids are derived. We warn only once per shard.
-    /// During a rolling deployment, old and new versions run side by side, and each would detect a change on every
-    /// poll.
+    /// Whether we have warned that the [id source](crate::IdSource) has changed. We warn only once per shard. During a
+    /// rolling deployment, old and new versions run side by side, and each would detect a change on every poll.
     has_warned_of_ids: AtomicBool,
     /// Lets only one `find_recorded` call run its lookup at a time. The lookup tries to insert each record, as a worker
     /// would, and then rolls back. Two concurrent lookups of the same message would conflict on that insert.

@@ -89,8 +89,8 @@ impl RecordStore {
         }
     }
 
-    /// Inserts and commits a marker record, unless it already exists. A marker belongs to no message. We read it back
-    /// later to learn whether records have been purged or restored from a backup.
+    /// Inserts and commits a marker record, the [seal](crate::checkpoints::evidence::Seal) or a
+    /// [canary](inbox_core::for_consumers::Canary), unless it already exists.
     pub(crate) async fn insert_marker(&self, id: MessageId) -> Result<()> {
         let (tx, _) = self.claim(&[id.into()]).await?;
         with_store_timeout(&self.inbox, self.inbox.store().commit(tx)).await

@@ -19,8 +19,9 @@ pub(super) struct VerifiedCheckpoint {
 }
 
 impl VerifiedCheckpoint {
-    /// Returns how far into the past this shard still needs deduplication records, to check whether acked messages were
-    /// processed.
+    /// Returns the age of the oldest records that this shard still needs, to check whether acked messages were
+    /// processed. For example, if the checkpoint's `complete_at` is an hour ago and nothing is
+    /// [unsurveyed](Checkpoint::unsurveyed), the result is one hour.
     fn age(&self) -> Duration {
         let surveyed_since = self.checkpoint.unsurveyed.iter().map(|unsurveyed| unsurveyed.since);
         let oldest = surveyed_since.fold(self.checkpoint.complete_at, SystemTime::min);

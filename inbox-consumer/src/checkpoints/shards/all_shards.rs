@@ -14,10 +14,10 @@ use crate::checkpoints::evidence::{Seal, notes, required_seal_time, verify_ancho
 use crate::checkpoints::ledger::{Ledger, LogMatch};
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 
-/// Checks `checkpoint` against the broker's log, by rereading a few sample messages that the checkpoint remembers.
+/// Checks `checkpoint` against the broker's log, by rereading its [anchors](inbox_core::operators::Anchor).
 ///
-/// If the newest samples are gone or different, as after a compaction or a truncation, returns the checkpoint cut back
-/// to the newest sample that still matches. Returns `None` if the checkpoint describes an entirely different log.
+/// If the newest anchors are gone or different, as after a compaction or a truncation, returns the checkpoint cut back
+/// to the newest anchor that still matches. Returns `None` if the checkpoint describes an entirely different log.
 pub(super) async fn verified_checkpoint(
     log: &LogReader,
     checkpoint: &Checkpoint,
@@ -236,10 +236,8 @@ impl<'s> AllShards<'s> {
 
 /// Writes a new shard's first checkpoint. Returns `false` if a write conflicts with another writer.
 ///
-/// First creates two marker records that the checkpoint relies on:
-///
-/// - The *canary*. As long as it exists, no newer record has been purged.
-/// - The *seal*. If its timestamp ever goes back, the records have been restored from a backup.
+/// First creates a [canary](inbox_core::for_consumers::Canary) and the [seal](Seal), which the checkpoint needs to
+/// detect later purges and restores.
 async fn write_initial(
     shard: &ShardContext,
     table: &mut CheckpointTable<'_>,

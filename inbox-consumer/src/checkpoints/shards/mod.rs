@@ -7,8 +7,8 @@
 //!
 //! There are three safeguards:
 //!
-//! - When B's background scan finds that the message has no record, B marks it as unfinished in A's checkpoint. See
-//!   [`other_shards`].
+//! - When B's [survey](crate::checkpoints::scan::Survey) finds that the message has no record, B marks it as unfinished
+//!   in A's checkpoint. See [`other_shards`].
 //! - After a [`resharding`], a position stays finished only if all shards had listed it as finished.
 //! - If the application sets no `shard_version`, we are not told when the routing changes. Such [`unversioned`] shards
 //!   check with each other before they skip or reprocess a message.
@@ -123,16 +123,13 @@ impl Shards {
         self.mode == ShardingMode::Single && sharding.epoch == 0
     }
 
-    /// Returns whether we must consult the other shards before trusting this shard's checkpoint. We must if the
-    /// application sets no `shard_version`. We are then not told when the routing changes, so any shard may have
-    /// processed a message that routes here now.
+    /// Returns whether we must consult the other shards before trusting this shard's checkpoint. We must if the shards
+    /// are [unversioned], because any shard may have processed a message that routes here now.
     pub(super) fn needs_peer_check(&self) -> bool {
         self.mode == ShardingMode::Unversioned
     }
 
-    /// Returns the name that identifies this consumer's database to the broker, or `None` if it cannot be determined
-    /// yet. We attach the name to our offset commits, so that we can recognize commits by a consumer of another
-    /// database.
+    /// Returns the [database name](DatabaseName), or `None` if it cannot be determined yet.
     ///
     /// A single database just uses `own`. Several shards all share one name.
     pub(super) async fn resolve_database_name(&self, own: DatabaseName) -> Result<Option<DatabaseName>, Failure> {
@@ -166,8 +163,8 @@ impl Shards {
         self.mode == ShardingMode::Unversioned
     }
 
-    /// Creates the handle through which a survey, the background scan for older processed messages, reads and corrects
-    /// the other shards' checkpoints. Returns `None` if there is only one shard.
+    /// Creates the handle through which a [survey](crate::checkpoints::scan::Survey) reads and corrects the other
+    /// shards' checkpoints. Returns `None` if there is only one shard.
     pub(super) fn other_shards(&self) -> Option<OtherShards> {
         (self.mode != ShardingMode::Single)
             .then(|| OtherShards::new(Arc::clone(&self.shard_set), self.mode == ShardingMode::Versioned))
@@ -185,8 +182,8 @@ impl Shards {
 
     /// Fetches the evidence that we need before skipping a partition's replayed deliveries. Cancel safe.
     ///
-    /// If there are several shards and no `shard_version`, all shards must agree that a message is finished, so this
-    /// reads every shard's checkpoint. Otherwise, it returns `NotNeeded`.
+    /// If the shards are [unversioned], all shards must agree that a message is finished, so this reads every shard's
+    /// checkpoint. Otherwise, it returns `NotNeeded`.
     ///
     /// Returns `None` if the deliveries must wait, because a shard has yet to create or migrate its checkpoint.
     pub(super) async fn confirm_replay(
@@ -205,11 +202,11 @@ impl Shards {
     }
 
     /// Returns whether every shard has a checkpoint for the partition that satisfies `proves`. Besides the current
-    /// checkpoints, this considers archived copies, such as the one that we keep when the log is truncated. Cancel
-    /// safe.
+    /// checkpoints, this considers [archives](crate::checkpoints::ledger::Ledger::to_archive), such as the one that we
+    /// keep when the log is truncated. Cancel safe.
     ///
-    /// Shards must confirm each other's decisions only if there are several and no `shard_version` is set. In all other
-    /// cases, this returns `true` without checking.
+    /// Shards must confirm each other's decisions only if they are [unversioned]. In all other cases, this returns
+    /// `true` without checking.
     pub(super) async fn confirm_by_any_checkpoint(
         &self,
         partition: &str,
@@ -235,13 +232,12 @@ impl Shards {
 
 /// Asks the other shards whether they may have processed a message that now routes to this shard.
 ///
-/// Does nothing unless the shards are [unversioned], meaning that the application sets no `shard_version`. Only then
-/// can the routing change without us being told.
+/// Does nothing unless the shards are [unversioned]. Only then can the routing change without us being told.
 pub(super) struct PeerCheck<'s>(Option<Mutex<PeerCheckpoints<'s>>>);
 
 impl PeerCheck<'_> {
     /// Returns the position below which a message that routes to this shard may already have been processed in another
-    /// shard.
+    /// shard. Returns zero if the shards need no such check.
     pub(super) async fn passed_until(
         &self,
         observation: &PartitionObservation<'_>,

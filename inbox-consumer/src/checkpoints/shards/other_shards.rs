@@ -1,8 +1,7 @@
-//! Lets a survey, the background scan for older processed messages, read and correct the other shards' checkpoints.
+//! Lets a [survey](crate::checkpoints::scan::Survey) read and correct the other shards' checkpoints.
 //!
-//! Each message is routed to one shard, but every shard's checkpoint describes the whole partition. Shard A thus lists
-//! shard B's messages as finished too, assuming that B has processed them. Suppose that B never processed one of them,
-//! and a resharding then routes that message to A. In a replay, A would wrongly skip it.
+//! Shard A [lists shard B's messages as finished too](super), assuming that B has processed them. Suppose that B never
+//! processed one of them, and a resharding then routes that message to A. In a replay, A would wrongly skip it.
 //!
 //! To prevent that, when B's survey finds the unprocessed message, B marks it as unfinished in all other checkpoints.
 
@@ -23,8 +22,8 @@ use crate::checkpoints::evidence::verify_anchors;
 use crate::checkpoints::ledger::{Ledger, LogMatch, is_finished};
 use crate::checkpoints::servers::ShardContext;
 
-/// How long we wait for two shards' checkpoints to show the same shard configuration and the same tenure. A tenure is
-/// an id from the broker that changes with each rebalance or rewind.
+/// How long we wait for two shards' checkpoints to show the same shard configuration and the same
+/// [tenure](crate::broker::LogProgress::tenure).
 ///
 /// Every shard notices a real change within this time. If the checkpoints still differ, we assume that two processes
 /// wrote different ids for the same tenure, and we treat the shards as in sync.
@@ -50,13 +49,14 @@ enum SyncState {
     /// One of the two shards has seen a change, such as a rewind of the subscription, that the other has not noticed
     /// yet. Positions in their checkpoints are not comparable.
     OutOfSync,
-    /// The task that maintains the other shard's checkpoint has stopped, so that checkpoint will not advance.
+    /// The other shard's [checkpointer](crate::checkpoints::checkpointer) has stopped, so its checkpoint will not
+    /// advance.
     Abandoned,
 }
 
 impl OtherShard {
     /// Marks the other shard as out of sync if the broker's log no longer matches that shard's checkpoint, as after a
-    /// truncation. To find out, we reread the sample messages that the checkpoint remembers.
+    /// truncation. To find out, we reread the checkpoint's [anchors](inbox_core::operators::Anchor).
     ///
     /// We cannot rely on the other shard for this check. It may update its checkpoint after a change at the broker
     /// before it has looked at the log.
@@ -69,8 +69,8 @@ impl OtherShard {
         }
     }
 
-    /// Returns how far our background scan may read before it must wait for this other shard. The scan uses and
-    /// corrects the other shard's checkpoint, so it must not overtake that checkpoint.
+    /// Returns how far our [survey](crate::checkpoints::scan::Survey) may read before it must wait for this other
+    /// shard. The survey uses and corrects the other shard's checkpoint, so it must not overtake that checkpoint.
     const fn survey_limit(&self) -> u64 {
         match self.state {
             SyncState::InSync => self.checkpoint.next,
@@ -93,7 +93,7 @@ impl OtherShard {
     }
 
     /// Returns whether this other shard's checkpoint lists `message` as finished, or may come to list it just because
-    /// the message was acked.
+    /// the message was acked. Only then does that checkpoint need a correction if `message` was never processed.
     fn may_cover(&self, message: &RoutedMessage, log: &dyn Log) -> bool {
         let (row, position) = (&self.checkpoint, message.position());
         let is_unsurveyed = row
@@ -106,9 +106,9 @@ impl OtherShard {
     }
 }
 
-/// The other shards' checkpoints for one partition, as used by our background scan for older processed messages.
+/// The other shards' checkpoints for one partition, as used by our [survey](crate::checkpoints::scan::Survey).
 ///
-/// The scan can learn from these checkpoints that a message is finished. It also corrects them if they list a message
+/// The survey can learn from these checkpoints that a message is finished. It also corrects them if they list a message
 /// as finished that this shard should have processed but did not.
 pub(crate) struct OtherShards {
     shards: Arc<ShardSet>,
@@ -120,7 +120,7 @@ pub(crate) struct OtherShards {
     cache: Option<Vec<OtherShard>>,
     differs_since: HashMap<usize, Instant>,
     /// The positions that we still have to mark as unfinished in the other shards' checkpoints. Their messages route to
-    /// this shard, but this shard never processed them. We do not save our scan's progress beyond the first of these
+    /// this shard, but this shard never processed them. We do not save our survey's progress beyond the first of these
     /// positions.
     pending_corrections: Ranges,
     /// When to next reapply our corrections to the other shards' checkpoints. We do that periodically, because
@@ -140,13 +140,14 @@ impl OtherShards {
         }
     }
 
-    /// Discards our copies of the other shards' checkpoints, so that the scan reads them again before its next batch.
+    /// Discards our copies of the other shards' checkpoints, so that the survey reads them again before its next batch.
     pub(crate) fn invalidate_cache(&mut self) {
         self.cache = None;
     }
 
-    /// Returns how far our background scan may read before it must wait for the slowest other shard. The scan uses and
-    /// corrects the other shards' checkpoints, so it must not overtake them. Cancel safe.
+    /// Returns how far our [survey](crate::checkpoints::scan::Survey) may read before it must wait for the slowest
+    /// other shard. The survey uses and corrects the other shards' checkpoints, so it must not overtake them. Cancel
+    /// safe.
     pub(crate) async fn survey_limit(&mut self, shard: &ShardContext, own: &Checkpoint) -> Result<u64> {
         if self.cache.is_none() {
             let (shards, mut others) = (Arc::clone(&self.shards), Vec::new());

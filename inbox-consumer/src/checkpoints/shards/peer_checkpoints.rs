@@ -132,8 +132,7 @@ impl<'s> PeerCheckpoints<'s> {
         for peer in self.shards.except(self.shard) {
             match self.table(peer).await {
                 Ok(table) => {
-                    // Ignore a checkpoint that cannot be decoded. The task that maintains that shard's checkpoints
-                    // reports it.
+                    // Ignore a checkpoint that cannot be decoded. That shard's checkpointer reports it.
                     let other = table.and_then(|table| table.checkpoint(&own.subscription, &own.partition).ok()?);
                     end = end.max(other.map_or(0, |other| other.passed.end));
                 }

@@ -1,9 +1,9 @@
 //! [`Resharding`]: migrates checkpoints to a new shard configuration ([`Sharding`]) when the number of shards or the
 //! `shard_version` changes.
 //!
-//! Each message is routed to one shard, but every shard's checkpoint describes the whole partition. Shard A thus lists
-//! shard B's messages as finished too, assuming that B has processed them. If B has lost one of them and the new
-//! configuration routes it to A, A would wrongly skip it. A checkpoint does not record which entries are assumptions.
+//! Shard A [lists shard B's messages as finished too](super), assuming that B has processed them. If B has lost one of
+//! them and the new configuration routes it to A, A would wrongly skip it. A checkpoint does not record which entries
+//! are assumptions.
 //!
 //! Before we route any message of a partition differently, we therefore migrate its checkpoints in two steps:
 //!
@@ -38,7 +38,8 @@ pub(super) struct Resharding {
     /// migrating the checkpoints back and forth.
     agreed: Mutex<HashMap<Arc<str>, Sharding>>,
     /// The (partition, shard index) pairs for which we have already checked whether the shard stores a newer
-    /// configuration than `agreed`. We check each pair only once.
+    /// configuration than `agreed`. The first shard to set `agreed` may have been restored from an old backup, so each
+    /// shard gets one chance to correct it.
     compared: Mutex<HashSet<(Arc<str>, usize)>>,
     /// The partitions for which some checkpoint shows that messages have moved between shards.
     moved: Mutex<HashSet<Arc<str>>>,

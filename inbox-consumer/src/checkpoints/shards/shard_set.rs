@@ -78,7 +78,7 @@ impl ShardSet {
         Ok(RecordLookup { recorded, missing })
     }
 
-    /// Returns the database name that all shards share. It identifies this consumer's databases to the broker.
+    /// Returns the [database name](DatabaseName) that all shards share.
     ///
     /// We use the first name that we find stored in a shard. If no shard has one, we store `new` in the first shard.
     /// Returns `None` if that write loses a race, or if no shard keeps checkpoints.
@@ -104,7 +104,7 @@ impl ShardSet {
 
 /// Runs a request against `shard`, and turns any database error into a retryable [`Failure::Shard`].
 ///
-/// Each shard has a task that maintains its checkpoints, and that stops on a permanent database error. These tasks also
+/// Each shard's [checkpointer](crate::checkpoints::checkpointer) stops on a permanent database error. These tasks also
 /// query each other's shards. Without this conversion, one broken shard could stop the tasks of the healthy ones.
 pub(super) async fn shard_request<T, E: Into<Failure>>(
     shard: &ShardContext,

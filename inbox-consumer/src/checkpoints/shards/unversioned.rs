@@ -20,8 +20,8 @@ use crate::checkpoints::servers::{Failure, ShardContext};
 
 /// Whether all shards must agree that a replayed message is finished before we skip it, and if so, their checkpoints.
 ///
-/// They must agree if the application sets no `shard_version`. The routing may then have changed without us being told,
-/// so we do not know which shard was responsible for the message.
+/// They must agree if they are [unversioned](self), because we then do not know which shard was responsible for the
+/// message.
 pub(crate) enum Confirmation {
     NotNeeded,
     Required {

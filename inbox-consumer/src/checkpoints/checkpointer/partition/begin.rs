@@ -1,4 +1,5 @@
-//! Starts observing a partition after a consumer start, a rebalance, a failover or any other interruption.
+//! Starts a partition's [window](ObservationWindow) after a consumer start, a rebalance, a failover or any other
+//! interruption.
 
 use std::mem;
 use std::time::Duration;
@@ -16,16 +17,12 @@ use crate::checkpoints::ledger::{Ledger, LogMatch, ObservationWindow, PartitionK
 use crate::checkpoints::scan::GapScanState;
 use crate::checkpoints::servers::Failure;
 
-/// How long a partition's first deliveries may wait while we check that this process derives message ids in the same
-/// way as the process that wrote the checkpoint.
+/// How long a partition's first deliveries may wait while we check that this process has the same
+/// [id source](crate::IdSource) as the process that wrote the checkpoint.
 const ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl<'s> PartitionUpdater<'_, 's> {
-    /// Starts a new observation window, a period in which we watch the partition with no rebalance, failover or other
-    /// interruption.
-    ///
-    /// Also sets `is_open` in the stored checkpoint. That flag tells purges to keep the records of messages that the
-    /// checkpoint does not list as finished yet.
+    /// Starts a new [window](ObservationWindow), and marks the stored checkpoint as [open](Checkpoint::is_open).
     pub(super) async fn start_window(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -46,8 +43,7 @@ impl<'s> PartitionUpdater<'_, 's> {
         };
         // Before letting deliveries through, we normally read from the broker to check that its log was not replaced.
         // After a rebalance of hundreds of partitions, those reads take a long time. The fast path postpones the check
-        // if no decision depends on it: no waiting delivery is a replay, and the checkpoint is not behind the broker's
-        // committed offset.
+        // if no decision depends on it: no waiting delivery is a replay, and the checkpoint is not behind the floor.
         if update.can_use_fast_path(log) && !self.has_other_ids(ledger.row()).await {
             let start = self.window_start(update, ledger.row()).await?;
             let mut fast_path = ledger.clone();
@@ -65,7 +61,7 @@ impl<'s> PartitionUpdater<'_, 's> {
     }
 
     /// Returns whether this process derives message ids differently from the process that wrote the checkpoint. To find
-    /// out, we reread a message whose id the checkpoint stores (the anchor), and compare the two ids. The first
+    /// out, we reread the checkpoint's [anchor](inbox_core::operators::Anchor) and compare the two ids. The first
     /// successful comparison decides for all partitions. Returns `false` if the check fails or times out.
     ///
     /// If the ids differ, we must write that to the checkpoint before processing anything. Otherwise the partition's
@@ -78,8 +74,8 @@ impl<'s> PartitionUpdater<'_, 's> {
         matches!(result, Ok(Ok(true)))
     }
 
-    /// Starts watching the partition afresh, once we know whether the broker's log is still the one that the checkpoint
-    /// describes. `log_match` is the result of that comparison.
+    /// Starts a new [window](ObservationWindow), once we know whether the broker's log is still the one that the
+    /// checkpoint describes. `log_match` is the result of that comparison.
     pub(super) async fn start_verified_window(
         &mut self,
         update: &UpdateContext<'_, 's>,
@@ -102,8 +98,8 @@ impl<'s> PartitionUpdater<'_, 's> {
         let window = ledger.start_window(observation, start);
         if ledger.row().anchor.is_none() && observation.progress.floor <= ledger.row().next {
             ledger.on_anchors_seen(first_anchor(log, ledger.row()).await?.as_slice());
-            // The checkpoint needs a sample message from the current log (an anchor), and a waiting delivery will do.
-            // But if we have just found the log replaced, that delivery may still come from the old log.
+            // The checkpoint needs an anchor from the current log, and a waiting delivery will do. But if we have just
+            // found the log replaced, that delivery may still come from the old log.
             //
             // We must check this here. `anchor_first_delivery` only knows of replacements that were stored before this
             // poll.
@@ -138,7 +134,7 @@ impl<'s> PartitionUpdater<'_, 's> {
         let before = ledger.row().clone();
         // With several shards, this process may already have acked messages for a shard that started earlier. Each
         // shard's checkpoint lists the finished messages of all shards, so include those acks. They also supply the
-        // sample message (anchor) that the checkpoint needs to recognize the log later.
+        // anchor that the checkpoint needs to recognize the log later.
         window.observe(&update.observation, &before, mem::take(&mut self.outcomes));
         ledger.follow_acks(&update.observation, &mut window, update.poll.kept_since().await?);
         let is_written = self

@@ -32,8 +32,8 @@ use crate::checkpoints::servers::{Failure, LogReader};
 use crate::engine::acks::outcomes::DeliveryOutcome;
 use crate::engine::outage::LogThrottle;
 
-/// The minimum time between two warnings about acked messages that have no record. A long background scan of older
-/// messages can find some on every poll. The first warning is the most useful, because it has the lowest position.
+/// The minimum time between two warnings about acked messages that have no record. A long [survey](Survey) can find
+/// some on every poll. The first warning is the most useful, because it has the lowest position.
 const UNPROCESSED_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// We assume that a client that was expelled from its consumer group finds out within this time.
@@ -79,15 +79,15 @@ pub(super) struct PartitionUpdater<'c, 's> {
     /// Set when another consumer has taken over the checkpoint, although our broker client still reports the partition
     /// as ours. Contains what the client reported when we noticed the takeover, and the time when we noticed.
     taken_over: Option<(LogProgress, Instant)>,
-    /// Set if another consumer took over the checkpoint while we were scanning a range of acked messages for lost
-    /// records. Contains the position at which that scan would have ended, and the time when we noticed the takeover.
+    /// Set if another consumer took over the checkpoint while we were scanning a [gap](Ledger::gap). Contains the
+    /// position at which that scan would have ended, and the time when we noticed the takeover.
     yielded_gap: Option<(u64, Instant)>,
     has_had_checkpoint: bool,
-    /// Our state for the partition from just before a database failover. `has_unprotected_commits` uses it to tell
+    /// Our [window](ObservationWindow) from just before a database failover. `has_unprotected_commits` uses it to tell
     /// whether we processed messages after our last checkpoint write. Cleared once we have written the checkpoint on
     /// the new primary.
     failed_over_window: Option<ObservationWindow>,
-    /// Set if the partition's previous owner left the checkpoint marked as in use (`is_open`), as after a crash.
+    /// Set if the partition's previous owner left the checkpoint [open](Checkpoint::is_open), as after a crash.
     /// Contains the checkpoint's `written_at`, so that we can tell later whether anyone has written it since. Cleared
     /// once we have written the checkpoint ourselves.
     found_open_written_at: Option<SystemTime>,
@@ -97,7 +97,7 @@ pub(super) struct PartitionUpdater<'c, 's> {
     unprocessed_warnings: LogThrottle,
 }
 
-/// When to continue checking a gap, a range of acked messages whose records a restore or failover may have lost.
+/// When to continue checking a [gap](Ledger::gap).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum GapResume {
     Immediately,
@@ -136,8 +136,7 @@ impl UpdateContext<'_, '_> {
     ///
     /// - Deliveries are waiting.
     /// - The partition has one owner at a time, as on Kafka.
-    /// - The partition has no archived checkpoint. We archive one when the log is replaced, and a broker that has
-    ///   switched logs once may switch back.
+    /// - The partition has no [archive](Ledger::to_archive). A broker that has switched logs once may switch back.
     fn can_use_fast_path(&self, log: &LogReader) -> bool {
         let archives = ArchivedCheckpoints::of(
             &log.subscription,
@@ -146,11 +145,10 @@ impl UpdateContext<'_, '_> {
         !self.checks().is_empty() && self.observation.kind == PartitionKind::Owned && archives.is_empty()
     }
 
-    /// Uses the first waiting delivery as the checkpoint's anchor. An anchor is a message whose position and id the
-    /// checkpoint stores, so that we can detect a replaced log or a change in how ids are derived.
+    /// Uses the first waiting delivery as the checkpoint's [anchor](inbox_core::operators::Anchor).
     ///
-    /// Does nothing if the checkpoint [needs no anchor](needs_first_anchor), or is behind the broker's committed
-    /// offset.
+    /// Does nothing if the checkpoint [needs no anchor](needs_first_anchor), or is behind the
+    /// [floor](LogProgress::floor).
     async fn anchor_first_delivery(&self, log: &LogReader, ledger: &mut Ledger) {
         let row = ledger.row();
         let is_needed = needs_first_anchor(self.observation.kind, row) && self.observation.progress.floor <= row.next;
@@ -217,8 +215,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         }
     }
 
-    /// Discards what we have observed of the partition, because we can no longer be sure that the subscription, the log
-    /// and the database are unchanged. New deliveries are held back until we have checked the checkpoint again.
+    /// Ends the [window](ObservationWindow), because we can no longer be sure that the subscription, the log and the
+    /// database are unchanged. New deliveries are held back until we have checked the checkpoint again.
     pub(super) fn end_window(&mut self) {
         self.window_state = None;
         self.ctx.gate.partitions.lock().close(&self.name);
@@ -282,9 +280,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
 
         let sharding = ctx.shards.ready_sharding(ctx.shard, all, &self.name, self.sharding);
         self.sharding = sharding.or(self.sharding);
-        // When we lose the partition (`is_over`), our last write may mark the checkpoint as no longer in use, so that
-        // purges stop keeping records for it. That would be wrong if the next owner is already using the checkpoint.
-        // Each assignment of the partition has its own `tenure`, so write only if the checkpoint still has ours.
+        // When we lose the partition (`is_over`), our last write may close the checkpoint, so that purges stop keeping
+        // records for it. That would be wrong if the next owner is already using the checkpoint. Each assignment of the
+        // partition has its own `tenure`, so write only if the checkpoint still has ours.
         let is_own = |row: &&Checkpoint| sharding.is_some() && (!progress.is_over || row.tenure == progress.tenure);
         match (stored.filter(is_own), &mut self.window_state) {
             (Some(row), Some(state)) if state.window.is_taken_over(&update.observation, row) => {
@@ -320,13 +318,13 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             .take()
             .filter(|takeover| is_unchanged(takeover) && !has_work);
         let is_unprotected = self.has_unprotected_commits(stored, &update.observation);
-        // The previous owner may have crashed and left the checkpoint marked as in use (`is_open`), which blocks purges
-        // of old records. We must clear that mark even if we are already stopping. If `written_at` has changed, a later
-        // owner has written the checkpoint and will clear the mark instead.
+        // The previous owner may have crashed and left the checkpoint open, which blocks purges of old records. We must
+        // close the checkpoint even if we are already stopping. If `written_at` has changed, a later owner has written
+        // the checkpoint and will close it instead.
         let is_orphaned = stored.is_some_and(|row| self.found_open_written_at == Some(row.written_at));
-        // Another process may have noticed that a deployment changed how message ids are derived. It cannot tell
-        // whether we still write records under the old ids, so it stops rerunning messages that seem to have no record.
-        // Write the checkpoint even if we are stopping, to tell that process that we have seen the change.
+        // Another process may have noticed that the id source has changed. It cannot tell whether we still write
+        // records under the old ids, so it stops rerunning messages that seem to have no record. Write the checkpoint
+        // even if we are stopping, to tell that process that we have seen the change.
         let is_awaited =
             (update.id_change.zip(stored)).is_some_and(|(change, row)| change.is_waiting_for(row, ctx.process_id));
         match sharding {
@@ -378,11 +376,11 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         is_other_active && !observation.progress.is_over && self.yielded_gap.is_some_and(remains)
     }
 
-    /// Performs the regular checkpoint update, when we have watched the partition without interruption:
+    /// Performs the regular checkpoint update within a [window](ObservationWindow):
     ///
     /// 1. Checks, if needed, that the log has not been replaced or truncated.
-    /// 2. Adds the new acks, and the older processed messages that the background scan has found.
-    /// 3. Checks the next batch of acked messages whose records the database may have lost, if there are any.
+    /// 2. Adds the new acks, and the findings of the [survey](Survey).
+    /// 3. Checks the next batch of the [gap](Ledger::gap), if there is one.
     /// 4. Writes the result.
     async fn continue_window(
         &mut self,
@@ -395,9 +393,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             return Ok(UpdateOutcome::MoreWork);
         };
         let has_gap = ledger.gap(observation, &state.window).is_some();
-        // A gap is a range of acked messages that we reread from the log, to check that their records still exist.
-        // Before each such read, verify that the log was not replaced, because the broker client may tell us only much
-        // later. Otherwise we would add messages from the new log to a checkpoint that describes the old one.
+        // Before each read of the gap, verify that the log was not replaced, because the broker client may tell us only
+        // much later. Otherwise we would add messages from the new log to a checkpoint that describes the old one.
         let needs_verification =
             has_gap || update.has_replays(self.log, stored) || state.needs_verification(observation, stored);
         let permit = if needs_verification {
@@ -433,9 +430,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         if let Some(change) = update.id_change {
             ledger.on_ids_confirmed(observation, change);
             // The database has lost no commits from `watched_from` on. If an acked message there has no record, we
-            // conclude that a consumer of another database processed it. But a deployment has changed how ids are
-            // derived, so messages below `reread_from` may have records under their old ids. Draw that conclusion only
-            // for later messages.
+            // conclude that a consumer of another database processed it. But the id source has changed, so messages
+            // below `reread_from` may have records under their old ids. Draw that conclusion only for later messages.
             watched_from = watched_from.max(ledger.row().reread_from);
         }
         let verified = ledger.row().clone();
@@ -482,12 +478,12 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
 
         let is_written = self.write(update, &mut ledger, &verified, commit_ticket).await?;
         if !is_written {
-            // Keep the survey (the background scan of older messages) going, although this write lost its
-            // compare-and-swap. On a slow database, most writes lose to other processes. If we scanned only after a
-            // successful write, the scan could take so long that purges would delete the records that it needs.
+            // Keep the survey going, although this write lost its compare-and-swap. On a slow database, most writes
+            // lose to other processes. If we surveyed only after a successful write, the survey could take so long that
+            // purges would delete the records that it needs.
             self.plan_survey(observation, &verified);
             // Deliveries must keep waiting if we may have to rerun lost messages first (`has_gap`), or if the
-            // checkpoint must first store a sample message that identifies the log (an anchor).
+            // checkpoint must first store an anchor.
             let may_admit = !has_gap && !needs_first_anchor(observation.kind, &verified);
             return Ok(UpdateOutcome::WriteConflict(may_admit.then(|| Box::new(verified))));
         }
@@ -525,16 +521,15 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
                 shard.report(loss, ledger.row());
             }
         }
-        // Before the checkpoint lists more messages as processed, write a new timestamp (the seal) both among the
-        // records and in the checkpoint. If someone later restores only the records, the two timestamps disagree, and
-        // we stop trusting the checkpoint.
+        // Advance the seal before the checkpoint lists more messages as processed. Otherwise, we would not notice a
+        // restore of the records that loses those messages.
         if ledger.has_more_commits_than(before) {
             ledger.set_sealed_at(update.poll.advance_seal(commit_ticket).await?);
         }
         let heartbeat = heartbeat(update.poll.partitions().count());
-        // When we start watching a partition (no `window_state` yet), write even an unchanged checkpoint. The database
-        // may have failed over since we read the checkpoint. The compare-and-swap then fails, which keeps us from
-        // starting with the old primary's version.
+        // When a window starts (no `window_state` yet), write even an unchanged checkpoint. The database may have
+        // failed over since we read the checkpoint. The compare-and-swap then fails, which keeps us from starting with
+        // the old primary's version.
         if self.window_state.is_none()
             || update
                 .stored
@@ -570,8 +565,8 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         }
     }
 
-    /// Completes an update after the checkpoint was written: plans the background scan of older messages, and returns
-    /// the update's outcome.
+    /// Completes an update after the checkpoint was written: plans the [survey](Survey), and returns the update's
+    /// outcome.
     fn finish_update(
         &mut self,
         UpdateContext { observation, .. }: &UpdateContext<'_, 's>,

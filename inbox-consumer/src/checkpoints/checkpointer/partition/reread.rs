@@ -1,7 +1,6 @@
 //! Finds acked messages whose records a database restore or failover has lost, and hands them to the workers again.
 //!
-//! We look for such messages in the *gap*, one batch at a time. For example, if a restore sets the checkpoint back to
-//! 100 while the broker's committed offset is 300, the gap is 100..300.
+//! We look for such messages in the [gap](Ledger::gap), one batch at a time.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -43,8 +42,8 @@ impl<'s> PartitionUpdater<'_, 's> {
     /// Reruns acked messages whose commits the database has lost: hands them to the workers, and waits until they are
     /// acked again.
     ///
-    /// We check a range of acked positions batch by batch. `lost` is what the current batch found, and `end` is the end
-    /// of the whole range.
+    /// We check the [gap](Ledger::gap) batch by batch. `lost` is what the current batch found, and `end` is the end of
+    /// the whole gap.
     ///
     /// Returns when to check the next batch. Returns `None`, and runs nothing, if the checkpoint write loses its
     /// compare-and-swap.
@@ -70,8 +69,7 @@ impl<'s> PartitionUpdater<'_, 's> {
         }
         // These messages are about to get records under the ids that we derive. After a failover, some may have them
         // already. A process that derives ids differently would not find those records, and would run the messages yet
-        // again. Store one message with its id in the checkpoint (an anchor), so that such a process can see that its
-        // ids differ from ours.
+        // again. Store an anchor, so that such a process can see that its ids differ from ours.
         if ledger.row().anchor.is_none() {
             ledger.on_anchors_seen(lost.seen.first().copied().as_slice());
         }

@@ -1,5 +1,5 @@
-//! [`WindowState`]: the per-partition state that we discard when a rebalance, rewind, restore or failover interrupts
-//! our view of the partition. Also decides when to check that the broker's log has not been replaced or truncated.
+//! [`WindowState`]: the per-partition state that we discard when the [window](ObservationWindow) ends. Also decides
+//! when to check that the broker's log has not been replaced or truncated.
 
 use std::time::Duration;
 
@@ -27,8 +27,8 @@ pub(super) struct WindowState {
     /// When we last checked that the broker's log has not been replaced or truncated. `None` if we postponed the first
     /// check in order to let deliveries through sooner. While this is `None`, the checkpoint does not advance.
     pub(super) anchors_verified_at: Option<Instant>,
-    /// Whether the checkpoint had an anchor (the position and id of a past message) after our last update. Used to
-    /// notice that another process has added the first anchor.
+    /// Whether the checkpoint had an [anchor](Anchor) after our last update. Used to notice that another process has
+    /// added the first anchor.
     pub(super) has_had_anchor: bool,
     pub(super) gap_scan: GapScanState,
     pub(super) survey: Option<Survey>,
@@ -42,7 +42,7 @@ pub(super) struct LogState {
     end: Option<u64>,
 }
 
-/// What the log has at the last acked position, just below the broker's committed offset (`floor`).
+/// What the log has at the last acked position, just below the [floor](crate::broker::LogProgress::floor).
 #[derive(Clone, Copy)]
 enum BeforeFloor {
     NotRead,
@@ -66,9 +66,8 @@ impl WindowState {
     pub(super) fn needs_verification(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let has_new_acks = !self.window.anchors_to_check().is_empty() || row.next < observation.progress.floor;
         let has_surveyed = self.survey.as_ref().is_some_and(Survey::has_covered);
-        // An anchor is the position and id of one message. If the checkpoint has gained its first anchor since our last
-        // update, another process wrote it. We then reread that message, to see whether that process derives the same
-        // ids as we do.
+        // If the checkpoint has gained its first anchor since our last update, another process wrote it. We then reread
+        // the anchor's message, to see whether that process derives the same ids as we do.
         let has_first_anchor = row.anchor.is_some() && !self.has_had_anchor;
         self.anchors_verified_at.is_none()
             || (self.window.is_shared(observation) && has_new_acks)
@@ -85,10 +84,9 @@ impl WindowState {
         let mut seen = Vec::new();
         let mut before_floor = BeforeFloor::NotRead;
         if self.window.is_shared(observation) {
-            // We detect a truncation by remembering the last acked message, and checking later that the log still has
-            // it. This process may never have received that message, because it went to another process or the
-            // subscription's filter excluded it. In that case, read it from the log. It lies just below the broker's
-            // committed offset (`floor`).
+            // We detect a truncation by storing the last acked message as an anchor, and checking later that the log
+            // still has it. This process may never have received that message, because it went to another process or
+            // the subscription's filter excluded it. In that case, read it from the log. It lies just below the floor.
             let floor = observation.progress.floor;
             if row.next.max(row.recognized_until()).max(self.window.seen_until()) < floor {
                 let anchor = log.anchor_at(&row.partition, floor - 1).await?;
@@ -120,10 +118,9 @@ impl WindowState {
         ledger.on_anchors_verified(observation, log_state.log_match);
         match log_state.before_floor {
             _ if log_state.log_match != LogMatch::Same => self.survey = None,
-            // A gap is a range of acked messages that we may have to rerun, because the database may have lost them.
-            // Before a rerun, we make sure that the log was not replaced, by looking up a message that the checkpoint
-            // remembers (an anchor). A message that we have only just read would pass that test even in a replaced log,
-            // so store no new anchor while there is a gap.
+            // Before we rerun messages from a gap, we look up the anchor to make sure that the log was not replaced. An
+            // anchor that we have only just read would pass that test even in a replaced log, so store none while there
+            // is a gap.
             _ if ledger.gap(observation, &self.window).is_some() => {}
             BeforeFloor::Message(anchor) => ledger.on_anchors_seen(&[anchor]),
             BeforeFloor::Missing => ledger.on_floor_not_found(observation),
@@ -132,9 +129,9 @@ impl WindowState {
         if let Some(end) = log_state.end {
             ledger.on_log_end_seen(end);
         }
-        // The ledger queues a warning if the broker has deleted a message that we use to recognize the log. Keep that
-        // warning only on our first check of the log. A stream that retains just the last message per subject deletes
-        // messages all the time, and would cause a warning on every poll.
+        // The ledger queues a warning if the broker has deleted an anchor's message. Keep that warning only on our
+        // first check of the log. A stream that retains just the last message per subject deletes messages all the
+        // time, and would cause a warning on every poll.
         if self.anchors_verified_at.is_some() {
             ledger.take_reports();
         }
@@ -144,7 +141,8 @@ impl WindowState {
 /// Returns whether purges are blocked by messages that have not been delivered to us yet.
 ///
 /// After a crash or a rewind, messages ahead of us may already have been processed. The checkpoint lists their
-/// positions as `unsurveyed`, which makes purges keep their records until the group has passed those positions.
+/// positions as [unsurveyed](Checkpoint::unsurveyed), which makes purges keep their records until the group has passed
+/// those positions.
 fn awaits_deliveries(observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
     row.unsurveyed
         .iter()
