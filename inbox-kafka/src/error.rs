@@ -144,8 +144,8 @@ pub(crate) fn from_commit(error: KafkaError) -> Error {
     .with_source(error)
 }
 
-/// Converts an error from rereading old messages, which the consumer does to verify its checkpoints (the offsets that
-/// it saved in the database).
+/// Converts an error from rereading old messages, which the consumer does to verify its
+/// [checkpoints](inbox_core::Checkpoint).
 ///
 /// Even a missing permission is reported as a temporary outage. [`ErrorKind::Denied`] would make the consumer turn
 /// checkpoints off for good. Normal consumption needs the same permission, so an operator has to grant it anyway.

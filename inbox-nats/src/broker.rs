@@ -28,8 +28,8 @@ pub struct JetStream {
     /// The receipt of the last ack that failed. While this is set, each fetch first tests whether the server responds
     /// on the receipt's ack subject. A response clears it.
     unconfirmed: Mutex<Option<Receipt>>,
-    /// Access to the stream for checkpoints, which reread messages after the database has lost commits. Created on
-    /// first use. Holds `None` if the JetStream consumer's settings rule out checkpoints.
+    /// Access to the stream for [checkpoints](inbox_core::Checkpoint). Created on first use. Holds `None` if the
+    /// JetStream consumer's settings rule out checkpoints.
     log: OnceLock<Option<Arc<StreamLog>>>,
 }
 

@@ -36,8 +36,8 @@ const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.s
 /// How many pending messages are read at once.
 const PAGE_SIZE: u32 = 1_000;
 
-/// A startup check that the consumer's id format (plain hashes, or ids ordered by message number) is compatible with
-/// the format that its group has stored. Updates the stored format as the group migrates.
+/// A startup check that the consumer's [id format](self) is compatible with the format that its group has stored.
+/// Updates the stored format as the group migrates.
 pub(crate) struct IdGuard {
     /// `None` for a consumer without a broker.
     ids: Option<Ids>,
@@ -210,7 +210,7 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
     }
 }
 
-/// Checks whether the group has run in this shard with unordered (plain hash) ids. Fails with a conflict if the shard's
+/// Checks whether the group has run in this shard with [unordered](self) ids. Fails with a conflict if the shard's
 /// stored id format is no longer unordered.
 async fn unordered_history(parts: &Parts, shard: &Shard) -> Result<GroupHistory> {
     let history = GroupHistory::load(&shard.inbox, Retention::of(&parts.options, shard).as_ref()).await?;
@@ -223,8 +223,8 @@ async fn unordered_history(parts: &Parts, shard: &Shard) -> Result<GroupHistory>
     Ok(history)
 }
 
-/// Returns whether the group has run with unordered (plain hash) ids in any shard. Ignores unreachable shards, which
-/// get their own check once they respond.
+/// Returns whether the group has run with [unordered](self) ids in any shard. Ignores unreachable shards, which get
+/// their own check once they respond.
 ///
 /// Suppose that a consumer with ordered ids is deployed by mistake, and we checked each shard separately. An empty
 /// shard would accept the consumer and store "ordered", while a used shard would reject it. After the deployment is

@@ -30,8 +30,8 @@ const HEADER: &str = "Inbox-Outbox";
 /// How many of the oldest pending messages a consumer inspects at startup, to detect that its group is an outbox.
 const SAMPLE_SIZE: u32 = 10;
 
-/// A startup check that keeps ordinary consumers off an outbox's group. In a relay, which publishes the outbox, it
-/// marks the group. In a consumer, it fails if the group is marked.
+/// A startup check that keeps ordinary consumers off an outbox's group. In a relay, it marks the group. In a consumer,
+/// it fails if the group is marked.
 pub(crate) struct OutboxGuard;
 
 #[async_trait]

@@ -115,10 +115,11 @@ impl<'s> Retention<'s> {
     }
 }
 
-/// Estimates how long the group has been down, from its checkpoints (its stored positions in the broker's log).
+/// Estimates how long the group has been down, from its [checkpoints](inbox_core::Checkpoint).
 ///
-/// A consumer *closes* its checkpoint when it stops cleanly, so we use the age of the oldest closed checkpoint. The age
-/// of the newest record could be too low, because another process may have just restarted and written one.
+/// A consumer [closes](inbox_core::Checkpoint::is_open) its checkpoint when it stops cleanly, so we use the age of the
+/// oldest closed checkpoint. The age of the newest record could be too low, because another process may have just
+/// restarted and written one.
 fn checkpoint_idle_time(table: &CheckpointTable<'_>) -> Result<Duration> {
     let age = |time| table.now().duration_since(time).unwrap_or_default();
     let checkpoints = table.checkpoints()?;
@@ -130,8 +131,7 @@ fn checkpoint_idle_time(table: &CheckpointTable<'_>) -> Result<Duration> {
         .max()
         .unwrap_or_default();
     // A checkpoint can also be old because it is no longer used, while the rest of the group kept running. Running
-    // consumers write canaries (marker records), so the downtime began no earlier than the last canary before this
-    // restart.
+    // consumers write canaries, so the downtime began no earlier than the last canary before this restart.
     let canaries = table.notes()?.canaries;
     let last_work = canaries
         .iter()

@@ -13,7 +13,7 @@ use super::families::Families;
 use super::sampler::ProbeSampler;
 use crate::engine::outage::{BrokerHealth, OUTAGE_THRESHOLD, Outage};
 
-/// The bounds of the backoff between probes (test publishes) to a failing subject.
+/// The bounds of the backoff between [probes](self) to a failing subject.
 const MIN_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(5);
 
@@ -28,8 +28,8 @@ const MIN_POSTPONE_DELAY: Duration = Duration::from_millis(200);
 /// messages per second on average, so that they cannot monopolize the store during a broker outage.
 const POSTPONE_SPACING: Duration = Duration::from_micros(500);
 
-/// We forget a failing destination once its next test publish is overdue by this long. A test publish needs a message,
-/// so an overdue one suggests that the destination no longer gets any.
+/// We forget a failing destination once its next [probe](self) is overdue by this long. A probe needs a message, so an
+/// overdue one suggests that the destination no longer gets any.
 const FAILURE_TTL: Duration = Duration::from_secs(60);
 
 /// How long the relay expects the messages that it postponed to come back, after their due time. If the relay is still
@@ -54,11 +54,11 @@ pub(super) enum Admission {
 pub(super) struct Destinations {
     failing: HashMap<String, FailureState>,
     families: Families,
-    /// When many similar subjects fail, we postpone all subjects like them, and pick only a few for a test publish.
+    /// When many similar subjects fail, we postpone all subjects like them, and pick only a few for a [probe](self).
     /// This sampler picks among the subjects that have not failed themselves. It is separate from `later_probes` so
     /// that subjects known to fail cannot crowd out untried ones.
     first_probes: ProbeSampler,
-    /// Picks a few subjects for a test publish, among those that have failed along with many similar subjects.
+    /// Picks a few subjects for a probe, among those that have failed along with many similar subjects.
     later_probes: ProbeSampler,
     wait_timeout: Duration,
     /// The earliest due time for the next group of postponed messages. All messages postponed so far are due by then.
@@ -68,8 +68,7 @@ pub(super) struct Destinations {
 
 struct FailureState {
     since: Instant,
-    /// When we may next publish one message to test whether the destination has recovered. `None` while such a test, or
-    /// a slow publish call, is in flight.
+    /// When we may send the next [probe](self). `None` while a probe, or a slow publish call, is in flight.
     next_probe: Option<Instant>,
     probes: usize,
     /// Whether messages are known to be waiting for this destination.
@@ -106,8 +105,8 @@ impl Destinations {
             });
         };
         failing.has_messages = true;
-        // If the backoff has passed, publish one message to test the destination. Rotate through the messages from test
-        // to test, in case one particular message causes the failure.
+        // If the backoff has passed, send a probe. Use a different message for each probe in turn, in case one
+        // particular message causes the failure.
         let probe = failing
             .next_probe
             .take_if(|time| *time <= now && (family_reason.is_none() || self.later_probes.sample(now)))
@@ -131,12 +130,12 @@ impl Destinations {
             .clamp(MIN_WAIT_TIMEOUT, MAX_WAIT_TIMEOUT);
     }
 
-    /// Records that every message of a publish call failed, and schedules the subject's next test publish. `elapsed` is
-    /// the call's duration.
+    /// Records that every message of a publish call failed, and schedules the subject's next [probe](self). `elapsed`
+    /// is the call's duration.
     pub(super) fn record_failure(&mut self, subject: &str, reason: Arc<str>, elapsed: Duration, now: Instant) {
         // `families` counts slow calls across similar subjects. A worker normally reports a slow call through
-        // `record_slow`, when it gives up waiting. No worker waits for a test publish, though, so we also report slow
-        // failures here.
+        // `record_slow`, when it gives up waiting. No worker waits for a probe, though, so we also report slow failures
+        // here.
         if elapsed >= self.wait_timeout {
             self.families.record_failure(subject, &reason, now);
         }

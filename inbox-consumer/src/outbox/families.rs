@@ -6,8 +6,8 @@
 //! subjects into a *family*, and postpone the whole family once many of its subjects have failed.
 //!
 //! The grouping is a guess, since only the broker knows which subjects share a stream. To limit the harm of a wrong
-//! guess, any subject in a failing family can be picked for a test publish. One successful test clears the family's
-//! failure.
+//! guess, any subject in a failing family can be picked for a [probe](super::destinations). One successful probe clears
+//! the family's failure.
 //!
 //! Only slow calls count as failures here. A fast error says nothing about other subjects, and does not tie up a
 //! worker.
@@ -19,8 +19,7 @@ use std::time::Duration;
 use inbox_core::store::internal::cut_error;
 use tokio::time::Instant;
 
-/// A family of similar subjects counts as failing once this many distinct members have failed with no success in
-/// between.
+/// A [family](self) counts as failing once this many distinct members have failed with no success in between.
 const FAILURE_THRESHOLD: usize = 32;
 
 /// A family's failure state is evicted after this long without a failed publish call.
@@ -29,7 +28,7 @@ const FAILURE_TTL: Duration = Duration::from_secs(30);
 /// At most this many subjects are remembered as healthy.
 const MAX_HEALTHY: usize = 1_024;
 
-/// Identifies a family: a group of similar subjects that probably fail together.
+/// Identifies a [family](self).
 ///
 /// Subjects are compared by two properties. For `orders.17.paid`:
 ///
@@ -49,8 +48,7 @@ struct Failures {
     /// The members that have failed, up to [`FAILURE_THRESHOLD`] of them.
     members: HashSet<String>,
     latest: Instant,
-    /// The error text to store on postponed messages. `None` until enough of these similar subjects have failed that we
-    /// postpone all of them.
+    /// The error text to store on postponed messages. `None` until the family [counts as failing](FAILURE_THRESHOLD).
     reason: Option<Arc<str>>,
 }
 
@@ -116,8 +114,8 @@ impl Families {
     }
 }
 
-/// Returns the three families (groups of similar subjects) that `subject` belongs to. Each comes with the name under
-/// which that family counts the subject's failure. For `orders.17.paid`:
+/// Returns the three [families](self) that `subject` belongs to. Each comes with the name under which that family
+/// counts the subject's failure. For `orders.17.paid`:
 ///
 /// | family | counted as |
 /// | --- | --- |

@@ -29,13 +29,13 @@ use crate::engine::worker::guard::guarded;
 use crate::engine::worker::{DueTimes, WorkerOutput};
 use crate::group::outbox_mark;
 
-/// Limits the memory held by publish calls that continue in the background. Together, those calls may hold about this
-/// many full batches of messages, plus [`MAX_DETACHED_PROBES`] messages.
+/// Limits the memory held by [detached](self) publish calls. Together, those calls may hold about this many full
+/// batches of messages, plus [`MAX_DETACHED_PROBES`] messages.
 const MAX_DETACHED_BATCHES: usize = 4;
-/// Extra room in the background for test publishes to failing destinations, which hold one message each.
+/// Extra room in the background for [probes](super::destinations), which hold one message each.
 const MAX_DETACHED_PROBES: usize = 500;
 
-/// The byte limit for detached (background) publish calls, as a multiple of `prefetch_bytes`.
+/// The byte limit for [detached](self) publish calls, as a multiple of `prefetch_bytes`.
 const DETACHED_BYTES_FACTOR: usize = 2;
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,7 +44,7 @@ pub(super) struct Sender {
     parts: Arc<Parts>,
     publisher: Box<dyn Publisher>,
     destinations: Mutex<Destinations>,
-    /// The number and total size of the messages in detached (background) publish calls.
+    /// The number and total size of the messages in [detached](self) publish calls.
     detached_load: Mutex<Load>,
 }
 
@@ -276,7 +276,7 @@ impl Sender {
         vec![Err(Error::new(ErrorKind::Broker, "the publisher failed").with_source(cause)); messages.len()]
     }
 
-    /// Writes the results of detached (background) publish calls to the store as they complete.
+    /// Writes the results of [detached](self) publish calls to the store as they complete.
     async fn settle_detached(self: Arc<Self>, mut detached: JoinSet<Confirmations>) -> Result<DueTimes> {
         let mut due_times = DueTimes::default();
         while let Some(first) = detached.join_next().await {

@@ -1,5 +1,5 @@
-//! [`ProbeSampler`]: when many subjects are failing, picks a few on which to publish one message as a test (a *probe*).
-//! Does no I/O and reads no clock.
+//! [`ProbeSampler`]: when many subjects are failing, picks a few for a [probe](super::destinations). Does no I/O and
+//! reads no clock.
 //!
 //! The relay retries the messages of failing subjects in the same order each time. A fixed rule such as "pick the first
 //! three" could therefore skip the same subject forever, so the choice is pseudorandom.
@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How many subjects are always picked for a test publish in each [`PERIOD`]. The first 3 subjects that ask are picked.
-/// After that, the `n`th subject is picked with probability `3 / n`.
+/// How many subjects are always picked for a probe in each [`PERIOD`]. The first 3 subjects that ask are picked. After
+/// that, the `n`th subject is picked with probability `3 / n`.
 const GUARANTEED_PER_PERIOD: u64 = 3;
 const PERIOD: Duration = Duration::from_secs(2);
 

@@ -1,4 +1,4 @@
-//! Fires due timers in batches. One elected process, the leader, dequeues the timer rows that are due first, and fires
+//! Fires due timers in batches. The [leader](super::leadership) dequeues the timer rows that are due first, and fires
 //! them in due-time order.
 
 use std::slice;
@@ -16,7 +16,7 @@ use super::slots::{CommitResult, Slots};
 use crate::engine::store::with_store_timeout;
 use crate::timers::schedule::Times;
 
-/// How long dequeued timers stay leased to the process that fires them (the leader).
+/// How long dequeued timers stay leased to the [leader](super::leadership).
 ///
 /// This must be shorter than the lease on the leader role. If the leader crashes, its dequeued timers are then
 /// available again by the time a new leader takes over, so later timers do not overtake them.

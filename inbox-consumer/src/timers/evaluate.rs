@@ -1,5 +1,5 @@
-//! Schedule evaluation. A process that declares a schedule reads the schedule's slot (its row in the store), computes a
-//! [`RunPlan`], and applies the plan unless the slot has changed in the meantime.
+//! Schedule evaluation. A process that declares a schedule reads the schedule's [slot](Slot), computes a [`RunPlan`],
+//! and applies the plan unless the slot has changed in the meantime.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,8 +19,8 @@ use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 /// How long after a schedule's next run time its row becomes due in the queue of timers.
 ///
 /// Normally, a process that declares the schedule enqueues the run on time and moves the row's due time forward. The
-/// row therefore reaches this due time only if the run is overdue. The process that fires timers then dequeues the row.
-/// On version 0.1.4, that process also enqueues the run itself.
+/// row therefore reaches this due time only if the run is overdue. The [leader](super::leadership) then dequeues the
+/// row. On version 0.1.4, the leader also enqueues the run itself.
 const TAKE_DELAY: Duration = Duration::from_secs(3);
 
 /// The maximum number of scheduled runs to enqueue in one transaction.
@@ -165,8 +165,8 @@ impl Slots<'_> {
             return Ok(false);
         }
         if let Some((first, _)) = self.enqueue(tx, runs).await?.first() {
-            // Write an extra row that points to the first run. The process that fires timers checks this row
-            // periodically, and reports the run's lateness in the metrics until the run has been processed.
+            // Write a pointer to the first run. The leader checks the pointer periodically, and reports the run's
+            // lateness in the metrics until the run has been processed.
             let (message, key) = (&first.message, Slot::of_run(self.inbox.group(), first.message.id)?);
             let slot = pointer(
                 &message.subject,

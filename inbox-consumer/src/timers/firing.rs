@@ -1,6 +1,6 @@
-//! [`Firing`]: decides what to do with a timer's row (its *slot*) once the row is due. Does no I/O and reads no clock.
+//! [`Firing`]: decides what to do with a timer's [slot](Slot) once the slot is due. Does no I/O and reads no clock.
 //!
-//! Firing a timer enqueues its message. The row is kept as a *pointer*, which holds that message's id. We recheck the
+//! Firing a timer enqueues its message. The slot is kept as a [pointer](Content::Fired) to that message. We recheck the
 //! pointer periodically to measure how late the message is, and delete the pointer once the message has left the queue.
 
 use std::time::{Duration, SystemTime};
@@ -117,7 +117,7 @@ impl Firing {
     }
 }
 
-/// Returns a row that points to the enqueued message `id`, so that we can measure how late that message is.
+/// Returns a [pointer](Content::Fired) to the enqueued message `id`, so that we can measure how late that message is.
 pub(super) fn pointer(name: &str, id: MessageId, due: SystemTime) -> Slot {
     Slot::new(name.into(), Content::Fired { id, due })
 }

@@ -1,4 +1,4 @@
-//! [`Leadership`]: a lease that elects one process to fire a shard's timers, so that they fire in order.
+//! [`Leadership`]: a lease that elects one process, the *leader*, to fire a shard's timers, so that they fire in order.
 //!
 //! Only the order depends on this lease. A timer fires at most once even if two processes both act as leader.
 

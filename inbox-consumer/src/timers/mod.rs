@@ -1,10 +1,10 @@
 //! Fires timers and schedules.
 //!
-//! Each timer or schedule is one row in the store, called its [slot](inbox_core::for_consumers::timers::Slot). Firing
-//! updates that row and enqueues the message in the same transaction, so nothing can fire twice.
+//! Each timer or schedule is one row in the store, its [`Slot`]. Firing updates that row and enqueues the message in
+//! the same transaction, so nothing can fire twice.
 //!
-//! One elected process, the [leader](leadership), fires all timers in [batches](batch), which keeps them in order.
-//! Schedules do not wait for the leader: each process [evaluates](evaluate) the schedules that it declares.
+//! The [leader](leadership) fires all timers in [batches](batch), which keeps them in order. Schedules do not wait for
+//! the leader: each process [evaluates](evaluate) the schedules that it declares.
 
 mod batch;
 mod clock;
@@ -45,7 +45,7 @@ use crate::group::home::{Home, HomeLookup, HomeShard};
 /// use timers, so frequent polls would be wasted.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The longest wait between polls for due timers. It is short because only one process, the leader, polls on behalf of
+/// The longest wait between polls for due timers. It is short because only the [leader](leadership) polls on behalf of
 /// the whole group. The other processes also try to become the leader at this interval.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -308,8 +308,8 @@ impl Timers {
         }
     }
 
-    /// Returns the home shard, which is the shard that stores the schedules. Returns `None` if a shard is unreachable,
-    /// or if the shards do not yet agree on the home.
+    /// Returns the [home shard](HomeShard). Returns `None` if a shard is unreachable, or if the shards do not yet agree
+    /// on the home.
     async fn find_home(&self) -> Result<Option<HomeShard>> {
         let Parts { shards, .. } = &*self.parts;
         match self

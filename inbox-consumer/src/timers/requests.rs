@@ -1,10 +1,10 @@
 //! Coalesces the [run requests](inbox_core::Inbox::request_run) for a named job into one run.
 //!
 //! 1. The application writes each request as a separate timer row, which is due immediately.
-//! 2. The process that fires timers dequeues the requests and deletes them.
+//! 2. The [leader](super::leadership) dequeues the requests and deletes them.
 //! 3. If a run of the job is already waiting to start, that run serves the requests. The requests have committed by
 //!    now, so the run will see their changes.
-//! 4. Otherwise, the process sets the job's timer, which enqueues a new run.
+//! 4. Otherwise, the leader sets the job's timer, which enqueues a new run.
 //!
 //! Requests do not share a row, because they would block each other on its lock. Dequeuing also skips locked rows, so a
 //! steady stream of requests could keep the job from running.

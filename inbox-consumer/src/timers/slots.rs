@@ -1,4 +1,4 @@
-//! [`Slots`]: reads and writes one shard's *slots*, the pending rows that store timers and schedules.
+//! [`Slots`]: reads and writes one shard's [slots](Slot).
 
 use std::time::{Duration, SystemTime};
 

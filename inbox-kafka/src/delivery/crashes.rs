@@ -15,14 +15,13 @@
 
 use std::fmt;
 
-/// After a crash, we deliver messages in groups (windows) of this size, and record each window's end in Kafka first. A
-/// second crash can then be blamed on that window. Its messages are rerun one at a time to find the culprit, so the
-/// window is small.
+/// The number of messages in one [window](self). If a window causes a second crash, its messages are rerun one at a
+/// time to find the culprit, so the window is small.
 pub(crate) const WINDOW_SIZE: usize = 100;
 
-/// After a crash, we search for the message that caused it by delivering only [`WINDOW_SIZE`] messages per offset
-/// commit. After this many such commits, we return to full speed. If the message lies further ahead, it crashes the
-/// process again, and the partition's next owner continues the search.
+/// The maximum number of [windows](self) after a crash. Each window costs an offset commit, so after this many we
+/// return to full speed. If the message that caused the crash lies further ahead, it crashes the process again, and the
+/// partition's next owner continues the search.
 const MAX_WINDOWS: u32 = 200;
 
 const PREFIX: &str = "inbox-running:";
@@ -66,11 +65,9 @@ pub(crate) struct CrashDetector {
 
 #[derive(Debug, Clone, Copy)]
 enum Stage {
-    /// We have not yet committed the [`CrashMarker`], which would tell the partition's next owner if we crashed.
-    /// Nothing may be delivered until the marker is committed.
+    /// We have not yet committed the [`CrashMarker`]. Nothing may be delivered until the marker is committed.
     Unmarked,
-    /// The previous owner crashed. We deliver messages in small groups (windows), and record each window's end in Kafka
-    /// first. If we crash too, the next owner knows which messages to suspect.
+    /// The previous owner crashed, so we deliver messages in [windows](self).
     Recovering {
         windows_left: u32,
     },

@@ -44,8 +44,8 @@ pub(crate) struct FaultMonitor {
     pub(crate) max_poll_interval: Duration,
 }
 
-/// This member's partitions. Each comes with the range of offsets that the client skipped there, if we have yet to
-/// check whether Kafka deleted those messages. The ranges are a snapshot from just before we ask Kafka.
+/// This member's partitions. Each comes with its [`Gap`], if we have yet to check whether Kafka deleted messages there.
+/// The gaps are a snapshot from just before we ask Kafka.
 pub(crate) type OwnedPartitions = Vec<(PartitionName, Option<Gap>)>;
 
 impl FaultMonitor {

@@ -121,8 +121,8 @@ impl Health {
         self.quiet_since = Some(now);
     }
 
-    /// Returns whether it is time to test the connection with an offset commit (a probe). That commit is the last step
-    /// before we consider the consumer healthy, at startup or after an outage.
+    /// Returns whether it is time to test the connection with an offset commit (a *probe*). That commit is the last
+    /// step before we consider the consumer healthy, at startup or after an outage.
     pub(crate) fn needs_probe(&self, now: Instant, has_partitions: bool) -> bool {
         let quiet = if has_partitions || self.is_starting() {
             ERROR_FREE_TIME
@@ -134,7 +134,7 @@ impl Health {
         has_joined_at_once || self.quiet_since.is_some_and(is_quiet)
     }
 
-    /// Records that Kafka accepted a test commit for all our partitions. Marks the consumer healthy, provided that
+    /// Records that Kafka accepted a probe for all our partitions. Marks the consumer healthy, provided that
     /// [`needs_probe`](Self::needs_probe) is still true. An error during the commit may have changed that.
     pub(crate) fn record_successful_probe(&mut self, now: Instant, has_partitions: bool) {
         if self.needs_probe(now, has_partitions) {

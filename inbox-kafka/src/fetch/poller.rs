@@ -37,8 +37,8 @@ pub(crate) struct Poller {
     next_commit: NextCommit,
     prefetcher: Prefetcher,
     monitor: Weak<FaultMonitor>,
-    /// The ranges of skipped offsets that we have already asked Kafka about, to learn whether their messages were
-    /// deleted. We remember them so that we do not ask again before every commit.
+    /// The gaps that we have already asked Kafka about, to learn whether their messages were deleted. We remember them
+    /// so that we do not ask again before every commit.
     known_gaps: OwnedPartitions,
 }
 

@@ -66,8 +66,8 @@ struct PartitionBatch {
     number: i32,
     /// `None` if the partition is not assigned.
     tenure: Option<Tenure>,
-    /// The unused part of this partition's equal share of the buffer, in bytes. The partition may use its share even if
-    /// other partitions have filled the buffer.
+    /// The unused part of this partition's [fair share](crate::delivery::assignment::Assignment::fair_share) of the
+    /// buffer, in bytes.
     remaining_share: usize,
     messages: Vec<(i64, Received)>,
 }

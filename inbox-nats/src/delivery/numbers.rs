@@ -10,8 +10,8 @@ use tokio::time::Instant;
 
 use super::receipt::Receipt;
 
-/// How long we keep reporting that all deliveries since startup went to this client (an [`ExclusiveRun`]). Only the
-/// first checkpoint in each database shard needs to know, and it is written within this time.
+/// How long we keep reporting an [`ExclusiveRun`]. Only the first checkpoint in each database shard needs to know, and
+/// it is written within this time.
 const EXCLUSIVE_RUN_MAX_AGE: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default)]

@@ -19,9 +19,8 @@ use crate::settings::streams::stream_info;
 /// Maximum attempts per check. A server that is starting up, or a stream without a leader, may need more than one.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// Checks that the consumer's position is not past the end of its stream, which can happen if the server loses messages
-/// in a power failure. The check runs at startup and after any sign of a server restart: a reconnect or a failed
-/// request.
+/// Checks that the consumer's position is not [past the end of its stream](self). The check runs at startup and after
+/// any sign of a server restart: a reconnect or a failed request.
 #[derive(Debug, Default)]
 pub(crate) struct StreamEndCheck {
     /// The client's connection count when the last check started. A different count means that the client has

@@ -14,9 +14,9 @@ pub(super) struct DurableInfo {
 
 /// Returns why this consumer config rules out checkpoints, if it does.
 ///
-/// A checkpoint records in the database how far the stream has been processed. It follows the consumer's ack floor (the
-/// sequence up to which every message is acked). The consumer must therefore be durable, and its ack floor must never
-/// skip an unacked message.
+/// A [checkpoint](inbox_core::Checkpoint) follows the consumer's
+/// [ack floor](inbox_consumer::broker::LogProgress::floor). The consumer must therefore be durable, and its ack floor
+/// must never skip an unacked message.
 pub(super) fn unsupported_setting(config: &Value) -> Option<&'static str> {
     if config["durable_name"].as_str().is_none_or(str::is_empty) {
         Some("it is ephemeral; give it a `durable_name`")

@@ -225,8 +225,8 @@ impl Log for StreamLog {
             return Ok(Vec::new());
         };
         let mut progress = self.to_progress(observation);
-        // While a checkpoint is open, purges keep the inbox records that it may still need. If checkpoints were
-        // disabled, ours will never advance again and would hold back purges. Setting `is_over` closes it.
+        // If checkpoints were disabled, ours will never advance again, and would hold back purges while it stays open.
+        // Setting `is_over` closes it.
         progress.is_over = is_closed || self.is_off();
         if let Some(from) = self.exclusive_from(&observation.durable).await {
             progress.shared_until = from;

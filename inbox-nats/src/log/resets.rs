@@ -29,8 +29,7 @@ pub(super) struct Reset {
     pub(super) floor: u64,
 }
 
-/// The consumer's state at one point in time. We compare consecutive observations to detect that an operator has reset
-/// the consumer to another position.
+/// The consumer's state at one point in time. We compare consecutive observations to detect a [`Reset`].
 #[derive(Debug)]
 pub(super) struct Observation {
     pub(super) durable: DurableInfo,
@@ -40,7 +39,7 @@ pub(super) struct Observation {
     pub(super) reset: Option<Reset>,
 }
 
-/// Returns the most recent reset of the consumer to another position, if we know of one.
+/// Returns the most recent [`Reset`], if we know of one.
 ///
 /// - `before` is the consumer's state at the previous check, if any.
 /// - `now` is the consumer info that we have just received.

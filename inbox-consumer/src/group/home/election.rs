@@ -1,4 +1,4 @@
-//! Elects the *home* shard, which stores a group's schedules and rate limits.
+//! Elects the [home shard](super).
 //!
 //! Each election is a numbered *term*, as in Raft. Every shard stores a row with the newest term that it knows, and its
 //! own role in that term. [`next_change`] computes the writes that make all rows agree. This module does no I/O.
@@ -7,7 +7,7 @@ use std::time::SystemTime;
 
 use inbox_core::for_consumers::state::{HomeRole, HomeRow, Term};
 
-/// The shard that stores the group's schedules and rate limits.
+/// The elected [home shard](super).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct HomeShard {
     pub(crate) shard_index: usize,
@@ -58,8 +58,8 @@ pub(super) fn next_change(rows: &[Option<HomeRow>], preferred: usize, now: Syste
     }
 }
 
-/// Returns the shard that won the newest election (term) in `rows`. Returns `None` if that election is unfinished, or
-/// if its winner is not one of these shards.
+/// Returns the shard that won the newest term in `rows`. Returns `None` if that term's election is unfinished, or if
+/// its winner is not one of these shards.
 pub(super) fn newest_home(rows: &[Option<HomeRow>]) -> Option<HomeShard> {
     let term = rows.iter().flatten().map(|row| &row.term).max()?;
     let home = |(shard_index, row): (usize, &Option<HomeRow>)| match row.as_ref()?.role_in(term)? {

@@ -41,7 +41,7 @@ pub(crate) struct Home {
     /// Never empty.
     pub(crate) shards: Vec<AnyInbox>,
     known: Mutex<Option<HomeShard>>,
-    /// When a shard last refused to let us read or write its election row, for example for lack of a privilege.
+    /// When a shard last refused to let us read or write its home row, for example for lack of a privilege.
     ///
     /// `find` holds this lock throughout, so that a slow call cannot overwrite `known` with an outdated result.
     rejected_at: tokio::sync::Mutex<Option<Instant>>,
@@ -70,10 +70,10 @@ impl Home {
         self.known.lock().map(|home| home.shard_index)
     }
 
-    /// Finds the home shard, which stores the group's schedules and rate limits. Elects one if necessary.
+    /// Finds the [home shard](self). Elects one if necessary.
     ///
     /// Once we know of a home, we do not query shards for which `is_available` returns `false`. If a shard refuses
-    /// access to its election row, we fall back to the last known home, or else to the first shard.
+    /// access to its home row, we fall back to the last known home, or else to the first shard.
     pub(crate) async fn find(&self, is_available: impl Fn(usize) -> bool + Send + Sync) -> Result<HomeLookup> {
         let mut rejected_at = self.rejected_at.lock().await;
         if rejected_at.is_none_or(|time| time.elapsed() >= INTERVAL_AFTER_REFUSAL) {

@@ -1,7 +1,8 @@
 //! [`RunPlan`]: decides which occurrences of a schedule to enqueue or skip.
 //!
 //! A deployment can change a schedule's rule, say from hourly to daily. Old and new processes then declare different
-//! [`Version`]s of the schedule. The schedule's row in the store (its *slot*) keeps two times for each version:
+//! [`Version`]s of the schedule. The schedule's [slot](inbox_core::for_consumers::timers::Slot) keeps two times for
+//! each version:
 //!
 //! - `next` is the version's next occurrence.
 //! - `until` is the latest time at which the version is known to have been deployed.
@@ -19,8 +20,8 @@ use inbox_core::for_consumers::timers::{Recurrence, Version};
 
 use super::{Missed, Schedule, Times};
 
-/// During a deployment, old and new processes can declare different versions of a schedule. A version counts as no
-/// longer deployed if none of its processes has written the schedule's row for this long.
+/// A [version](Version) of a schedule counts as no longer deployed if none of its processes has written the schedule's
+/// row for this long.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// While old and new processes declare different versions of a schedule, they write the schedule's row this often to

@@ -162,9 +162,9 @@ impl Partition {
     ///
     /// `earlier` is the result of [`gap`](Self::gap) from just before the caller asked Kafka for `log_start`.
     pub(crate) fn skip_deleted(&mut self, log_start: i64, earlier: Option<Gap>) -> i64 {
-        // `self.gap` is a range of offsets that the client skipped. If it starts below `log_start`, Kafka deleted
-        // messages there. Otherwise the gap is harmless, unless it appeared after the caller asked for `log_start`. In
-        // that case `log_start` may be out of date, so keep the gap for the next check.
+        // If `self.gap` starts below `log_start`, Kafka deleted messages there. Otherwise the gap is harmless, unless
+        // it appeared after the caller asked for `log_start`. In that case `log_start` may be out of date, so keep the
+        // gap for the next check.
         let gap = self.gap.take_if(|gap| gap.from < log_start || Some(*gap) == earlier);
         let behind = gap.map(|gap| gap.from..gap.to.min(log_start));
         let ahead = self.first_unread().map(|unread| unread..log_start);

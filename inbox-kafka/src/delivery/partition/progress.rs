@@ -22,7 +22,7 @@ pub(crate) struct Progress {
     /// The end offset of each range of messages that Kafka deleted before we read them. A commit's metadata names a
     /// range of offsets that were all acked. Deleted messages were never acked, so that range must restart after them.
     deletion_ends: BTreeSet<i64>,
-    /// Names the database in which the most recently acked messages were processed.
+    /// The [`DatabaseTag`] for our commits.
     ///
     /// We load the tag from the previous owner's commit, and update it only when we ack a message. Until then, our
     /// commits repeat the previous owner's tag, even if we do not know our own database's name yet.
