@@ -1,4 +1,4 @@
-//! Emulators of AWS: ElasticMQ for SQS, and moto for SNS.
+//! AWS emulators: ElasticMQ for SQS, and moto for SNS.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,13 +8,16 @@ use std::sync::OnceLock;
 use crate::programs::find;
 use crate::shell::{Folder, Shell, free_port};
 
-/// ElasticMQ logs this when it accepts requests. It restores its queues only after that.
+/// ElasticMQ logs this line once it accepts requests. It restores its queues later, so the line does not mean that it
+/// is ready.
 const LISTENS: &str = "Started SQS rest server";
 
-/// By default, H2 writes a commit up to half a second later.
+/// Stores messages in H2, and writes each commit immediately. By default, H2 waits up to half a second, so a kill could
+/// lose messages.
 const STORAGE: &str = r#"messages-storage { enabled = true, uri = "jdbc:h2:./messages;WRITE_DELAY=0" }"#;
 
-/// Returns the variables with which a program uses the emulator on this port, and nothing else. Clear the others first.
+/// Returns the environment variables that point an AWS SDK at the emulator on `port`, and keep it from using real
+/// credentials. Clear the process's other variables first.
 pub fn aws_environment(port: u16) -> [(&'static str, String); 7] {
     [
         ("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}")),
@@ -46,7 +49,8 @@ impl ElasticMq {
         Self::launch("")
     }
 
-    /// Starts a server whose messages survive a [kill](Self::kill). Those of a FIFO queue lose their order in it.
+    /// Starts a server whose messages survive a [kill](Self::kill). FIFO queues lose their message order in the
+    /// restart.
     pub fn durable() -> Self {
         Self::launch(STORAGE)
     }
@@ -84,7 +88,7 @@ impl ElasticMq {
         self.shell.send("KILL");
     }
 
-    /// Starts the killed server again, and waits until it has its queues.
+    /// Restarts the killed server, and waits until it has restored its queues.
     pub fn start_again(&mut self) {
         let earlier = self.log();
         self.shell.send("start");
@@ -109,7 +113,8 @@ fn queues(log: &str) -> BTreeSet<&str> {
 
 /// A private moto on a loopback port. The folder that `scripts/program moto` prints must be on the `PATH`.
 ///
-/// Its topics deliver to its own queues. These do not keep the order of FIFO groups, so use [`ElasticMq`] to test SQS.
+/// Moto's topics deliver to moto's own queues. Those queues do not keep the order of FIFO groups, so use [`ElasticMq`]
+/// to test SQS.
 #[derive(Debug)]
 pub struct Moto {
     _shell: Shell,

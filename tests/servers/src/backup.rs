@@ -6,12 +6,12 @@ use std::process::Command;
 use crate::postgres::run;
 use crate::{MySql, Postgres, Redis, Server};
 
-/// A server that can go back to an earlier state. Both methods crash it and start it again, and panic if that fails.
+/// A server that can be backed up and restored. Both methods crash and restart the server, and panic if that fails.
 pub trait Backup {
-    /// Copies its files, like a snapshot of the disk.
+    /// Copies the server's data files, like a disk snapshot.
     fn back_up(&mut self);
 
-    /// Replaces its files with the last copy.
+    /// Replaces the server's data files with the last backup.
     fn restore(&mut self);
 }
 
@@ -26,7 +26,7 @@ impl<S: Files> Backup for S {
 }
 
 trait Files: Server {
-    /// The folder of the data, within that of the server.
+    /// The name of the data folder inside the server's folder.
     const DATA: &str;
 }
 
@@ -38,7 +38,7 @@ impl Files for MySql {
     const DATA: &str = "data";
 }
 
-/// Only for a [durable](Redis::DURABLE) server.
+/// Works only for a [durable](Redis::DURABLE) server, because the backup is a copy of the append-only files.
 impl Files for Redis {
     const DATA: &str = "appendonlydir";
 }

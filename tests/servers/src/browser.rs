@@ -24,7 +24,7 @@ impl Browser {
         find("chromium", "chromium");
         let folder = Folder::new();
         let (port, is_root) = (free_port(), folder.has_other_user());
-        // Chromium keeps its profile in these folders.
+        // Keep Chromium's profile inside the temporary folder.
         let in_folder = |name: &str| {
             let mut setting = OsString::from(name);
             setting.push(folder.path());
@@ -65,9 +65,9 @@ impl Browser {
             "--disable-sync",
             // Containers have little shared memory.
             "--disable-dev-shm-usage",
-            // Pages can only load files from this computer.
+            // Block every host except 127.0.0.1, so that pages cannot load anything from the internet.
             "--host-resolver-rules=MAP * ~NOTFOUND , EXCLUDE 127.0.0.1",
-            // Chromium ends when chromedriver does, even if that is killed.
+            // With a pipe, Chromium exits together with chromedriver, even if chromedriver is killed.
             "--remote-debugging-pipe",
         ];
         if self.is_root {

@@ -1,6 +1,6 @@
-// A preloaded library that adds the seconds in the file OFFSET_FILE to the wall clock. See clock.rs.
+// An LD_PRELOAD library that adds the number of seconds stored in OFFSET_FILE to the wall clock. See clock.rs.
 //
-// It allocates nothing, because the allocator of Redis reads the clock. That is why Redis cannot start with libfaketime.
+// It must not allocate, because Redis's allocator reads the clock. That is why Redis cannot start with libfaketime.
 
 #include <fcntl.h>
 #include <stdint.h>

@@ -11,9 +11,11 @@ use crate::postgres::run;
 use crate::shell::PRELOADED;
 use crate::skip::Unavailable;
 
-/// The wall clock of some processes, which preload a library. It needs no privileges, and leaves the machine's clock and
-/// monotonic clocks alone. It suits PostgreSQL, Redis and Rust programs, but no program that asks the kernel to wake it at
-/// a time of day.
+/// A fake wall clock for the processes that load its library with `LD_PRELOAD`. It needs no privileges, and affects
+/// neither the system clock nor monotonic clocks.
+///
+/// It works for PostgreSQL, Redis and Rust programs, but not for programs that ask the kernel to wake them at an
+/// absolute wall-clock time.
 #[derive(Debug)]
 pub struct Clock {
     folder: PathBuf,
@@ -24,7 +26,7 @@ impl Clock {
     ///
     /// # Errors
     ///
-    /// Fails on other systems than Linux.
+    /// Fails on systems other than Linux.
     ///
     /// # Panics
     ///
@@ -39,11 +41,11 @@ impl Clock {
         Ok(clock)
     }
 
-    /// Gives a server its own clock, which restarts the server.
+    /// Restarts `server` with its own clock.
     ///
     /// # Errors
     ///
-    /// Fails on other systems than Linux.
+    /// Fails on systems other than Linux.
     pub fn of(server: &mut dyn Server) -> Result<Self, Unavailable> {
         let mut clock = None;
         server.while_down(&mut |folder| clock = Some(Self::in_folder(folder)));
@@ -65,18 +67,18 @@ impl Clock {
         self.folder.join("clock-offset")
     }
 
-    /// Gives this clock to the processes of a command.
+    /// Makes `command` and its child processes use this clock.
     pub fn preload(&self, command: &mut Command) {
         command.env("LD_PRELOAD", self.folder.join(PRELOADED));
     }
 
-    /// Sets how many seconds this clock is ahead of the machine's. Running processes see that at once.
+    /// Sets how many seconds this clock is ahead of the system clock. Running processes see the change immediately.
     ///
     /// # Panics
     ///
-    /// Panics if its folder is gone.
+    /// Panics if the clock's folder has been deleted.
     pub fn set_ahead(&self, seconds: i64) {
-        // In place, because the processes have mapped the file.
+        // Overwrite the file in place, because the processes have memory-mapped it.
         let file = File::options().write(true).open(self.offset_file());
         let written = file.and_then(|file| file.write_all_at(&seconds.to_ne_bytes(), 0));
         written.unwrap_or_else(|error| panic!("cannot move a clock: {error}"));

@@ -1,4 +1,4 @@
-//! A disk that loses power.
+//! A disk that can simulate a power failure.
 
 use std::fs::{self, File};
 use std::os::unix::process::CommandExt;
@@ -13,18 +13,18 @@ use crate::programs::find;
 use crate::shell::Folder;
 use crate::skip::{Unavailable, attempt};
 
-/// The image is sparse, so it only takes the room of its data.
+/// The size of the disk image. The image is a sparse file, so only its data takes up space.
 const SIZE: u64 = 4 << 30;
 
-/// How long the disk may stay busy after its users have ended.
+/// How long to wait for the disk to become idle, or to unmount, after the processes that use it have exited.
 const PATIENCE: Duration = Duration::from_secs(120);
 
-/// Waits until standard input closes, which happens even if the test process is killed. The kernel then frees the loop
-/// device by itself. Arguments: the mount point, and the folder of the image.
+/// A script that unmounts and deletes the disk once its standard input closes, which happens even if the test process
+/// is killed. The kernel then frees the loop device. The arguments are the mount point and the image's folder.
 const CLEAN_UP: &str = r#"read -r _; umount --lazy "$1"; rm -rf "$1" "$2""#;
 
-/// An ext4 file system in an image. A power cut loses what is only in the kernel's cache. It neither tears nor reorders
-/// the writes that have reached the device.
+/// An ext4 file system in an image file. A simulated power cut loses the writes that are only in the kernel's cache. It
+/// neither tears nor reorders writes that have reached the device.
 ///
 /// The methods panic if a command fails.
 #[derive(Debug)]
@@ -44,23 +44,24 @@ impl Disk {
         Self::replace(&Folder::of_this_user().keep())
     }
 
-    /// Moves the files of a server to a new disk, which restarts the server. Dropping the disk deletes them.
+    /// Moves a server's files to a new disk, and restarts the server. Dropping the disk deletes the files.
     ///
     /// # Errors
     ///
     /// Fails without the privilege to mount an image.
     pub fn under(server: &mut dyn Server) -> Result<Self, Unavailable> {
-        // An empty disk comes first, because a failure would delete the server's files.
+        // Try an empty disk first. If mounting failed on the server's folder, the cleanup would delete the server's
+        // files.
         let mut disk = Ok(Self::new()?);
         server.while_down(&mut |folder| disk = Self::replace(folder));
         disk
     }
 
-    /// Mounts a disk with the contents of a temporary folder in its place.
+    /// Mounts a new disk over the temporary `folder`, and copies the folder's contents to the disk.
     fn replace(folder: &Path) -> Result<Self, Unavailable> {
         let own = Folder::of_this_user().keep();
         let cleaner = Command::new("/bin/sh")
-            // Ctrl-C in the terminal must not end it.
+            // Use a separate process group, so that Ctrl-C in the terminal does not kill the cleanup script.
             .process_group(0)
             .args(["-c", CLEAN_UP, "sh"])
             .args([folder, &own])
@@ -106,16 +107,16 @@ impl Disk {
         run(Command::new("sync").arg("--file-system").arg(&self.mount_point));
     }
 
-    /// Crashes the server, loses what it has not synced, and starts it again.
+    /// Crashes the server, discards its unsynced writes, and restarts it.
     pub fn cut_power_of(&self, server: &mut dyn Server) {
         server.while_down(&mut |_| self.cut_power(|| ()));
     }
 
-    /// Loses what was not synced. Kill the other processes that use the disk first. `close` must close the files of this
-    /// process, and what it writes or syncs is lost too.
+    /// Discards all unsynced writes. First kill any other process that uses the disk. `close` must close this process's
+    /// files on the disk, and anything that it writes or syncs is discarded too.
     pub fn cut_power(&self, close: impl FnOnce()) {
         let copy = self.image.with_extension("copy");
-        // A copy during which the kernel writes would have a state that the device never had.
+        // Retry until no write overlaps the copy. Otherwise, the copy could have a state that the device never had.
         repeat("somebody keeps writing to the disk", || {
             let before = self.finished_writes();
             run(Command::new("cp").arg("--sparse=always").args([&self.image, &copy]));
@@ -129,7 +130,7 @@ impl Disk {
         run(&mut self.mount());
     }
 
-    /// Returns the device's count of writes, unless a request is on its way.
+    /// Returns the number of writes that the device has completed, or `None` if a request is in flight.
     fn finished_writes(&self) -> Option<u64> {
         const WRITES: usize = 4;
         const IN_FLIGHT: usize = 8;
@@ -143,7 +144,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // This closes its input first.
+        // `wait` first closes the script's standard input, which starts the cleanup.
         let _ = self.cleaner.wait();
     }
 }

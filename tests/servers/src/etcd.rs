@@ -1,4 +1,4 @@
-//! Private nodes of etcd, with its default limits.
+//! Private etcd nodes, with etcd's default limits.
 
 use std::ffi::OsStr;
 use std::io::{self, Read, Write};
@@ -52,7 +52,7 @@ impl EtcdNode {
         self.address
     }
 
-    /// Kills the node. Its data stays.
+    /// Kills the node, but keeps its data.
     pub fn kill(&mut self) {
         self.shell.send("KILL");
     }

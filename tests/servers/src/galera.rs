@@ -8,8 +8,8 @@ use crate::Stop;
 use crate::mysql::MySql;
 use crate::shell::free_port;
 
-/// Transfers the data to a node that joins. Galera's own scripts need further packages and ports, but these nodes can
-/// write to each other's folders. The script talks to its server through its standard output.
+/// A state transfer script, which copies the data to a joining node. Galera's own scripts need extra packages and
+/// ports, whereas our nodes can write to each other's folders. The script talks to its server through standard output.
 const TRANSFER: &str = r#"#!/bin/sh
 set -e
 while [ $# -gt 0 ]; do
@@ -72,7 +72,8 @@ impl Galera {
         let everyone = addresses.join(",");
         for (number, address) in addresses.iter().enumerate() {
             install_script(cluster.nodes[number].folder());
-            // A node that knows no others founds a cluster. After a restart, it must join instead.
+            // A node with no peer addresses bootstraps a new cluster. Give it the addresses afterward, so that it joins
+            // the existing cluster after a restart.
             let others = if number == 0 { "" } else { &everyone };
             cluster.nodes[number].configure(&options(number, address, others));
             cluster.start_again(number);
@@ -94,8 +95,8 @@ impl Galera {
         self.nodes.iter().map(MySql::url).collect()
     }
 
-    /// Stops a node. Stop only one at a time, so that the others keep their quorum. After [`Stop::Immediate`], their
-    /// commits wait for about five seconds.
+    /// Stops a node. Stop only one at a time, so that the others keep their quorum. After [`Stop::Immediate`], the
+    /// other nodes' commits wait for about five seconds.
     pub fn stop(&mut self, node: usize, how: Stop) {
         self.nodes[node].stop(how);
     }

@@ -1,4 +1,4 @@
-//! A proxy whose protocol a test supplies.
+//! A proxy that lets a test inspect and replace a server's traffic.
 
 use std::io::Write;
 use std::net::{Shutdown, TcpStream};
@@ -8,10 +8,10 @@ use std::thread;
 
 use crate::wire::{Action, close, forward, listen};
 
-/// A batch fits into this, so a protocol that delays requests delays it once.
+/// The read buffer size. A whole batch fits in one read, so a test that delays each request delays a batch only once.
 const LARGEST_READ: usize = 1 << 20;
 
-/// What a [`Gateway`] sees on a connection. Long data can have several parts.
+/// What a [`Gateway`] sees on a connection. A large request or response can arrive in several chunks.
 #[derive(Debug, Clone, Copy)]
 pub enum Traffic<'a> {
     /// Data from the client.
@@ -32,22 +32,22 @@ impl Traffic<'_> {
 /// What a [`Gateway`] does with [`Traffic`].
 #[derive(Debug)]
 pub enum Reaction {
-    /// Passes it on.
+    /// Forwards the data.
     Forward,
-    /// Passes nothing on.
+    /// Discards the data.
     Drop,
-    /// Passes these bytes on instead.
+    /// Forwards these bytes instead.
     Replace(Vec<u8>),
     /// Sends these bytes to the client instead.
     Reply(Vec<u8>),
-    /// Does the same, and ends the connection.
+    /// Sends these bytes to the client instead, and closes the connection.
     Refuse(Vec<u8>),
 }
 
 type Protocol = Box<dyn Fn(Traffic<'_>) -> Reaction + Send + Sync>;
 
-/// A proxy that takes part in the server's protocol. It runs until the process ends.
-/// For faults of the network, use [`Proxy`](crate::Proxy).
+/// A proxy that passes all traffic to a test's callback, which can fake the server's responses. It runs until the
+/// process exits. To inject network faults, use [`Proxy`](crate::Proxy).
 #[derive(Clone)]
 #[allow(missing_debug_implementations, reason = "it consists of closures")]
 pub struct Gateway {
@@ -81,7 +81,7 @@ impl Gateway {
         gateway
     }
 
-    /// Cuts all connections. Each new one gets its own protocol from `new`.
+    /// Closes all connections. For each later connection, calls `new` to create the callback that handles its traffic.
     pub fn speak<P>(&self, new: impl Fn() -> P + Send + 'static)
     where
         P: Fn(Traffic<'_>) -> Reaction + Send + Sync + 'static,
@@ -135,7 +135,8 @@ impl Connection {
         let look = |_: &mut [u8]| self.react(Traffic::Answer);
         forward(&self.server, &self.client, LARGEST_READ, look);
         self.react(Traffic::End);
-        // Closing the whole connection with unread data would reset it, and the client could miss a refusal.
+        // Close only the write half. Closing a socket with unread data resets the connection, and the client could miss
+        // the bytes of a `Reaction::Refuse`.
         let _ = self.client.shutdown(Shutdown::Write);
     }
 

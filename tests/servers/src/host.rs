@@ -1,9 +1,10 @@
-//! The places of processes in a [`Network`](crate::Network).
+//! Simulated hosts in a [`Network`](crate::Network).
 
-/// This id and the next ones are not in use on ordinary systems.
+/// The Unix group id of the first host. Ordinary systems use neither this id nor the following ones.
 const FIRST_GROUP_ID: u32 = 61_000;
 
-/// One of three pretended machines. They share `127.0.0.1`, and the firewall knows their processes by a group id.
+/// One of three simulated machines. They share `127.0.0.1`, so the firewall tells their processes apart by Unix group
+/// id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Host(u32);
 
@@ -11,7 +12,7 @@ impl Host {
     /// The nodes and sentinels of a cluster are on these hosts, in this order.
     pub const ALL: [Self; 3] = [Self(0), Self(1), Self(2)];
 
-    /// Returns the group id with which a process is on this host.
+    /// Returns the Unix group id that puts a process on this host.
     pub const fn group_id(self) -> u32 {
         FIRST_GROUP_ID + self.0
     }

@@ -11,13 +11,14 @@ use crate::programs::find;
 use crate::proxy::Proxy;
 use crate::shell::{Folder, Shell, free_port};
 
-/// Formats the storage at the first start, and then becomes the server.
+/// A script that formats the storage on the first start, and then runs the server with `exec`.
 const START: &str = r#"
 [ -d data ] || "$0" kafka.tools.StorageTool format -t aW5ib3gtdGVzdC1rYWZrYQ -c server.properties
 exec "$0" kafka.Kafka server.properties
 "#;
 
-/// Kafka's defaults, except for speed: few threads and small buffers, and short waits for new or dead members and nodes.
+/// Overrides Kafka's defaults only for speed: few threads, small buffers, and short timeouts for new or dead members
+/// and nodes.
 const SETTINGS: &str = "
 process.roles=broker,controller
 controller.listener.names=CONTROLLER
@@ -46,10 +47,10 @@ pub fn shared_kafka() -> &'static Kafka {
     SHARED.get_or_init(Kafka::start)
 }
 
-/// A private Kafka cluster on loopback ports. Its nodes are numbered from 0. As by default, it creates the
-/// topics that producers ask for.
+/// A private Kafka cluster on loopback ports. Its nodes are numbered from 0. Topics are created automatically, which is
+/// Kafka's default.
 ///
-/// The folder that `scripts/program kafka` prints must be on the `PATH`. Methods that wait panic after a minute.
+/// The folder that `scripts/program kafka` prints must be on the `PATH`. Methods that wait panic after five minutes.
 #[derive(Debug)]
 pub struct Kafka {
     nodes: Vec<Node>,
@@ -108,27 +109,29 @@ impl Kafka {
         addresses.join(",")
     }
 
-    /// Returns the proxy of the listener `PROXIED`, which a test can also [set up](Self::start_with) for TLS or SASL.
+    /// Returns the proxy in front of the `PROXIED` listener. A test can also [set up](Self::start_with) that listener
+    /// for TLS or SASL.
     pub fn proxy(&self) -> &Proxy {
         &self.any_node().proxy
     }
 
-    /// Returns the address of the listener `SECOND`, which is like `PROXIED` but has no proxy.
+    /// Returns the address of the `SECOND` listener, which is like `PROXIED` but has no proxy.
     pub fn second_address(&self) -> &str {
         &self.any_node().second_address
     }
 
-    /// Returns the file with the first messages of a partition.
+    /// Returns the path of a partition's first log segment.
     pub fn first_segment(&self, topic: &str, partition: i32) -> PathBuf {
         let folder = self.nodes[self.leader(topic, partition)].shell.folder();
         folder.join(format!("data/{topic}-{partition}/{:020}.log", 0))
     }
 
-    /// Grants or revokes a permission, and waits until that applies. The server needs an `authorizer.class.name`.
+    /// Grants or revokes a permission, and waits until the change takes effect. The server needs an
+    /// `authorizer.class.name`.
     ///
     /// # Panics
     ///
-    /// Panics if Kafka does not answer.
+    /// Panics if Kafka does not respond.
     pub fn permit(&self, permission: KafkaPermission<'_>, is_granted: bool) {
         let Node { shell, address, .. } = self.any_node();
         (permission.set(address, is_granted)).unwrap_or_else(|error| panic!("cannot set {permission:?}: {error}"));
@@ -141,11 +144,12 @@ impl Kafka {
     ///
     /// # Panics
     ///
-    /// Panics if Kafka refuses.
+    /// Panics if Kafka rejects the request.
     pub fn create_topic(&self, name: &str, partitions: i32, settings: &[(&str, &str)]) {
         create_topic(&self.any_node().address, name, partitions, settings)
             .unwrap_or_else(|error| panic!("cannot create the topic {name}: {error}"));
-        // A node announces a partition before it accepts writes, and a refused write could be overtaken.
+        // Kafka lists a partition before the partition accepts writes. Wait for that too, because a write that is
+        // rejected and retried could be overtaken by a later one.
         for partition in 0..partitions {
             let is_served = || {
                 self.nodes
@@ -157,14 +161,14 @@ impl Kafka {
         self.wait_until(name, |metadata| leader(metadata, name, 0).is_some());
     }
 
-    /// Waits until no running node knows a topic.
+    /// Waits until no running node lists the topic.
     pub fn wait_until_deleted(&self, topic: &str) {
         self.wait_until("the deletion of a topic", |metadata| {
             metadata.partitions.iter().all(|one| one.topic != topic.as_bytes())
         });
     }
 
-    /// Waits until a running node leads a partition, and returns it. The leader of partition 0 of
+    /// Waits until a running node leads a partition, and returns the node's number. The leader of partition 0 of
     /// `__consumer_offsets` coordinates all groups.
     pub fn leader(&self, topic: &str, partition: i32) -> usize {
         let mut found = None;
@@ -205,7 +209,7 @@ impl Kafka {
         self.nodes.iter().find(|node| node.is_running).unwrap_or(&self.nodes[0])
     }
 
-    /// Waits until each running node has reported a state.
+    /// Waits until the metadata from each running node satisfies `is_reached`.
     fn wait_until(&self, what: &str, mut is_reached: impl FnMut(&Metadata) -> bool) {
         for Node { shell, address, .. } in self.nodes.iter().filter(|node| node.is_running) {
             shell.wait_until(what, || metadata(address).is_ok_and(|metadata| is_reached(&metadata)));
@@ -257,7 +261,8 @@ fn free_address() -> String {
     format!("127.0.0.1:{}", reserve_port())
 }
 
-/// Kafka binds its ports only after seconds, so `free_port` alone could return one of them again.
+/// Returns a free port that no Kafka node of this process has had. Kafka takes seconds to bind its ports, so a port can
+/// look free although it is taken.
 fn reserve_port() -> u16 {
     static TAKEN: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
     loop {

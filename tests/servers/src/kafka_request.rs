@@ -1,10 +1,12 @@
-//! Just enough of Kafka's protocol to manage a server. With a client library, every example would compile librdkafka.
+//! Just enough of Kafka's protocol to manage a server. Using a client library would make every example compile
+//! librdkafka.
 
 use std::io::{self, Cursor, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// A request in a version without tagged fields. Tests also use it for data that the Rust client cannot write.
+/// A Kafka request, in an API version without tagged fields. Tests also use it to send data that the Rust client cannot
+/// write.
 #[derive(Debug)]
 #[must_use]
 pub struct KafkaRequest(Vec<u8>);
@@ -45,7 +47,7 @@ impl KafkaRequest {
     ///
     /// # Errors
     ///
-    /// Returns an error if the server does not answer within 30 seconds.
+    /// Returns an error if the server does not respond within 30 seconds.
     pub fn send(&self, address: &str) -> io::Result<Cursor<Vec<u8>>> {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(Duration::from_secs(30)))?;
@@ -97,7 +99,7 @@ pub(crate) struct Partition {
     pub(crate) is_in_sync: bool,
 }
 
-/// Returns what a node knows about the cluster.
+/// Returns a node's view of the cluster.
 pub(crate) fn metadata(address: &str) -> io::Result<Metadata> {
     let all_topics = -1;
     let mut response = KafkaRequest::new(3, 4).int32(all_topics).raw([0]).send(address)?;

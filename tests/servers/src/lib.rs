@@ -10,8 +10,8 @@
 //! # let _ = url;
 //! ```
 //!
-//! Each server runs in a temporary folder on a free port. It stops when the test process ends, even if that is killed.
-//! If a program is not installed, the test panics with the name of the package to install.
+//! Each server runs in a temporary folder on a free port. It stops when the test process exits, even if that process is
+//! killed. If a server program is not installed, the test panics with the name of the package to install.
 
 mod aws;
 mod backup;
@@ -99,7 +99,7 @@ fn url_from(variable: &str) -> Option<String> {
     std::env::var(variable).ok().filter(|url| !url.is_empty())
 }
 
-/// Returns a URL with `address` in the place of its hosts and ports.
+/// Returns `url` with its hosts and ports replaced by `address`.
 pub fn with_address(url: &str, address: std::net::SocketAddr) -> String {
     let start = url
         .find('@')

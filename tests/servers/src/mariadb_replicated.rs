@@ -41,7 +41,7 @@ impl ReplicatedMariaDb {
         self.primary.start_again();
     }
 
-    /// Lets the replica get all commits so far, and no later ones.
+    /// Waits until the replica has all commits so far, and then stops replication.
     pub fn begin_lag(&self) {
         let mark = unique_name();
         let write = format!("CREATE OR REPLACE VIEW test.replicated AS SELECT '{mark}' AS mark");

@@ -42,8 +42,8 @@ impl MongoDb {
         Self { node, has_users }
     }
 
-    /// Returns the URL of a database. With access control, it is that of an administrator, and has the option
-    /// `authSource`. Otherwise, it has no options.
+    /// Returns the URL of a database. With access control, the URL logs in as an administrator and has the `authSource`
+    /// option. Otherwise, it has no options.
     pub fn url(&self, database: &str) -> String {
         if self.has_users {
             format!("mongodb://root:secret@{}/{database}?authSource=admin", self.address())
@@ -62,7 +62,7 @@ impl MongoDb {
         self.node.port()
     }
 
-    /// Returns the id of the process from which all processes of the server descend.
+    /// Returns the id of the process that is the ancestor of all the server's processes.
     pub fn parent_id(&self) -> u32 {
         self.node.parent_id()
     }
@@ -76,7 +76,7 @@ impl MongoDb {
         self.node.kill();
     }
 
-    /// Starts the killed server again, and waits until it takes writes.
+    /// Starts the killed server again, and waits until it accepts writes.
     pub fn start_again(&mut self) {
         self.node.start_again();
         wait_until_primary(&self.node);

@@ -1,4 +1,4 @@
-//! A sharded cluster of MongoDB.
+//! A sharded MongoDB cluster.
 
 use std::io;
 use std::thread;
@@ -7,13 +7,14 @@ use crate::mongodb_command::{Document, Value, find};
 use crate::mongodb_node::{Node, addresses};
 use crate::mongodb_replicated::MongoDbReplicaSet;
 
-/// By default, a chunk cannot move back to a shard for a long time, because the shard keeps its old copy.
+/// Makes a shard delete a moved chunk immediately. By default, the shard keeps the chunk for a long time, during which
+/// the chunk cannot move back.
 const SHARD: &str = "--shardsvr --setParameter orphanCleanupDelaySecs=0";
 
 /// A private cluster of a config server, two shards and two routers. Shards and routers have the numbers 0 and 1.
 ///
 /// The folder that `scripts/program mongodb` prints must be on the `PATH`. Methods that wait panic after five minutes.
-/// Those that take a `namespace`, such as `shop.invoices`, need router 0.
+/// Methods that take a `namespace`, such as `shop.invoices`, need router 0 to be running.
 #[derive(Debug)]
 pub struct MongoDbCluster {
     routers: [Node; 2],
@@ -27,7 +28,8 @@ impl MongoDbCluster {
         Self::start_with([1, 1], "")
     }
 
-    /// Starts a cluster whose shards have these numbers of nodes, and additional arguments, separated by spaces.
+    /// Starts a cluster with `sizes[n]` nodes in shard `n`. The shards' nodes get the additional `arguments`, which are
+    /// separated by spaces.
     pub fn start_with(sizes: [usize; 2], arguments: &str) -> Self {
         let arguments = format!("{SHARD} {arguments}");
         let config_server = MongoDbReplicaSet::launch("config", 1, "--configsvr");
@@ -80,12 +82,12 @@ impl MongoDbCluster {
         self.routers[router].kill();
     }
 
-    /// Starts a killed router again, and waits until it answers.
+    /// Starts a killed router again, and waits until it responds.
     pub fn start_router_again(&mut self, router: usize) {
         self.routers[router].start_again();
     }
 
-    /// Shards a collection by the hash of a field. If it is empty, each shard gets half of the hashes.
+    /// Shards a collection by the hash of a field. If the collection is empty, each shard gets half of the hashes.
     pub fn shard_collection(&self, namespace: &str, field: &str) {
         let key = Document::of(field, "hashed");
         self.routers[0].insist(&Document::of("shardCollection", namespace).with("key", key));
@@ -109,7 +111,7 @@ impl MongoDbCluster {
         let other = &self.shards[usize::from(chunk.text("shard") == Some(self.shards[0].name()))];
         let bounds = Value::array(["min", "max"].into_iter().filter_map(|bound| chunk.get(bound).cloned()));
         let command = Document::of("moveChunk", namespace).with("bounds", bounds);
-        // It fails while a transaction holds the collection for long.
+        // Retry, because the move fails while a long transaction holds a lock on the collection.
         router.insist(&command.with("to", other.name()));
     }
 

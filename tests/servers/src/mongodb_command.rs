@@ -1,10 +1,10 @@
-//! Just enough of MongoDB's protocol to manage a server. With the driver, every test would have to compile it.
+//! Just enough of MongoDB's protocol to manage a server. Using the driver would make every test compile it.
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-// The types of BSON.
+// BSON type codes.
 const DOUBLE: u8 = 1;
 const STRING: u8 = 2;
 const DOCUMENT: u8 = 3;
@@ -20,7 +20,7 @@ const INT64: u8 = 18;
 const MAX_KEY: u8 = 127;
 const MIN_KEY: u8 = 255;
 
-/// Sends a command to the server on a port, and returns its answer.
+/// Sends a command to the server on a port, and returns its response.
 pub(crate) fn run(port: u16, database: &str, command: Document) -> io::Result<Document> {
     let (request_id, response_to, op_msg, flags, body_section) = (1, 0, 2013, 0, 0);
     let header = [request_id, response_to, op_msg, flags].map(i32::to_le_bytes).concat();
@@ -41,7 +41,7 @@ pub(crate) fn run(port: u16, database: &str, command: Document) -> io::Result<Do
     }
 }
 
-/// Returns the first documents that match a filter.
+/// Returns the first batch of documents that match a filter.
 pub(crate) fn find(port: u16, database: &str, collection: &str, filter: Document) -> io::Result<Vec<Document>> {
     let command = Document::of("find", collection).with("filter", filter);
     let answer = run(port, database, command.with("singleBatch", true))?;
@@ -55,7 +55,7 @@ pub(crate) fn find(port: u16, database: &str, collection: &str, filter: Document
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Document(Vec<(String, Value)>);
 
-/// An encoded value. One from an answer can go into a command, whatever its type is.
+/// An encoded BSON value. A value from a response can be reused in a command, whatever its type.
 #[derive(Debug, Clone)]
 pub(crate) struct Value {
     kind: u8,

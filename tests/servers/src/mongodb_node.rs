@@ -1,4 +1,4 @@
-//! One process of MongoDB.
+//! One MongoDB process.
 
 use std::ffi::OsStr;
 use std::io;
@@ -14,7 +14,8 @@ use crate::shell::{Folder, Shell, free_port};
 const SETTINGS: &str = "--bind_ip 127.0.0.1 --nounixsocket --quiet \
     --setParameter enableTestCommands=1 --setParameter diagnosticDataCollectionEnabled=false";
 
-/// Writes the file for `--keyFile`, which only the server's user may read, and then becomes the server.
+/// A script that writes the file for `--keyFile`, which only the server's user may read, and then runs the server with
+/// `exec`.
 const START: &str = r#"(umask 077; echo onlyfortests >key); exec "$0" "$@""#;
 
 /// A `mongod` or a `mongos`.
@@ -69,7 +70,7 @@ impl Node {
         self.shell.send("KILL");
     }
 
-    /// Starts the killed process again, and waits until it answers.
+    /// Starts the killed process again, and waits until it responds.
     pub(crate) fn start_again(&mut self) {
         self.shell.send("start");
         self.wait_for_answer();
@@ -79,7 +80,7 @@ impl Node {
         self.insist(&Document::of("ping", 1));
     }
 
-    /// Returns whether the node takes writes.
+    /// Returns whether the node accepts writes.
     pub(crate) fn is_primary(&self) -> bool {
         self.says("isWritablePrimary")
     }
@@ -93,7 +94,7 @@ impl Node {
             .is_ok_and(|hello| hello.is_true(field))
     }
 
-    /// Sends a command to the database `admin`.
+    /// Sends a command to the `admin` database.
     pub(crate) fn run(&self, command: Document) -> io::Result<Document> {
         run(self.port, "admin", command)
     }

@@ -1,4 +1,4 @@
-//! A replica set of MongoDB.
+//! A MongoDB replica set.
 
 use crate::mongodb_command::{Document, Value};
 use crate::mongodb_node::{Node, addresses};
@@ -34,14 +34,14 @@ impl MongoDbReplicaSet {
         }
     }
 
-    /// Makes a replica set of the launched processes.
+    /// Initiates the replica set, and waits until it has a primary.
     pub(crate) fn form(&self) {
         initiate(&self.name, &self.nodes);
         self.nodes.iter().for_each(wait_until_member);
         self.elect();
     }
 
-    /// Returns how a cluster refers to the replica set.
+    /// Returns the replica set's name and addresses, in the format that `addShard` and `--configdb` expect.
     pub(crate) fn seed_list(&self) -> String {
         format!("{}/{}", self.name, addresses(&self.nodes))
     }
@@ -51,7 +51,7 @@ impl MongoDbReplicaSet {
         format!("mongodb://{}/{database}", addresses(&self.nodes))
     }
 
-    /// Returns the name of the replica set. In a cluster, it is also that of the shard.
+    /// Returns the name of the replica set. In a cluster, this is also the shard's name.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -66,7 +66,7 @@ impl MongoDbReplicaSet {
         self.nodes.iter().map(Node::port).collect()
     }
 
-    /// Waits until a node takes writes, and returns it.
+    /// Waits until a node accepts writes, and returns its number.
     pub fn primary(&self) -> usize {
         self.nodes[0].wait_for("a primary", || self.nodes.iter().position(Node::is_primary))
     }
@@ -104,12 +104,12 @@ impl MongoDbReplicaSet {
         if !is_alone {
             self.primary();
         }
-        // Otherwise, it would not stand for election for a minute.
+        // Unfreeze the old primary. Otherwise, it would not stand for election for a minute.
         old.insist(&Document::of("replSetFreeze", 0));
         self.primary()
     }
 
-    /// Stops the secondaries from copying writes, so that no further write reaches a majority. They still vote. All
+    /// Stops the secondaries from replicating writes, so that no further write reaches a majority. They still vote. All
     /// nodes must be running.
     pub fn stop_replication(&self) {
         let primary = self.primary();
@@ -118,16 +118,16 @@ impl MongoDbReplicaSet {
         }
     }
 
-    /// Lets the running nodes copy writes again.
+    /// Lets the running nodes replicate writes again.
     pub fn resume_replication(&self) {
         for node in &self.nodes {
-            // A killed node forgets its fail points.
+            // Ignore errors. A killed node is unreachable, but loses its fail points anyway.
             let _ = node.run(replication_fail_point("off"));
         }
     }
 }
 
-/// Tells new nodes that they are a replica set.
+/// Configures new nodes as a replica set.
 pub(crate) fn initiate(name: &str, nodes: &[Node]) {
     nodes.iter().for_each(Node::wait_for_answer);
     let members = (0..).zip(nodes);

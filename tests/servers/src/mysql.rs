@@ -13,12 +13,12 @@ use crate::Stop;
 use crate::programs::{asked_for, find};
 use crate::shell::{Folder, Shell, free_port};
 
-/// Servers in production write a binary log, for backups and replicas. These are the defaults of MySQL. MariaDB needs
-/// both options, because `check` reports a binary log that a crash can cut short.
+/// Enables a durable binary log, which production servers use for backups and replicas. These options are MySQL's
+/// defaults. MariaDB needs both, because `check` reports a binary log that a crash can truncate.
 const BINARY_LOG: &str = "log-bin = binlog\nsync_binlog = 1";
 
 /// Returns the URL of a server that all tests of this process share: the one in `INBOX_TEST_MYSQL_URL`, or a private
-/// one. It must write a binary log. Create a database with a [unique name](crate::unique_name) for each test.
+/// one. The server must write a binary log. Create a database with a [unique name](crate::unique_name) for each test.
 ///
 /// # Panics
 ///
@@ -29,8 +29,8 @@ pub fn mysql_url() -> String {
 }
 
 /// A private server with the user `root`, without a password, and the empty database `test`. This is MySQL if the
-/// folder `INBOX_TEST_PROGRAMS` contains `mysqld`, and otherwise MariaDB. It writes a binary log, and has its maker's
-/// defaults otherwise, except that it accepts more connections.
+/// folder `INBOX_TEST_PROGRAMS` contains `mysqld`, and otherwise MariaDB. It writes a binary log, and accepts more
+/// connections than by default. All other settings have their default values.
 #[derive(Debug)]
 pub struct MySql {
     shell: Shell,
@@ -56,7 +56,7 @@ impl MySql {
         Self::start_with_only(&format!("{BINARY_LOG}\n{options}"))
     }
 
-    /// Starts a server without a binary log. On such a MariaDB, the store uses XA transactions.
+    /// Starts a server without a binary log. On MariaDB, the store then uses XA transactions.
     ///
     /// # Panics
     ///
@@ -80,7 +80,8 @@ impl MySql {
         server
     }
 
-    /// Creates a server that is neither configured nor started: this program of MySQL, or MariaDB.
+    /// Creates a server without configuring or starting it. `mysql` is the path of MySQL's `mysqld`, or `None` for
+    /// MariaDB.
     pub(crate) fn create(mysql: Option<PathBuf>) -> Self {
         let folder = Folder::new();
         let is_mysql = mysql.is_some();
@@ -89,12 +90,12 @@ impl MySql {
             .command("cp")
             .arg("-R")
             .args([system_tables(&server, is_mysql), folder.path().join("data")]));
-        // MySQL keeps its identity there, and a replica needs another one than its primary.
+        // MySQL stores its server UUID in this file, and a replica's UUID must differ from its primary's.
         let _ = std::fs::remove_file(folder.path().join("data/auto.cnf"));
         let (path, port) = (folder.path().display(), free_port());
         let mut arguments = vec![
             "env".to_owned(),
-            // Galera looks for its script there.
+            // Galera searches the `PATH` for our state transfer script, which is in the server's folder.
             format!("PATH={path}:/usr/bin:/bin"),
             server.display().to_string(),
             format!("--defaults-file={path}/my.cnf"),
@@ -149,11 +150,11 @@ impl MySql {
             .wait_until("the server", || is_ready(self.port).unwrap_or(false));
     }
 
-    /// Stops the server, and waits until it has ended.
+    /// Stops the server, and waits until it has exited.
     ///
     /// # Panics
     ///
-    /// Panics if the shell that runs it has ended.
+    /// Panics if the shell that runs the server has exited.
     pub fn stop(&mut self, how: Stop) {
         self.shell.send(match how {
             Stop::Fast => "TERM",
@@ -161,7 +162,7 @@ impl MySql {
         });
     }
 
-    /// Returns the id of the process from which all processes of the server descend.
+    /// Returns the id of the process that is the ancestor of all the server's processes.
     pub fn parent_id(&self) -> u32 {
         self.shell.id()
     }
@@ -182,7 +183,7 @@ impl MySql {
     }
 }
 
-/// Returns whether the server greets its clients.
+/// Returns whether the server sends its handshake packet.
 fn is_ready(port: u16) -> std::io::Result<bool> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;
@@ -191,8 +192,8 @@ fn is_ready(port: u16) -> std::io::Result<bool> {
     Ok(greeting[4] == 10) // the version of the protocol
 }
 
-/// Returns a folder with the system tables, from which new servers are copied. Creating them takes several seconds, so
-/// the folder is kept until the server's program changes.
+/// Returns a folder with the system tables, from which new servers are copied. Creating the tables takes several
+/// seconds, so the folder is kept until the server's binary changes.
 fn system_tables(server: &Path, is_mysql: bool) -> PathBuf {
     let folder = Folder::new();
     let owner = std::fs::metadata(folder.path())
@@ -211,7 +212,7 @@ fn system_tables(server: &Path, is_mysql: bool) -> PathBuf {
         let mut install = if is_mysql {
             folder.command(server)
         } else {
-            // The script needs this program.
+            // `mariadb-install-db` needs this program, so fail early if it is missing.
             find("my_print_defaults", "mariadb-client-core");
             folder.command(find("mariadb-install-db", "mariadb-server-core"))
         };
@@ -224,7 +225,7 @@ fn system_tables(server: &Path, is_mysql: bool) -> PathBuf {
             ["--auth-root-authentication-method=normal", "--skip-test-db"]
         });
         run(&mut install);
-        // If another process was faster, its folder stays.
+        // The rename fails if another process created the folder first. We then use that folder.
         let _ = std::fs::rename(data, &kept);
     }
     kept

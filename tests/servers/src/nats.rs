@@ -64,7 +64,8 @@ impl Nats {
 
     /// Starts three servers that form a cluster. Kill only one at a time, so that the others keep their quorum.
     ///
-    /// Creating a stream with three replicas can fail for a moment longer, until the leader knows all servers.
+    /// Creating a stream with three replicas can still fail briefly after this returns, until the leader knows all
+    /// servers.
     ///
     /// # Panics
     ///
@@ -116,7 +117,7 @@ impl Nats {
     ///
     /// # Panics
     ///
-    /// Panics if it does not apply them within five minutes.
+    /// Panics if the server does not apply the settings within five minutes.
     pub fn reload(&self, settings: &str) {
         let reloads = || self.log().matches("Reloaded server configuration").count();
         let before = reloads();
@@ -140,17 +141,17 @@ impl Nats {
         self.wait_until_ready();
     }
 
-    /// Waits until JetStream answers, which in a cluster needs a leader. Panics after five minutes.
+    /// Waits until JetStream responds, which in a cluster needs a leader. Panics after five minutes.
     pub fn wait_until_ready(&self) {
         self.shell
             .wait_until("nats-server", || is_ready(self.port).unwrap_or(false));
     }
 
-    /// Kills the server (SIGKILL), and waits until it has ended.
+    /// Kills the server (SIGKILL), and waits until it has exited.
     ///
     /// # Panics
     ///
-    /// Panics if the shell that runs it has ended.
+    /// Panics if the shell that runs the server has exited.
     pub fn kill(&mut self) {
         self.shell.send("KILL");
     }
@@ -181,7 +182,7 @@ impl Nats {
     }
 }
 
-/// Returns whether JetStream answers a request.
+/// Returns whether JetStream responds to a request.
 fn is_ready(port: u16) -> io::Result<bool> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(1)))?;
@@ -193,7 +194,7 @@ fn is_ready(port: u16) -> io::Result<bool> {
     stream.write_all(b"CONNECT {\"verbose\":false}\r\nSUB ready 1\r\nPUB $JS.API.INFO ready 0\r\n\r\n")?;
     let reply = lines.next().unwrap_or(Ok(String::new()))?;
     if reply.starts_with("MSG ") {
-        // A cluster without a leader answers with this error code.
+        // A cluster without a leader responds with this error code.
         return Ok(!lines
             .next()
             .unwrap_or(Ok(String::new()))?

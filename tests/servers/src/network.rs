@@ -1,4 +1,5 @@
-//! A private network that can split. Its firewall rules end with its last process.
+//! A private network namespace in which tests can simulate network partitions. Its firewall rules disappear when its
+//! last process exits.
 
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -10,17 +11,19 @@ use crate::programs::find;
 use crate::shell::free_port;
 use crate::skip::{Unavailable, attempt};
 
-/// The variable that names the namespace which this process has left.
+/// The environment variable that holds the process's original namespace. It is set when we re-execute the process in a
+/// new one.
 const OUTER_NAMESPACE: &str = "INBOX_TEST_OUTER_NETWORK";
 
-/// The proof that this process has a network namespace of its own, with nothing but the loopback interface.
+/// Proof that this process has its own network namespace, with only the loopback interface.
 ///
-/// The methods panic if nftables is not installed, or refuses a rule.
+/// The methods panic if nftables is not installed, or rejects a rule.
 #[derive(Debug, Clone, Copy)]
 pub struct Network(());
 
 impl Network {
-    /// **Starts this program again** in a new namespace, where the same call returns. So call it first, and only once.
+    /// **Re-executes this program** in a new namespace, where the same call then returns. Everything before the call
+    /// runs twice, so call this first, and only once.
     ///
     /// # Errors
     ///
@@ -42,7 +45,7 @@ impl Network {
         assert!(is_new, "this network is already in use; unset {OUTER_NAMESPACE}");
         run(Command::new(&ip).args(["link", "set", "lo", "up"]));
 
-        // A connection's mark gets the bits of the hosts at both its ends.
+        // Mark each connection with the bits of the hosts at both ends, so that `isolate` can match it.
         let mark = |host: Host| format!("meta skgid {} ct mark set ct mark | {};", host.group_id(), host.bit());
         let marks = Host::ALL.map(mark).concat();
         let network = Self(());
@@ -55,7 +58,8 @@ impl Network {
         Ok(network)
     }
 
-    /// Drops all packets between this host and the others. A process on no host still reaches both sides.
+    /// Drops all packets between this host and the others. A process that is not on any [`Host`] can still reach both
+    /// sides.
     pub fn isolate(self, host: Host) {
         let bit = host.bit();
         self.apply(&format!(
@@ -63,12 +67,12 @@ impl Network {
         ));
     }
 
-    /// Ends the split.
+    /// Ends the network partition.
     pub fn heal(self) {
         self.apply("flush chain ip test split");
     }
 
-    /// Returns a new port that leads to the port `target`.
+    /// Returns a new port that forwards connections to the `target` port.
     pub fn floating_port(self, target: u16) -> FloatingPort {
         let port = free_port();
         self.apply(&format!(
@@ -85,7 +89,8 @@ impl Network {
     }
 }
 
-/// A port that follows the primary, like a floating address. Open connections stay with their server.
+/// A port that a test can point at the current primary, like a floating IP address. Open connections stay with their
+/// server.
 #[derive(Debug)]
 pub struct FloatingPort {
     network: Network,
@@ -98,12 +103,12 @@ impl FloatingPort {
         self.port
     }
 
-    /// Leads all new connections to the port `target`.
+    /// Forwards all new connections to the `target` port.
     pub fn lead_to(&self, target: u16) {
         self.redirect("", target);
     }
 
-    /// Does the same, but one host does not learn of it.
+    /// Like [`lead_to`](Self::lead_to), but connections from the `isolated` host still go to the previous target.
     pub fn lead_others_to(&self, target: u16, isolated: Host) {
         self.redirect(&format!("meta skgid != {}", isolated.group_id()), target);
     }

@@ -10,7 +10,7 @@ use crate::shell::{Folder, Shell, free_port};
 /// A private PgBouncer in transaction mode.
 #[derive(Debug)]
 pub struct PgBouncer {
-    /// Stops the program when dropped.
+    /// Stops PgBouncer when dropped.
     _shell: Shell,
     port: u16,
 }
@@ -36,7 +36,7 @@ impl PgBouncer {
         let own_port = free_port();
         let file = folder.path().join("pgbouncer.ini");
         let first = first.map(|sql| format!(" connect_query='{sql}'")).unwrap_or_default();
-        // Without the last setting, PgBouncer refuses sqlx.
+        // Without `ignore_startup_parameters`, PgBouncer rejects sqlx's connections.
         let settings = format!(
             "[databases]\n* = host={host} port={port} user={role} password={role}{first}\n\
              [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {own_port}\nunix_socket_dir =\nauth_type = any\n\
@@ -66,7 +66,7 @@ impl PgBouncer {
         run(Command::new(find("psql", "postgresql")).args(["--no-psqlrc", "--command", command, &console]));
     }
 
-    /// Returns the URL of the database `postgres` through PgBouncer.
+    /// Returns the URL of the `postgres` database through PgBouncer.
     pub fn url(&self) -> String {
         format!("postgres://postgres@127.0.0.1:{}/postgres", self.port)
     }

@@ -55,7 +55,7 @@ impl Postgres {
         Self::start_in(folder)
     }
 
-    /// Starts a copy of this server that replicates it.
+    /// Starts a standby of this server.
     pub(crate) fn start_standby(&self, host: Host) -> Self {
         let folder = Folder::on(host);
         let mut copy = folder.command(find("pg_basebackup", "postgresql"));
@@ -86,7 +86,7 @@ impl Postgres {
             socket_folder.as_os_str(),
             "-c".as_ref(),
             "listen_addresses=127.0.0.1".as_ref(),
-            // For tests that share the server and run at the same time.
+            // Allow more connections, because concurrent tests share the server.
             "-c".as_ref(),
             "max_connections=200".as_ref(),
         ];
@@ -109,11 +109,11 @@ impl Postgres {
         self.shell.wait_until("PostgreSQL", || is_ready(&program, self.port));
     }
 
-    /// Stops the server, and waits until it has ended.
+    /// Stops the server, and waits until it has exited.
     ///
     /// # Panics
     ///
-    /// Panics if the shell that runs it has ended.
+    /// Panics if the shell that runs the server has exited.
     pub fn stop(&mut self, how: Stop) {
         self.shell.send(match how {
             Stop::Fast => "INT",
@@ -121,7 +121,7 @@ impl Postgres {
         });
     }
 
-    /// Returns the id of the process from which all processes of the server descend.
+    /// Returns the id of the process that is the ancestor of all the server's processes.
     pub fn parent_id(&self) -> u32 {
         self.shell.id()
     }
@@ -150,7 +150,8 @@ impl Postgres {
         self.shell.folder().join("data")
     }
 
-    /// Makes a standby the primary. Not with `pg_promote()`: the recovery that it waits for can conflict with its snapshot.
+    /// Promotes a standby to primary. We avoid `pg_promote()`, because that query's snapshot can conflict with the
+    /// recovery that it waits for.
     pub(crate) fn promote(&self) {
         let data = self.data_folder();
         let owner = data
@@ -161,7 +162,8 @@ impl Postgres {
         run(pg_ctl.args(["promote", "--pgdata=.", "--wait", "--timeout=300"]));
     }
 
-    /// Cancels all commits' waits for a standby, which makes them succeed. Returns how many there were.
+    /// Cancels the wait of every commit that is waiting for a standby, so that those commits succeed. Returns their
+    /// number.
     pub fn cancel_waiting_commits(&self) -> usize {
         let cancel = "SELECT pg_cancel_backend(pid) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
         self.query(cancel).lines().count()

@@ -15,7 +15,7 @@ const FIRST_HOST: Host = Host::ALL[0];
 pub struct ReplicatedPostgres {
     primary: Postgres,
     standby: Postgres,
-    /// The standby is on the next one.
+    /// The standby runs on the next host.
     primary_host: Host,
     /// What `pg_stat_replication` says about a healthy standby.
     sync_state: &'static str,
@@ -67,7 +67,7 @@ impl ReplicatedPostgres {
         self.standby.stop(Stop::Immediate);
     }
 
-    /// Lets the standby get all commits so far, and then [stops](Self::stop_standby) it.
+    /// Waits until the standby has all commits so far, and then [stops](Self::stop_standby) it.
     pub fn begin_lag(&mut self) {
         let end = self.primary.query("SELECT pg_current_wal_flush_lsn()");
         let has_all = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'");
@@ -87,7 +87,8 @@ impl ReplicatedPostgres {
         self.primary.start_again();
     }
 
-    /// Cancels all commits' waits for the standby, which makes them succeed. Returns how many there were.
+    /// Cancels the wait of every commit that is waiting for the standby, so that those commits succeed. Returns their
+    /// number.
     pub fn cancel_waiting_commits(&self) -> usize {
         self.primary.cancel_waiting_commits()
     }

@@ -4,8 +4,8 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// Returns the path of a program. Searches the folder `INBOX_TEST_PROGRAMS`, the distribution's usual folders,
-/// `PATH`, and the servers that `scripts/test` has unpacked.
+/// Returns the path of a program. Searches the `INBOX_TEST_PROGRAMS` folder, the distribution's usual folders, `PATH`,
+/// and the servers that `scripts/test` has unpacked.
 pub(crate) fn find(name: &str, package: &str) -> PathBuf {
     let mut folders: Vec<PathBuf> = asked_for().into_iter().collect();
     // Search these before PATH, which may contain wrappers that expect the distribution's own database cluster.
@@ -24,7 +24,8 @@ pub(crate) fn find(name: &str, package: &str) -> PathBuf {
         })
 }
 
-/// Returns the folders in which `scripts/program` unpacks Debian's servers, unless another user could have filled them.
+/// Returns the folders into which `scripts/program` unpacks Debian's servers. Returns `None` if their parent folder is
+/// missing, or belongs to another user, who could have put any program there.
 fn unpacked() -> Option<[PathBuf; 9]> {
     const NAMES: [&str; 9] = [
         "postgresql",
@@ -42,7 +43,7 @@ fn unpacked() -> Option<[PathBuf; 9]> {
     (fs::metadata(&cache).ok()?.uid() == uid).then(|| NAMES.map(|name| cache.join(name).join("bin")))
 }
 
-/// Returns the folder `INBOX_TEST_PROGRAMS`, if it is set.
+/// Returns the folder that `INBOX_TEST_PROGRAMS` names, if the variable is set.
 pub(crate) fn asked_for() -> Option<PathBuf> {
     std::env::var_os("INBOX_TEST_PROGRAMS").map(PathBuf::from)
 }

@@ -1,4 +1,4 @@
-//! A proxy that counts round trips and disturbs connections.
+//! A TCP proxy that counts round trips and injects network faults.
 
 use std::io::Write;
 use std::net::TcpStream;
@@ -11,7 +11,7 @@ use crate::wire::{Action, close, forward, listen};
 
 const LARGEST_READ: usize = 1 << 16;
 
-/// How the stores commit.
+/// The proxy treats a request as a store's commit if it contains both of these byte strings.
 const COMMIT: [&[u8]; 2] = [b"RELEASE SAVEPOINT inbox;", b" COMMIT"];
 
 /// A proxy in front of a server. It runs until the test process ends.
@@ -23,16 +23,17 @@ pub struct Proxy {
     faults: Arc<Mutex<Faults>>,
 }
 
-/// What happens to a connection. See [`Proxy::disturb`].
+/// A fault that [`Proxy::disturb`] injects into open connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// The client loses its connection when it sends a request. The server gets the request in [`Proxy::deliver`].
+    /// The client loses its connection when it sends a request. The server gets that request only when the test calls
+    /// [`Proxy::deliver`].
     Delay,
-    /// The client loses its connection when the server answers.
+    /// The server gets the client's next request, but the connection is closed instead of delivering the response.
     LoseAnswer,
     /// The proxy drops all requests, without closing the connection.
     Silence,
-    /// Nothing passes any more, and neither side learns that the other has closed the connection.
+    /// The proxy drops all data in both directions, and neither side learns if the other closes the connection.
     Vanish,
 }
 
@@ -42,26 +43,28 @@ struct Faults {
     sockets: Vec<Weak<TcpStream>>,
     is_silent: bool,
     refuses: bool,
-    /// How long each answer is held back.
+    /// How long each response is delayed.
     latency: Duration,
-    /// Where new connections lead.
+    /// The port to which new connections are forwarded.
     server_port: u16,
-    /// The fault of the connections that have none yet.
+    /// The fault slot shared by all connections that have no fault yet. `disturb` fills it, and leaves an empty one for
+    /// later connections.
     of_open: Arc<OnceLock<Fault>>,
     /// Requests that [`Fault::Delay`] holds back, with their connections to the server.
     delayed: Vec<(Vec<u8>, Arc<TcpStream>)>,
-    /// The answer to the next request that contains these bytes is dropped.
+    /// The response to the next request that contains these bytes is dropped.
     drop_answer_to: Option<&'static [u8]>,
     /// See [`Proxy::swallow`].
     to_swallow: Vec<&'static [u8]>,
     replacements: Vec<(Vec<u8>, Vec<u8>)>,
     rewritten_statements: Vec<(String, String)>,
-    /// `None` until somebody asks for them.
+    /// The recorded requests. `None` until the first call of [`Proxy::requests`] starts the recording.
     requests: Option<Vec<Vec<u8>>>,
 }
 
 impl Faults {
-    /// `seen` has those of the awaited texts that the request's connection has already sent.
+    /// Returns whether `request` completes the sequence that [`Proxy::swallow`] is waiting for. `seen` holds the part
+    /// of that sequence that the request's connection has already sent.
     fn swallows(&mut self, request: &[u8], seen: &mut Vec<&'static [u8]>) -> bool {
         if !self.to_swallow.starts_with(seen) {
             seen.clear();
@@ -184,7 +187,7 @@ impl Proxy {
         }
     }
 
-    /// Sets whether to close each new connection at once. Turning that on also cuts the open ones.
+    /// Sets whether to close each new connection immediately. Turning this on also cuts the open connections.
     pub fn refuse(&self, refuses: bool) {
         self.faults().refuses = refuses;
         if refuses {
@@ -192,16 +195,16 @@ impl Proxy {
         }
     }
 
-    /// Gives a fault to the open connections that have none yet. New connections work.
+    /// Injects `fault` into every open connection that has no fault yet. New connections are unaffected.
     pub fn disturb(&self, fault: Fault) {
         let _ = std::mem::take(&mut self.faults().of_open).set(fault);
     }
 
-    /// Sends the requests that [`Fault::Delay`] has held back, and blocks until the server has answered them.
+    /// Sends the requests that [`Fault::Delay`] has held back, and blocks until the server has responded to them.
     ///
     /// # Panics
     ///
-    /// Panics if there is none, or if the server has closed its connection.
+    /// Panics if no request was held back, or if the server has closed the connection.
     pub fn deliver(&self) {
         let delayed = std::mem::take(&mut self.faults().delayed);
         assert!(!delayed.is_empty(), "no request was delayed");
@@ -209,7 +212,7 @@ impl Proxy {
             (&*server)
                 .write_all(&request)
                 .unwrap_or_else(|error| panic!("cannot deliver a request: {error}"));
-            // The thread that reads the answer ends then.
+            // Wait for the response. The thread that reads it then exits, and drops its reference to the socket.
             while Arc::strong_count(&server) > 1 {
                 thread::sleep(Duration::from_millis(1));
             }
@@ -226,12 +229,13 @@ impl Proxy {
         self.faults().is_silent = is_silent;
     }
 
-    /// Holds each answer of the server back for this time. A long answer can wait several times.
+    /// Delays each of the server's responses by `latency`. A response that arrives in several chunks is delayed once
+    /// per chunk.
     pub fn delay_answers(&self, latency: Duration) {
         self.faults().latency = latency;
     }
 
-    /// Forwards the next request that contains `text`, and cuts its connection when the server answers. Blocks for at
+    /// Forwards the next request that contains `text`, and cuts its connection when the server responds. Blocks for at
     /// most `limit`, and returns whether there was such a request.
     pub fn drop_answer_to(&self, text: &'static [u8], limit: Duration) -> bool {
         self.faults().drop_answer_to = Some(text);
@@ -242,18 +246,18 @@ impl Proxy {
         self.faults().drop_answer_to.take().is_none()
     }
 
-    /// Lets the next connection that sends all `texts` in this order [vanish](Fault::Vanish), just before the request with the
-    /// last of them. An empty list withdraws that.
+    /// Makes the next connection that sends all `texts`, in this order, [vanish](Fault::Vanish). The request that
+    /// contains the last text never reaches the server. Pass an empty list to cancel.
     pub fn swallow(&self, texts: &[&'static [u8]]) {
         self.faults().to_swallow = texts.to_vec();
     }
 
-    /// Returns whether the request for which [`swallow`](Self::swallow) waits has come.
+    /// Returns whether the request that [`swallow`](Self::swallow) was waiting for has arrived.
     pub fn has_swallowed(&self) -> bool {
         self.faults().to_swallow.is_empty()
     }
 
-    /// Replaces bytes in the server's answers, unless they arrive in two parts.
+    /// Replaces `from` with `to` in the server's responses. Misses an occurrence that is split across two reads.
     ///
     /// # Panics
     ///
@@ -263,7 +267,8 @@ impl Proxy {
         self.faults().replacements.push((from, to));
     }
 
-    /// Replaces SQL in requests, unless it arrives in two parts. `to` is filled up with spaces, and must not be longer.
+    /// Replaces the SQL text `from` with `to` in requests. Misses an occurrence that is split across two reads. `to` is
+    /// padded with spaces, and must not be longer than `from`.
     pub fn rewrite_statement(&self, from: &str, to: &str) {
         let to = format!("{to:width$}", width = from.len());
         self.faults().rewritten_statements.push((from.to_owned(), to));
@@ -274,12 +279,13 @@ impl Proxy {
         self.port
     }
 
-    /// Sets whether to cut a connection when the server answers the commit of a store's transaction.
+    /// Sets whether to cut a connection when the server responds to the commit of a store's transaction.
     pub fn cut_at_commit(&self, cut: bool) {
         self.cut_at_commit.store(cut, Ordering::SeqCst);
     }
 
-    /// Returns what clients have sent since the last call. The first call begins the recording. A long request can have several parts.
+    /// Returns what clients have sent since the last call. The first call starts the recording. A large request can be
+    /// split across several entries.
     pub fn requests(&self) -> Vec<Vec<u8>> {
         self.faults().requests.replace(Vec::new()).unwrap_or_default()
     }
@@ -298,7 +304,8 @@ fn replace(data: &mut [u8], from: &[u8], to: &[u8]) {
     }
 }
 
-/// Forwards data in a thread, and then passes the end of the connection on.
+/// Forwards data in a new thread until the connection ends. Then closes both sockets, unless a fault keeps the receiver
+/// from noticing.
 fn forward_in_thread(
     from: &Arc<TcpStream>,
     to: &Arc<TcpStream>,

@@ -37,7 +37,8 @@ pub struct RabbitMq {
     port: u16,
 }
 
-/// Erlang's name server, through which nodes find each other. One that a node starts itself would outlive the test.
+/// Erlang's name server, through which nodes find each other. We start it ourselves, because an `epmd` that a node
+/// starts would outlive the test.
 #[derive(Debug)]
 pub(crate) struct Epmd {
     _shell: Shell,
@@ -63,7 +64,8 @@ impl RabbitMq {
         Self::start_in(|_| settings.into())
     }
 
-    /// Like [`start_with`](Self::start_with), but `prepare` can put files into the server's folder. It returns the settings.
+    /// Like [`start_with`](Self::start_with), but `prepare` can put files into the server's folder. `prepare` returns
+    /// the settings.
     ///
     /// # Panics
     ///
@@ -75,7 +77,7 @@ impl RabbitMq {
     pub(crate) fn start_node(name: &str, epmd: Arc<Epmd>, prepare: impl FnOnce(&Path) -> String) -> Self {
         let (folder, port) = (Folder::new(), free_port());
         let settings = format!("listeners.tcp.1 = 127.0.0.1:{port}\n{}\n", prepare(folder.path()));
-        // The node looks for overdue acknowledgements at each tick, by default once a minute.
+        // The node checks for overdue acks on each channel tick. Tick every second instead of once a minute.
         let advanced = "[{rabbit, [{channel_tick_interval, 1000}]}].";
         for (name, text) in [
             ("rabbitmq.conf", &*settings),
@@ -105,7 +107,8 @@ impl RabbitMq {
     /// Panics if it does not start within seven minutes.
     pub fn start_again(&mut self) {
         self.shell.send("start");
-        // A start takes several seconds of processor time, so a busy machine needs longer than for other servers.
+        // Startup takes several seconds of CPU time, so on a busy machine RabbitMQ needs a longer timeout than other
+        // servers.
         let deadline = Instant::now() + Duration::from_secs(420);
         while greet(self.port).is_err() {
             let log = self.log();
@@ -115,16 +118,16 @@ impl RabbitMq {
         }
     }
 
-    /// Kills the server (SIGKILL), and waits until it has ended.
+    /// Kills the server (SIGKILL), and waits until it has exited.
     ///
     /// # Panics
     ///
-    /// Panics if the shell that runs it has ended.
+    /// Panics if the shell that runs the server has exited.
     pub fn kill(&mut self) {
         self.shell.send("KILL");
     }
 
-    /// Runs `rabbitmqctl` for this node, and returns its output. Each call takes about a second of processor time.
+    /// Runs `rabbitmqctl` for this node, and returns its output. Each call takes about a second of CPU time.
     ///
     /// # Panics
     ///
@@ -201,9 +204,10 @@ fn environment(name: &str, folder: &Path, epmd_port: u16) -> Vec<String> {
         format!("ERL_FLAGS={ERLANG_FLAGS}"),
         format!("ERL_EPMD_PORT={epmd_port}"),
         "ERL_EPMD_ADDRESS=127.0.0.1".into(),
-        // With this, the script replaces itself with Erlang, so that a signal reaches the node.
+        // This makes the startup script `exec` Erlang, so that our signals reach the node.
         "RABBITMQ_ALLOW_INPUT=1".into(),
-        // Not in `ERL_FLAGS`: to join a cluster, RabbitMQ 4 starts another Erlang and writes to its input.
+        // Keep this flag out of `ERL_FLAGS`. To join a cluster, RabbitMQ 4 starts another Erlang VM and writes to its
+        // standard input.
         "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS=-noinput".into(),
         format!("RABBITMQ_NODENAME={name}"),
         "RABBITMQ_LOGS=-".into(),
@@ -217,7 +221,7 @@ fn environment(name: &str, folder: &Path, epmd_port: u16) -> Vec<String> {
     ]
 }
 
-/// Begins a handshake. The node answers only after it has loaded its queues.
+/// Starts an AMQP handshake. The node responds only after it has loaded its queues.
 fn greet(port: u16) -> io::Result<()> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.set_read_timeout(Some(Duration::from_secs(5)))?;

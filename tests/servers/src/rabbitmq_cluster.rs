@@ -39,7 +39,7 @@ impl RabbitMqCluster {
                 peers.collect()
             })
         });
-        // A node that cannot join starts alone.
+        // Check the membership, because a node that cannot join the cluster starts on its own.
         let members = first.ctl(&["eval", "nodes()."]);
         for (node, server) in [(1, &second), (2, &third)] {
             let has_joined = members.contains(&name(node));
@@ -60,7 +60,7 @@ impl RabbitMqCluster {
         &self.nodes[node]
     }
 
-    /// Kills a node (SIGKILL), and waits until it has ended.
+    /// Kills a node (SIGKILL), and waits until it has exited.
     pub fn kill(&mut self, node: usize) {
         self.nodes[node].kill();
     }
@@ -79,7 +79,7 @@ fn name(node: usize) -> String {
     format!("node{node}@localhost")
 }
 
-/// Erlang accepts only a file that nobody but its user can read.
+/// Copies the Erlang cookie. Erlang accepts the file only if no other user can read it.
 fn copy_cookie(from: &Path, to: &Path) -> io::Result<()> {
     let owner = fs::metadata(to)?;
     fs::copy(from.join(COOKIE), to.join(COOKIE))?;

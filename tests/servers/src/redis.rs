@@ -64,16 +64,17 @@ impl Redis {
     /// Starts a server with a configuration file, in which it remembers its role across restarts.
     pub(crate) fn start_with_file(folder: Folder, program: &str, configuration: &str, settings: &[&str]) -> Self {
         let file = folder.path().join("redis.conf");
-        // The server may run as another user.
+        // Make the file writable for everyone, because the server rewrites it and may run as another user.
         fs::write(&file, configuration)
             .and_then(|()| fs::set_permissions(&file, Permissions::from_mode(0o666)))
             .unwrap_or_else(|error| panic!("{}: {error}", file.display()));
         let (port, bus_port) = (free_port(), free_port());
         let mut server: Vec<OsString> = vec![find(program, program).into(), file.into()];
         server.extend(["--port", &port.to_string(), "--bind", "127.0.0.1"].map(OsString::from));
-        // The default is the port plus 10,000, which another program may use. Only clusters listen on it.
+        // The default cluster bus port is the client port plus 10,000, which another program may be using. Only cluster
+        // nodes listen on it.
         server.extend(["--cluster-port", &bus_port.to_string()].map(OsString::from));
-        // For speed.
+        // Start a replica's full sync immediately, to speed up tests.
         server.extend(["--repl-diskless-sync-delay", "0"].map(OsString::from));
         server.extend(["--dir".into(), folder.path().into()]);
         server.extend(settings.iter().map(OsString::from));
@@ -87,8 +88,8 @@ impl Redis {
         redis
     }
 
-    /// Runs a command whose words are separated by spaces. Returns the reply, with one value per line, or nothing if the
-    /// server is not running.
+    /// Runs a command whose words are separated by spaces. Returns the reply, with one value per line, or an empty
+    /// string if the server is not running.
     ///
     /// # Panics
     ///
@@ -110,8 +111,8 @@ impl Redis {
         self.shell.folder()
     }
 
-    /// After a power cut, the append-only file can end in zeros where a write was not synced. Redis then refuses to start,
-    /// and asks for this command.
+    /// Repairs the append-only files with `redis-check-aof`. After a power cut, such a file can end in zeros where a
+    /// write was not synced, and Redis then refuses to start.
     pub(crate) fn repair_log(&self) {
         const REPAIR: &str = r#"for file in appendonlydir/*.incr.aof; do
             if [ -s "$file" ]; then echo y | "$0" --fix "$file"; fi
@@ -136,7 +137,7 @@ impl Redis {
         self.shell.wait_until(what, || {
             let is_done = is_done();
             if !is_done {
-                // Each look starts processes, so do not look too often.
+                // Each poll spawns processes, so poll less often.
                 thread::sleep(Duration::from_millis(90));
             }
             is_done
@@ -153,16 +154,16 @@ impl Redis {
         self.shell.wait_until("Redis", || is_ready(self.port).unwrap_or(false));
     }
 
-    /// Kills the server (SIGKILL), and waits until it has ended.
+    /// Kills the server (SIGKILL), and waits until it has exited.
     ///
     /// # Panics
     ///
-    /// Panics if the shell that runs it has ended.
+    /// Panics if the shell that runs the server has exited.
     pub fn kill(&mut self) {
         self.shell.send("KILL");
     }
 
-    /// Returns the id of the process from which all processes of the server descend.
+    /// Returns the id of the process that is the ancestor of all the server's processes.
     pub fn parent_id(&self) -> u32 {
         self.shell.id()
     }

@@ -26,7 +26,8 @@ impl RedisCluster {
     }
 
     fn start_program(program: &str) -> Self {
-        // For fast failovers. With so short a timeout, replicas would soon count as too old for a promotion.
+        // A short node timeout makes failovers fast. It would also soon make a replica count as too stale to promote,
+        // so we turn that check off.
         const SETTINGS: &str = "cluster-enabled yes\n\
             cluster-node-timeout 3000\n\
             cluster-replica-validity-factor 0\n\
@@ -88,7 +89,7 @@ impl RedisCluster {
         let replica = &self.nodes[partner(self.primary_of(key))];
         let mut looks = 0;
         replica.wait_until("the failover", || {
-            // The replica gives up after five seconds.
+            // Repeat the command periodically, because the replica abandons a failover after five seconds.
             if looks % 60 == 0 {
                 replica.run("CLUSTER FAILOVER");
             }

@@ -2,7 +2,7 @@
 
 use crate::{Proxy, Redis, unique_name};
 
-/// A durable primary and its replica, behind a proxy that leads to the primary.
+/// A durable primary and its replica, behind a proxy that forwards to the primary.
 ///
 /// All methods block until the servers are in the new state, and panic if that takes longer than five minutes.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl ReplicatedRedis {
         self.primary.start_again();
     }
 
-    /// Lets the replica get all writes so far, and no later ones.
+    /// Waits until the replica has all writes so far, and then stops replication.
     pub fn begin_lag(&self) {
         let mark = unique_name();
         self.primary.run(&format!("SET replicated {mark}"));

@@ -26,7 +26,8 @@ impl RedisSentinel {
         );
         let sentinels = Host::ALL.map(|host| {
             let sentinel = start_on(host, &configuration, &["--sentinel"]);
-            // Look more often, and do not stop for 30 seconds if the machine is busy.
+            // Poll more often. Also raise the threshold for TILT mode, in which a sentinel on a busy machine stops
+            // acting for 30 seconds.
             sentinel.run("SENTINEL DEBUG INFO-PERIOD 500 PUBLISH-PERIOD 500 TILT-TRIGGER 60000");
             sentinel
         });
@@ -72,7 +73,8 @@ impl RedisSentinel {
         self.wait_until_healthy();
         let (replica, sentinel) = (1 - self.primary(), &self.sentinels[0]);
         sentinel.wait_until("the failover", || {
-            // The sentinel refuses this while a failover is running, and can abort one on a busy machine.
+            // Repeat the command, because the sentinel rejects it while a failover is running, and can abort a failover
+            // on a busy machine.
             if !self.nodes[replica].is_primary() {
                 sentinel.run("SENTINEL FAILOVER main");
             }
@@ -89,12 +91,12 @@ impl RedisSentinel {
         old
     }
 
-    /// Waits until a node calls itself the primary. In a split, the other one does so too.
+    /// Waits until `node` reports itself as the primary. During a network partition, the old primary does so too.
     pub fn wait_for_promotion(&self, node: usize) {
         self.sentinels[node].wait_until("the failover", || self.nodes[node].is_primary());
     }
 
-    /// Waits until the replica follows the primary, and the sentinels know it and each other.
+    /// Waits until the replica follows the primary, and the sentinels have discovered the replica and each other.
     pub fn wait_until_healthy(&self) {
         let knows_all = |sentinel: &Redis| {
             sentinel.run("SENTINEL MASTER main").contains("num-other-sentinels\n2")

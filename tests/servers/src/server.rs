@@ -6,7 +6,7 @@ use crate::{MongoDb, MySql, Nats, Postgres, Redis, Stop};
 
 /// A single server.
 pub trait Server {
-    /// Crashes the server, calls `change` with the folder of all its files, and starts it again.
+    /// Crashes the server, calls `change` with the folder of all its files, and restarts the server.
     fn while_down(&mut self, change: &mut dyn FnMut(&Path));
 }
 

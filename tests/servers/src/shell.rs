@@ -17,7 +17,7 @@ use tempfile::TempDir;
 use crate::host::Host;
 use crate::programs::User;
 
-/// [`SCRIPT`] lets a server preload this library, if it is in its folder.
+/// If the server's folder contains a library with this name, [`SCRIPT`] loads it into the server with `LD_PRELOAD`.
 pub(crate) const PRELOADED: &str = "preloaded.so";
 
 /// Reads commands from standard input: `start`, or the name of a signal that stops the server. When standard input
@@ -70,7 +70,8 @@ impl Folder {
         Self { own: folder, user }
     }
 
-    /// For a node of a cluster. Only root can put it on a host.
+    /// Creates the folder for a cluster node that runs on `host`. The host is ignored unless the tests run as root,
+    /// because only root can change the server's group id.
     pub(crate) fn on(host: Host) -> Self {
         let mut folder = Self::new();
         if let Some(user) = &mut folder.user {
@@ -79,7 +80,8 @@ impl Folder {
         folder
     }
 
-    /// For a server whose program may be in this user's home folder, as Python often is.
+    /// Creates a folder whose server runs as the current user. Use this if the program may be in that user's home
+    /// folder, as Python often is.
     pub(crate) fn of_this_user() -> Self {
         let own = tempfile::Builder::new()
             .prefix("inbox-test-")
@@ -92,7 +94,7 @@ impl Folder {
         self.own.path()
     }
 
-    /// Leaves its removal to the caller.
+    /// Returns the path, and leaves it to the caller to delete the folder.
     pub(crate) fn keep(self) -> PathBuf {
         self.own.keep()
     }
@@ -112,12 +114,13 @@ impl Folder {
         command
     }
 
-    /// Starts a shell in this folder that can run the command line `server`. At the end, it stops the server with the
-    /// signal `last`.
+    /// Starts a shell in this folder that can run the `server` command line. When the shell exits, it stops the server
+    /// with the `last` signal.
     pub(crate) fn into_shell(self, server: &[&OsStr], last: &str) -> Shell {
         let mut child = self
             .command("/bin/sh")
-            // Ctrl-C in the terminal must not end the shell before it has removed the folder.
+            // Use a separate process group, so that Ctrl-C in the terminal does not kill the shell before it removes
+            // the folder.
             .process_group(0)
             .args(["-c", SCRIPT, "sh"])
             .arg(self.path())
@@ -183,8 +186,8 @@ impl Drop for Shell {
     }
 }
 
-/// Returns a free port, which no test gets again while this process runs. It is below the range from which the kernel
-/// assigns ports, so that it is still free when a server restarts.
+/// Returns a free port, and never returns the same port twice in one process. The port is below the kernel's ephemeral
+/// range, so that it is still free when a server restarts.
 ///
 /// # Panics
 ///
@@ -200,11 +203,13 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// Reserves a block of TCP ports against other test processes, by holding the UDP port with its first number.
+/// Reserves a block of TCP ports, so that other test processes do not use them. A bound UDP socket with the block's
+/// first port number serves as the lock.
 fn reserve_ports() -> Range<u16> {
     const SIZE: u16 = 25;
     let blocks = (15_000..30_000).step_by(SIZE.into());
-    // Each process begins elsewhere, because the servers of one that has just ended may still be starting or stopping.
+    // Start at a different block in each process. The servers of a process that has just exited may still be starting
+    // or stopping on its ports.
     let skipped = std::process::id() as usize % blocks.len();
     for first in blocks.clone().skip(skipped).chain(blocks) {
         if let Ok(socket) = UdpSocket::bind(("127.0.0.1", first)) {

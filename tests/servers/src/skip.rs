@@ -1,4 +1,4 @@
-//! Reports tests that do not apply.
+//! Reports skipped tests.
 
 use std::fmt;
 use std::io::Write;
@@ -9,11 +9,11 @@ pub fn skip(reason: &str) {
     let thread = std::thread::current();
     let test = thread.name().unwrap_or("test");
     let line = format!("{test}: this test does not apply: {reason}\n");
-    // The test program would hide what `eprintln!` prints.
+    // Write to stderr directly, because the test harness captures the output of `eprintln!`.
     let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
-/// Why this machine or user cannot cause a fault. It is a reason to [`skip`] the test.
+/// Why a fault cannot be injected on this machine or by this user. The test should [`skip`] itself with this reason.
 #[derive(Debug)]
 pub struct Unavailable(pub(crate) String);
 

@@ -1,16 +1,16 @@
-//! Moves the bytes of all proxies.
+//! The byte forwarding loop that both proxies share.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 
-/// What to do with data.
+/// What to do with a chunk of data.
 #[derive(PartialEq)]
 pub(crate) enum Action {
     Forward,
     Replace(Vec<u8>),
     Drop,
     Cut,
-    /// The connection to the receiver stays open.
+    /// Closes the sender's connection, but leaves the connection to the receiver open.
     CutSender,
 }
 
@@ -21,7 +21,8 @@ pub(crate) fn listen() -> (TcpListener, u16) {
     (listener, port)
 }
 
-/// Forwards data as `look` decides. In the end, returns how to cut the connection.
+/// Reads chunks from `from`, and applies the [`Action`] that `look` returns for each. Once forwarding ends, returns how
+/// the caller should close the connection.
 pub(crate) fn forward(
     mut from: &TcpStream,
     mut to: &TcpStream,

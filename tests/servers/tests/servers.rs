@@ -1,4 +1,4 @@
-//! Tests that servers stop when the test process ends, and that power cuts and wrong clocks are real.
+//! Tests that servers stop when the test process exits, and that simulated power cuts and clock changes take effect.
 
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
@@ -16,14 +16,15 @@ fn listens(port: u16) -> bool {
     TcpStream::connect(("127.0.0.1", port)).is_ok()
 }
 
-/// Starts a server in the process that the other test kills. Otherwise, does nothing.
+/// The child process of `server_stops_after_its_test_process_is_killed`, which starts a server and waits to be killed.
+/// Does nothing in a normal test run.
 #[test]
 fn child() {
     let Ok(file) = std::env::var("INBOX_TEST_CHILD") else {
         return;
     };
     let mut server = Postgres::start();
-    // With the privileges for a disk, the folder only vanishes if that is unmounted.
+    // If we may mount a disk, test its cleanup too: the folder can only be removed once the disk is unmounted.
     let _disk = Disk::under(&mut server);
     let text = format!("{}\n{}", server.port(), server.socket_folder().display());
     std::fs::write(&file, text).unwrap();

@@ -1,4 +1,5 @@
-//! Clients for the emulators of SQS and SNS. They read no variable or file, so they cannot reach AWS or a metadata service.
+//! Clients for the SQS and SNS emulators. They read no environment variables or config files, so they cannot reach AWS
+//! or a metadata service.
 
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "a panic fails the test")]
 #![allow(missing_docs, clippy::missing_errors_doc, reason = "only tests use this crate")]
@@ -11,7 +12,7 @@ use aws_sdk_sqs::types::QueueAttributeName;
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// The two builders have the same methods, but no common trait.
+/// Configures an SQS or SNS client. This is a macro because the two builders have the same methods but no common trait.
 macro_rules! configure {
     ($sdk:ident, $port:expr) => {
         $sdk::Config::builder()
@@ -40,7 +41,7 @@ pub fn sns(port: u16) -> aws_sdk_sns::Client {
     aws_sdk_sns::Client::from_conf(sns_config(port).build())
 }
 
-/// Returns the URL. A name that ends in `.fifo` makes a FIFO queue.
+/// Creates a queue and returns its URL. A name that ends in `.fifo` creates a FIFO queue.
 pub async fn create_queue(
     client: &aws_sdk_sqs::Client,
     name: &str,
@@ -63,7 +64,7 @@ pub async fn attribute(client: &aws_sdk_sqs::Client, url: &str, name: &str) -> R
     Ok(attributes.remove(&name.into()).ok_or("no such attribute")?)
 }
 
-/// Returns the number of messages that are not deleted, whether hidden or not.
+/// Returns the number of messages in the queue, including in-flight and delayed messages.
 pub async fn undeleted(client: &aws_sdk_sqs::Client, url: &str) -> Result<u64, BoxError> {
     let names = vec![
         QueueAttributeName::ApproximateNumberOfMessages,

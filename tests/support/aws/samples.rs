@@ -1,4 +1,4 @@
-//! Messages to send, for the scripted endpoint and for the emulators.
+//! Sample messages for tests against the scripted endpoint and the emulators.
 
 use inbox_consumer::Fetched;
 use inbox_core::{Headers, Message, NewMessage};
@@ -9,7 +9,7 @@ pub fn message(id: &str, payload: impl Into<Vec<u8>>) -> Message {
     message.subject("orders.created").message
 }
 
-/// Returns messages that AWS would refuse as they are.
+/// Returns messages that AWS would reject unless we encode them.
 pub fn awkward_messages() -> Vec<Message> {
     let with = |id, headers: Headers| {
         let mut message = message(id, "250");
@@ -47,7 +47,8 @@ pub fn awkward_messages() -> Vec<Message> {
     ]
 }
 
-/// Checks that each message arrives as it was sent. Only headers of different names may change their order.
+/// Checks that each message arrives as it was sent. Headers with different names may be reordered, but values of the
+/// same header may not.
 pub fn assert_unchanged(received: &[Fetched<Receipt>], sent: &[Message]) {
     fn headers(message: &Message) -> Vec<(&str, &[u8])> {
         let is_added = |name: &str| name == ID_HEADER || name.starts_with("Sqs-") || name.starts_with("Sns-");

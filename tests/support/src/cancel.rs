@@ -1,10 +1,11 @@
-//! [`cancel_at`].
+//! Cancels a future at a chosen await point.
 
 use std::future::poll_fn;
 use std::pin::pin;
 use std::task::Poll;
 
-/// Lets `future` wait this many times, and drops it when it waits once more. Returns its output if it finishes before that.
+/// Lets `future` return `Pending` `waits` times, and drops it the next time that it does. Returns the future's output
+/// if it completes first.
 pub async fn cancel_at<F: Future>(mut waits: usize, future: F) -> Option<F::Output> {
     let mut future = pin!(future);
     poll_fn(|context| match future.as_mut().poll(context) {

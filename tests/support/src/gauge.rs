@@ -1,4 +1,4 @@
-//! [`OutageGauge`], which is cheap enough to read in a loop.
+//! [`OutageGauge`]: captures the `inbox.outages` metric, and is cheap enough to read in a loop.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, LocalRecorderGuard, Metadata, Recorder, SharedString, Unit};
 
-/// The sum of the gauges `inbox.outages` of one future.
+/// The sum of the `inbox.outages` gauges that one future or one consumer group reports.
 #[derive(Debug, Clone, Default)]
 pub struct OutageGauge(Arc<AtomicU64>);
 
@@ -19,19 +19,19 @@ impl OutageGauge {
         poll_fn(move |context| metrics::with_local_recorder(&recorder, || future.as_mut().poll(context)))
     }
 
-    /// Records the outages of these groups in all tasks of this thread, until the result is dropped.
+    /// Records the outages of these groups in all tasks of this thread, until the returned guard is dropped.
     pub fn record_groups(gauges: HashMap<String, Self>) -> LocalRecorderGuard<'static> {
         let of_group = move |key: &Key| key.labels().find_map(|label| gauges.get(label.value())).cloned();
         metrics::set_default_local_recorder(Box::leak(Box::new(Outages(of_group))))
     }
 
-    /// Returns whether the future reports an outage now.
+    /// Returns whether an outage is being reported now.
     pub fn is_up(&self) -> bool {
         f64::from_bits(self.0.load(Ordering::Relaxed)) > 0.0
     }
 }
 
-/// Its function chooses the gauge.
+/// A metrics recorder that sends `inbox.outages` to the gauge that its function selects, and ignores all other metrics.
 struct Outages<F>(F);
 
 impl<F: Fn(&Key) -> Option<OutageGauge>> Recorder for Outages<F> {

@@ -1,4 +1,4 @@
-//! What the tests of several packages share. Servers and proxies are in `inbox-test-servers`.
+//! Test helpers that several packages share. Servers and proxies are in `inbox-test-servers`.
 
 #![allow(clippy::unwrap_used, clippy::missing_panics_doc, reason = "a panic fails the test")]
 

@@ -15,7 +15,7 @@ use tracing_subscriber::{Layer, Registry};
 /// The fields of an event and of its spans.
 pub type Fields = BTreeMap<&'static str, String>;
 
-/// Log events that a test can search. Clones share them.
+/// Log events that a test can search. Clones share the same events.
 #[derive(Debug, Clone, Default)]
 pub struct Logs {
     entries: Arc<Mutex<Vec<Entry>>>,
@@ -36,14 +36,16 @@ impl Logs {
         Self::collect(&[("", Level::WARN)])
     }
 
-    /// Does the same with a level for each target. The empty target stands for all.
+    /// Like [`warnings`](Self::warnings), but with a minimum level for each target. An empty target matches all
+    /// targets.
     pub fn collect(levels: &[(&str, Level)]) -> (Self, DefaultGuard) {
         let logs = Self::default();
         let guard = set_subscriber(logs.subscriber(levels));
         (logs, guard)
     }
 
-    /// Collects the warnings and errors of all threads, and prints them for a test that fails. Call it only once.
+    /// Collects the warnings and errors of all threads, and prints them so that they appear in a failing test's output.
+    /// Call this only once per process.
     pub fn warnings_of_process() -> Self {
         let logs = Self {
             prints: true,
@@ -53,7 +55,7 @@ impl Logs {
         logs
     }
 
-    /// Returns a subscriber that collects here, for example for one task.
+    /// Returns a subscriber that adds its events to this collection, for example to attach to one task.
     pub fn subscriber(&self, levels: &[(&str, Level)]) -> impl Subscriber + Send + Sync + use<> {
         let targets = Targets::new().with_targets(levels.iter().copied());
         Registry::default().with(self.clone()).with(targets)
@@ -94,7 +96,7 @@ pub async fn warnings(words: &str, test: impl Future<Output = ()>) -> Vec<String
     events.iter().map(|fields| format!("{fields:?}")).collect()
 }
 
-/// Runs a test, and returns the fields of its events of one level that contain `words`.
+/// Runs a test, and returns the fields of each event at `level` whose message contains `words`.
 pub async fn events(level: Level, words: &str, test: impl Future<Output = ()>) -> Vec<Fields> {
     let all = all_events(test).await.into_iter();
     let found = all.filter(|(own, fields)| *own == level && fields["message"].contains(words));

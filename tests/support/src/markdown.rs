@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
-/// Whether a file only says where its page has moved.
+/// Returns whether a file is only a redirect to a page that has moved.
 pub fn is_stub(file: &Path) -> bool {
     fs::read_to_string(file).is_ok_and(|text| text.starts_with("Moved to ["))
 }
@@ -19,7 +19,7 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// The targets of a page's links and pictures.
+/// The targets of a page's links and images.
 pub fn targets(page: &str) -> Vec<String> {
     let prose = prose(page).collect::<Vec<_>>().join("\n");
     let targets = prose.split("](").skip(1);

@@ -1,10 +1,10 @@
-//! [`Random`].
+//! Seeded random numbers for tests.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// A seeded pseudo-random number generator (xorshift), so that failed tests can be repeated.
+/// A seeded pseudo-random number generator (xorshift), so that failed tests can be reproduced.
 #[derive(Debug, Clone)]
 pub struct Random(Arc<AtomicU64>);
 
@@ -25,7 +25,7 @@ impl Random {
         u32::try_from(last.unwrap_or_default() % u64::from(end)).unwrap()
     }
 
-    /// Returns fewer than `end` milliseconds.
+    /// Returns a random duration of less than `end` milliseconds.
     pub fn millis(&self, end: u32) -> Duration {
         Duration::from_millis(self.below(end).into())
     }

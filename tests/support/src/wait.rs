@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep, timeout};
 
-/// Waits for a condition, and panics after a minute. `what` describes the condition. [`Wait`] has other limits.
+/// Waits for a condition, and panics after a minute. `what` describes the condition. For a different timeout, use
+/// [`Wait`].
 pub async fn eventually(what: &str, holds: impl AsyncFnMut() -> bool) {
     Wait::seconds(60).eventually(what, holds).await;
 }
 
-/// How long a test waits before it panics, and how often it looks. The clock is tokio's, so it can be paused.
+/// The timeout and poll interval for waiting on a condition. A wait that times out panics. Uses tokio's clock, so it
+/// works with paused time.
 #[derive(Debug, Clone, Copy)]
 #[must_use]
 pub struct Wait {
@@ -20,7 +22,7 @@ pub struct Wait {
 }
 
 impl Wait {
-    /// Looks every five milliseconds, for so many seconds.
+    /// Polls every five milliseconds, and times out after `limit` seconds.
     pub const fn seconds(limit: u64) -> Self {
         Self {
             limit: Duration::from_secs(limit),
@@ -29,13 +31,13 @@ impl Wait {
         }
     }
 
-    /// Sets the pause between two looks.
+    /// Sets the delay between polls, in milliseconds.
     pub const fn every_millis(mut self, interval: u64) -> Self {
         self.interval = Duration::from_millis(interval);
         self
     }
 
-    /// Also fails if a look is still running at the limit. Otherwise, that look may finish.
+    /// Applies the timeout even while an asynchronous poll is running. By default, that poll may finish first.
     pub const fn strict(mut self) -> Self {
         self.is_strict = true;
         self
@@ -65,7 +67,8 @@ impl Wait {
         }
     }
 
-    /// Does the same in a spawned task, where the compiler cannot prove that an `AsyncFnMut` gives `Send` futures.
+    /// Like [`eventually`](Self::eventually), for use in a spawned task, where the compiler cannot prove that an
+    /// `AsyncFnMut` returns `Send` futures.
     pub async fn eventually_in_task<F: Future<Output = bool>>(self, what: &str, holds: impl Fn() -> F) {
         let start = Instant::now();
         while !self.finish(what, start, holds()).await {
@@ -73,7 +76,7 @@ impl Wait {
         }
     }
 
-    /// Returns the first value that `look` finds. A panic names the caller's line.
+    /// Polls `look` until it returns a value. On a timeout, the panic message names the caller's line.
     #[track_caller]
     pub fn find<T>(self, mut look: impl AsyncFnMut() -> Option<T>) -> impl Future<Output = T> {
         let what = Location::caller().to_string();

@@ -8,7 +8,7 @@ use super::Certificates;
 use crate::{MySql, Postgres, Stop};
 
 impl Postgres {
-    /// Starts a server that accepts only connections with TLS.
+    /// Starts a server that accepts only TLS connections.
     ///
     /// # Panics
     ///
@@ -24,7 +24,7 @@ impl Postgres {
 }
 
 fn require_tls(data: &Path, certificates: &Certificates) -> std::io::Result<()> {
-    // PostgreSQL looks for these names, and refuses a key that others can read.
+    // PostgreSQL looks for these file names, and rejects a key that others can read.
     for file in ["server.crt", "server.key"].map(|name| data.join(name)) {
         fs::copy(certificates.path("both.pem"), &file)?;
         fs::set_permissions(&file, Permissions::from_mode(0o600))?;
