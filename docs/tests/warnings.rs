@@ -1,14 +1,28 @@
-//! Tests that each warning, error and alert leads to a page that says what to do.
+//! Tests that each warning, error and alert leads to a page that says what to do, and that log codes never disappear.
 //!
 //! The guide's other tests make sure that the links work.
 
 #![cfg(test)]
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Stands for a placeholder, such as `{positions}`.
-const PLACEHOLDER: char = '…';
+use inbox_test_support::log_codes::{CodeSearch, listed};
+use inbox_test_support::source::{PLACEHOLDER, files, library_files, literal, quoted};
+
+/// The sources whose events may still lack a code. The page lists those events by the beginning of their message.
+const WITHOUT_CODES: [&str; 9] = [
+    "inbox-cli/",
+    "inbox-consumer/src/consumer/",
+    "inbox-consumer/src/engine/",
+    "inbox-consumer/src/handler/",
+    "inbox-consumer/src/limits/",
+    "inbox-postgres/",
+    "inbox-rabbitmq/",
+    "inbox-sqlite/",
+    "inbox-sqs/",
+];
 
 /// A shorter beginning could match messages that it was not written for.
 const FEWEST_WORDS: usize = 3;
@@ -25,78 +39,91 @@ fn entries(folder: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
 }
 
-/// Returns the path and the code of each source file of the library, without lines that are comments.
-fn sources() -> Vec<(PathBuf, String)> {
-    let crates = entries(repository()).filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("inbox-"));
-    let mut paths: Vec<_> = crates
-        .chain([repository().into()])
-        .map(|path| path.join("src"))
-        .collect();
+/// A macro call that logs a warning or an error.
+#[derive(Debug, PartialEq)]
+struct Event {
+    /// `WARN`, `ERROR`, or `?` if the level is a variable.
+    level: &'static str,
+    /// The string literals in the `code` field. There are several if a `match` chooses the code.
+    codes: Vec<String>,
+    has_help: bool,
+    message: String,
+}
+
+/// Splits the arguments of a macro, starting after its opening parenthesis.
+fn arguments(code: &str) -> Vec<&str> {
+    let (mut found, mut start, mut rest, mut depth) = (Vec::new(), code, code, 0);
+    loop {
+        let mut chars = rest.chars();
+        let next = chars.next().unwrap();
+        rest = chars.as_str();
+        match next {
+            '"' => rest = literal(rest).1,
+            '(' | '[' | '{' => depth += 1,
+            ',' | ')' if depth == 0 => {
+                found.push(start[..start.len() - rest.len() - 1].trim());
+                start = rest;
+                if next == ')' {
+                    return found;
+                }
+            }
+            ')' | ']' | '}' => depth -= 1,
+            _ => {}
+        }
+    }
+}
+
+/// Returns the level of an `event!`, or `None` if it is below `WARN`.
+fn level_of(arguments: &[&str]) -> Option<&'static str> {
+    let level = arguments.iter().find_map(|argument| argument.rsplit_once("Level::"));
+    match level.map(|(_, level)| level) {
+        Some("TRACE" | "DEBUG" | "INFO") => None,
+        Some("WARN") => Some("WARN"),
+        Some("ERROR") => Some("ERROR"),
+        _ => Some("?"),
+    }
+}
+
+fn events(code: &str) -> Vec<Event> {
     let mut found = Vec::new();
-    while let Some(path) = paths.pop() {
-        if path.is_dir() {
-            paths.extend(entries(&path));
-        } else if path.extension() == Some("rs".as_ref()) {
-            let text = fs::read_to_string(&path).unwrap();
-            let lines: Vec<_> = text
-                .lines()
-                .filter(|line| !line.trim_start().starts_with("//"))
-                .collect();
-            found.push((path, lines.join("\n")));
+    for (name, level) in [("warn!(", Some("WARN")), ("error!(", Some("ERROR")), ("event!(", None)] {
+        for (at, _) in code.match_indices(name) {
+            if code[..at].ends_with(|before: char| before.is_alphanumeric() || before == '_') {
+                continue;
+            }
+            let arguments = arguments(&code[at + name.len()..]);
+            // Skip a macro that forwards its arguments. We check its callers instead.
+            if arguments.iter().any(|argument| argument.starts_with("$(")) {
+                continue;
+            }
+            let Some(level) = level.or_else(|| level_of(&arguments)) else {
+                continue;
+            };
+            let after = |prefix: &str| arguments.iter().find_map(|argument| argument.strip_prefix(prefix));
+            let codes = after("code = ").unwrap_or_default().split('"').skip(1).step_by(2);
+            found.push(Event {
+                level,
+                codes: codes.map(String::from).collect(),
+                has_help: arguments.contains(&"help") || after("help =").is_some(),
+                message: after("\"").map(|text| literal(text).0).unwrap_or_default(),
+            });
         }
     }
     found
 }
 
-/// Reads a string literal from behind its first quote. Returns its text as the page writes it, and the code after it.
-fn literal(code: &str) -> (String, &str) {
-    let (mut text, mut chars, mut is_placeholder) = (String::new(), code.chars(), false);
-    while let Some(next) = chars.next() {
-        match next {
-            '"' => break,
-            '\\' => match chars.next() {
-                Some('\n') => chars = chars.as_str().trim_start().chars(),
-                escaped => text.extend(escaped),
-            },
-            '{' => is_placeholder = true,
-            '}' if is_placeholder => {
-                is_placeholder = false;
-                text.push(PLACEHOLDER);
-            }
-            _ if is_placeholder => {}
-            _ => text.push(next),
-        }
+/// Returns each event of the library with the path of its file.
+fn library_events() -> Vec<(String, Event)> {
+    let mut found = Vec::new();
+    for (path, code) in library_files() {
+        found.extend(events(&code).into_iter().map(|event| (path.clone(), event)));
     }
-    (text, chars.as_str())
+    assert!(found.len() > 100, "only {} events were found", found.len());
+    found
 }
 
-/// Reads the arguments of a macro from behind its parenthesis. Returns the first that is a string, and not a field.
-fn message(mut code: &str) -> Option<String> {
-    let (mut depth, mut begins_argument) = (0, true);
-    loop {
-        let mut chars = code.trim_start().chars();
-        let next = chars.next()?;
-        code = chars.as_str();
-        match next {
-            '"' if begins_argument => return Some(literal(code).0),
-            '"' => code = literal(code).1,
-            '(' | '[' | '{' => depth += 1,
-            ')' if depth == 0 => return None,
-            ')' | ']' | '}' => depth -= 1,
-            _ => {}
-        }
-        begins_argument = next == ',' && depth == 0;
-    }
-}
-
-/// Returns the messages of `warn!` and `error!`, except those that begin with a placeholder.
-fn logged(code: &str) -> Vec<String> {
-    let calls = code.match_indices("warn!(").chain(code.match_indices("error!("));
-    calls
-        .filter(|(at, _)| !code[..*at].ends_with(|before: char| before.is_alphanumeric() || before == '_'))
-        .filter_map(|(at, name)| message(&code[at + name.len()..]))
-        .filter(|message| !message.starts_with(PLACEHOLDER))
-        .collect()
+fn listed_codes() -> BTreeSet<&'static str> {
+    listed().iter().map(|(code, _)| code.as_str()).collect()
 }
 
 /// Returns the log prefixes in `warnings.md`: the items nested under each list item that starts with a link.
@@ -111,38 +138,118 @@ fn beginnings() -> Vec<String> {
 }
 
 #[test]
-fn messages_are_told_from_fields() {
+fn events_are_read_from_the_source() {
     let code = r#"
-        tracing::warn!(target: "kafka", error = format!("{error:#}", "a"), "lost {count} \
-            \"messages\"", "b");
-        error!("failed");
-        warn!("{error}"); warn!(%error); compile_error!("no log");
+        tracing::warn!(target: "kafka", code = "a", error = format!("{error:#}", "x"), help = "Wait.", "lost {count} \
+            \"messages\"", "y");
+        error!(code = match cause { One => "b", Other => "c" }, "failed");
+        event!(level, code = variable, "{error}");
+        event!(Level::INFO, "started"); event!(WARN, $($all)+); compile_error!("no log");
     "#;
-    assert_eq!(logged(code), ["lost … \"messages\"", "failed"]);
+    let event = |level, codes: &[&str], has_help, message: &str| Event {
+        level,
+        codes: codes.iter().copied().map(String::from).collect(),
+        has_help,
+        message: message.into(),
+    };
+    let expected = [
+        event("WARN", &["a"], true, "lost … \"messages\""),
+        event("ERROR", &["b", "c"], false, "failed"),
+        event("?", &[], false, "…"),
+    ];
+    assert_eq!(events(code), expected);
 }
 
 #[test]
-fn each_warning_and_error_is_listed() {
-    let (beginnings, mut count, mut missing) = (beginnings(), 0, Vec::new());
-    for (path, code) in sources() {
-        for message in logged(&code) {
-            count += 1;
-            if !beginnings.iter().any(|beginning| message.starts_with(beginning)) {
-                missing.push(format!("{}: {message}", path.display()));
+fn each_warning_and_error_has_a_code() {
+    let (beginnings, mut events) = (beginnings(), library_events());
+    events.retain(|(path, Event { codes, message, .. })| {
+        let is_listed = message.is_empty()
+            || message.starts_with(PLACEHOLDER)
+            || beginnings.iter().any(|beginning| message.starts_with(beginning));
+        let is_exempt = is_listed && WITHOUT_CODES.iter().any(|folder| path.starts_with(folder));
+        codes.is_empty() && !is_exempt
+    });
+    assert!(
+        events.is_empty(),
+        "add a `code` field with a string literal: {events:#?}"
+    );
+}
+
+#[test]
+fn page_lists_exactly_the_logged_codes_with_their_levels() {
+    let mut logged = BTreeSet::new();
+    for (_, Event { level, codes, .. }) in library_events() {
+        logged.extend(codes.into_iter().map(|code| (code, level)));
+    }
+    let rows = listed().iter().map(|(code, level)| (code.clone(), level.as_str()));
+    let rows: BTreeSet<_> = rows.collect();
+    let missing: Vec<_> = logged.difference(&rows).collect();
+    assert!(
+        missing.is_empty(),
+        "add these to docs/src/warnings.md, and give each code one constant level: {missing:?}"
+    );
+    let unused: Vec<_> = rows.difference(&logged).collect();
+    assert!(unused.is_empty(), "nothing logs these: {unused:?}");
+    assert_eq!(listed_codes().len(), listed().len(), "a code is listed twice");
+}
+
+#[test]
+fn codes_are_in_snake_case_and_have_a_runbook() {
+    let is_allowed = |letter: char| letter.is_ascii_lowercase() || letter.is_ascii_digit() || letter == '_';
+    for code in listed_codes() {
+        assert!(code.chars().all(is_allowed), "{code} is not in snake case");
+    }
+    for row in page("warnings.md").lines().filter(|line| line.starts_with("| `")) {
+        assert!(row.rsplit(" | ").next().unwrap().contains("]("), "{row} has no link");
+    }
+}
+
+/// Requires new codes to be in the list too, so that no release can forget to add them.
+#[test]
+fn released_codes_stay() {
+    let lines = include_str!("released-codes.txt").lines();
+    let released: BTreeSet<_> = lines.filter(|line| !line.starts_with('#')).collect();
+    let listed = listed_codes();
+    let gone: Vec<_> = released.difference(&listed).collect();
+    assert!(gone.is_empty(), "users' alerts may depend on these codes: {gone:?}");
+    let new: Vec<_> = listed.difference(&released).collect();
+    assert!(new.is_empty(), "add these to docs/tests/released-codes.txt: {new:?}");
+}
+
+#[test]
+fn tests_search_only_for_listed_codes() {
+    let mut count = 0;
+    for (_, code) in files().iter().filter(|(path, _)| path != "docs/tests/warnings.rs") {
+        for (at, _) in code.match_indices("\"code=") {
+            let (search, _) = literal(&code[at + 1..]);
+            if search != "code=" && !search.contains(PLACEHOLDER) {
+                CodeSearch::parse(&search, None).unwrap();
+                count += 1;
             }
         }
     }
-    assert!(count > 50, "only {count} messages were found");
-    assert!(missing.is_empty(), "add these to docs/src/warnings.md: {missing:#?}");
+    assert!(count > 50, "only {count} searches were found");
+}
+
+#[test]
+#[should_panic(expected = "has no code=replay_skiped")]
+fn search_for_a_mistyped_code_panics() {
+    inbox_test_support::Logs::default().count_lines(&["code=replay_skiped"]);
+}
+
+#[test]
+#[should_panic(expected = "has no code=replay_skipped")]
+fn search_at_the_wrong_level_panics() {
+    inbox_test_support::Logs::default().count_errors("code=replay_skipped");
 }
 
 /// Looks at all strings, because some messages are put together before they are logged.
 #[test]
 fn each_listed_beginning_is_in_the_code() {
-    let mut strings = Vec::new();
-    for (_, code) in sources() {
-        strings.extend(code.match_indices('"').map(|(at, _)| literal(&code[at + 1..]).0));
-    }
+    let mut files = library_files();
+    files.retain(|(path, _)| WITHOUT_CODES.iter().any(|folder| path.starts_with(folder)));
+    let strings: Vec<_> = files.iter().flat_map(|(_, code)| quoted(code)).collect();
     for beginning in beginnings() {
         assert!(
             beginning.split(' ').count() >= FEWEST_WORDS,

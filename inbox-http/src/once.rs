@@ -153,8 +153,13 @@ impl<S: Transactions> IdempotencyLayer<S> {
             // retry, which would run the handler again.
             let (group, message_id) = (self.inbox.group(), identity.id());
             match outcome {
-                Err(error) => tracing::error!(%group, %message_id, error = error.details(), "cannot store a response"),
+                Err(error) => tracing::error!(
+                    code = "http_response_not_stored",
+                    %group, %message_id, error = error.details(),
+                    "cannot store a response"
+                ),
                 Ok(Outcome::InFlight(_)) => tracing::error!(
+                    code = "http_lease_lost",
                     %group, %message_id,
                     "cannot store a response, because the lease was lost; another request can run the handler again"
                 ),
@@ -182,7 +187,11 @@ impl<S: Transactions> IdempotencyLayer<S> {
             Some(undone) if !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded => {
                 if undone.cause.is_some() {
                     let (group, message_id) = (self.inbox.group(), identity.id());
-                    tracing::error!(%group, %message_id, error = error.details(), "a request failed");
+                    tracing::error!(
+                        code = "http_handler_failed",
+                        %group, %message_id, error = error.details(),
+                        "a request failed"
+                    );
                 }
                 undone.reply.take()
             }

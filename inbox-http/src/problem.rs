@@ -56,6 +56,7 @@ pub(crate) fn invalid_key() -> Response {
 
 pub(crate) fn unknown_caller() -> Response {
     tracing::error!(
+        code = "http_caller_unknown",
         "refused a request, because the function that you passed to `IdempotencyLayer::caller` returned `None`; the \
          layer that authenticates must run first, so add it after the IdempotencyLayer; if you allow anonymous callers, \
          return Some(\"anonymous\") for them"
@@ -109,8 +110,8 @@ pub(crate) fn response_not_stored() -> Response {
 pub(crate) fn no_transaction(request: &Parts) -> Response {
     let (method, path) = (&request.method, path(&request.extensions, &request.uri));
     tracing::error!(
-        %method,
-        path,
+        code = "http_transaction_missing",
+        %method, path,
         "a handler uses `Tx`, but the request has no open transaction; add an IdempotencyLayer of the same store to this \
          route, and use `Tx` only for POST and PATCH, or PUT and DELETE, only once per handler, and \
          not under a lease"
@@ -121,15 +122,17 @@ pub(crate) fn no_transaction(request: &Parts) -> Response {
 pub(crate) fn body_was_read(request: &Parts) -> Response {
     let (method, path) = (&request.method, path(&request.extensions, &request.uri));
     tracing::error!(
-        %method,
-        path,
-        "a handler uses `Tx`, but another layer has already read the body; call `IdempotencyLayer::method` with this method"
+        code = "http_body_already_read",
+        %method, path,
+        "a handler uses `Tx`, but another layer has already read the body; call `IdempotencyLayer::method` with this \
+         method"
     );
     internal()
 }
 
 pub(crate) fn two_layers() -> Response {
     tracing::error!(
+        code = "http_duplicate_layer",
         "a request passed two IdempotencyLayers, which would wait for each other; remove one from this route"
     );
     internal()
@@ -157,7 +160,11 @@ pub(crate) fn from_error(error: &Error) -> Response {
         );
     }
     if error.is_retryable() {
-        tracing::warn!(error = error.details(), "a request must be repeated");
+        tracing::warn!(
+            code = "http_request_unavailable",
+            error = error.details(),
+            "a request must be repeated"
+        );
         let response = problem(
             StatusCode::SERVICE_UNAVAILABLE,
             "unavailable",
@@ -166,6 +173,10 @@ pub(crate) fn from_error(error: &Error) -> Response {
         );
         return retry_after(response, None);
     }
-    tracing::error!(error = error.details(), "a request failed");
+    tracing::error!(
+        code = "http_request_failed",
+        error = error.details(),
+        "a request failed"
+    );
     internal()
 }

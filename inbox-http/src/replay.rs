@@ -44,8 +44,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let answer = self.inbox.find_answer(identity.id()).await?.unwrap_or_default();
         if response::content_fingerprint(&answer).is_some_and(|first| first != identity.content) {
             tracing::warn!(
-                group = %self.inbox.group(),
-                message_id = %identity.id(),
+                code = "http_key_reused",
+                group = %self.inbox.group(), message_id = %identity.id(),
                 "a request gets the response to an earlier one with the same key and another body; to refuse such \
                  requests, call `IdempotencyLayer::compare_bodies`"
             );

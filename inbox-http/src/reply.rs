@@ -69,7 +69,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         // handler runs outside a transaction, so its effects cannot be rolled back. The request must then count as
         // processed, and we always send the response.
         let must_pass = self.options.passes_large_bodies || self.options.lease.is_some();
-        let problem = match body::read(body, limit, deadline).await {
+        match body::read(body, limit, deadline).await {
             ReadOutcome::Complete(body) => {
                 answer.extend_from_slice(&body);
                 return Ok(Reply {
@@ -83,15 +83,18 @@ impl<S: Transactions> IdempotencyLayer<S> {
                     response: Response::from_parts(parts, full_body),
                 });
             }
-            ReadOutcome::Partial { .. } => {
-                "it is too large to be stored; return a smaller one, or call `pass_large_bodies`".into()
-            }
-            ReadOutcome::Failed { error, .. } => format!("its body failed: {error}"),
-        };
-        tracing::error!(
-            "a response with the status {} was replaced, because {problem}",
-            parts.status
-        );
+            ReadOutcome::Partial { .. } => tracing::error!(
+                code = "http_response_too_large",
+                "a response with the status {} was replaced, because it is too large to be stored; return a smaller \
+                 one, or call `pass_large_bodies`",
+                parts.status
+            ),
+            ReadOutcome::Failed { error, .. } => tracing::error!(
+                code = "http_response_body_failed",
+                "a response with the status {} was replaced, because its body failed: {error}",
+                parts.status
+            ),
+        }
         Ok(Reply::unstored(problem::internal()))
     }
 }

@@ -15,6 +15,7 @@ pub(crate) fn warn_once(headers: &HeaderMap, options: &Options, group: &Consumer
     if options.caller.is_none() && has_credentials() && !is_webhook(headers, options) {
         options.missing_caller_warning.call_once(|| {
             tracing::warn!(
+                code = "http_keys_shared",
                 %group,
                 "a request has credentials, but the layer has no caller, so users can get each other's responses; \
                  call `IdempotencyLayer::caller`. Retries of requests from before that change will look new"

@@ -134,6 +134,7 @@ impl From<Error> for Problem {
         let is_invalid = error.kind() == ErrorKind::InvalidInput;
         if !is_invalid {
             tracing::warn!(
+                code = "ui_store_error",
                 error = format!("{error:#}"),
                 "the page for operators cannot read the store"
             );

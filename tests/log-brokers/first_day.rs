@@ -75,17 +75,19 @@ async fn run(fixture: impl Fixture, right_source: IdSource) {
     service.stop_all().await;
     service.outlast_stopped_replicas(right_source.clone()).await;
 
+    let id_errors = logs.count_errors("code=possible_loss_id_source_changed");
+    let id_reports = id_errors + logs.count("code=id_source_changed");
+    let other_errors = logs.count_errors("code=possible_loss_*") - id_errors;
+    let false_warnings = [
+        "code=commits_lost*",
+        "code=acked_messages_presumed_lost",
+        "code=subscription_shared",
+        "code=subscription_moved_forward",
+    ]
+    .map(|code| logs.count(code));
     let text = logs.take_text();
-    assert!(text.contains("the source of ids has probably changed"), "{text}");
-    for line in text.lines() {
-        let false_reports = [
-            "has lost commits",
-            "count as lost",
-            "another database",
-            "effects may be missing",
-        ];
-        assert!(!false_reports.iter().any(|words| line.contains(words)), "{line}");
-    }
+    assert!(id_reports > 0, "{text}");
+    assert_eq!((other_errors, false_warnings), (0, [0; 4]), "{text}");
 
     let backup = service.inbox.store().backup();
     service.start(right_source.clone()).await;

@@ -126,10 +126,11 @@ async fn keeps_promise(
     let messages = format!("SELECT count(*) FROM inbox_pending WHERE message_id LIKE '{name}/%'");
     let stored = (database.number(&effects).await, database.number(&messages).await);
     let is_count = |line: &str| line.starts_with("inbox_cancelled_enqueues") && line.ends_with(" 1");
-    let is_reported = warnings.count("was cancelled") == 1 && recorder.handle().render().lines().any(is_count);
+    let reports = warnings.count("code=enqueue_*");
+    let is_reported = reports == 1 && recorder.handle().render().lines().any(is_count);
     let is_whole = is_committed && stored == (1, case.messages());
     let is_kept = match (case.has_finished.get(), is_committed) {
-        (true, _) => is_whole && warnings.count("was cancelled") == 0,
+        (true, _) => is_whole && reports == 0,
         (false, false) => stored == (0, 0),
         (false, true) => is_whole || (promise == Promise::Warning && is_reported && stored == (1, 0)),
     };

@@ -20,7 +20,7 @@ const WAIT: Wait = Wait::seconds(150).every_millis(100);
 const SECOND: Duration = Duration::from_secs(1);
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3_600);
 const GONE_BACK: &str = "the store's clock has gone back";
-const AHEAD: &str = "the store's clock is ahead";
+const AHEAD: &str = "code=database_clock_ahead";
 const JOBS: usize = 50;
 const EVENTS: usize = 260;
 /// So many events stay with a crashed process until the clock reaches the end of their leases.

@@ -124,12 +124,12 @@ impl Shop {
         run.await.unwrap();
     }
 
-    /// Consumes orders until the old primary has taken some, and a line of the log has all these parts.
-    async fn lose_orders(&self, pools: &[&PgPool], old: &PgPool, parts: &[&str]) {
+    /// Consumes orders until the old primary has taken some, and an event with one of `codes` has `caution`.
+    async fn lose_orders(&self, pools: &[&PgPool], old: &PgPool, codes: &[&str], caution: &str) {
         let (logs, _collecting) = Logs::warnings();
         let is_reported = async || {
             self.publish(2).await;
-            logs.count_lines(parts) > 0 && invoices(old).await > BEFORE_SPLIT
+            codes.iter().any(|code| logs.count_lines(&[*code, caution]) > 0) && invoices(old).await > BEFORE_SPLIT
         };
         self.run_during(pools, WAIT.eventually("the report", is_reported)).await;
     }
@@ -164,7 +164,8 @@ async fn error_names_a_pool_that_reaches_both_and_the_runbook_recovers_all() {
         connections.push(mixed.acquire().await.unwrap());
     }
     drop(connections);
-    shop.lose_orders(&[&mixed], &old, &["ERROR", "two primaries"]).await;
+    let errors = ["code=restored_without_checkpoints", "code=possible_loss_*"];
+    shop.lose_orders(&[&mixed], &old, &errors, "two primaries").await;
     shop.follow_runbook(&new).await;
 }
 
@@ -173,7 +174,7 @@ async fn runbook_recovers_all_after_a_process_has_run_on_each_side() {
     let (shop, servers, old_primary) = Box::pin(Shop::after_split()).await;
     let old = PgPool::connect(&old_primary.url()).await.unwrap();
     let new = PgPool::connect(&servers.url()).await.unwrap();
-    shop.lose_orders(&[&old, &new], &old, &["WARN", "a former primary"])
+    shop.lose_orders(&[&old, &new], &old, &["code=subscription_shared"], "a former primary")
         .await;
     shop.follow_runbook(&new).await;
 }

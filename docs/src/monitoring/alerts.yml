@@ -172,7 +172,7 @@ groups:
           runbook: runbooks/id-conflicts.md
           summary: "{{ $labels.messaging_consumer_group_name }}: different messages have the same id"
           description: >-
-            The later ones were not enqueued or sent. First, read the warnings "dropping a message whose id is taken".
+            The later ones were not enqueued or sent. First, read the warnings with the code message_id_conflict.
             Then give each message its own id.
 
       - alert: InboxDifferingDuplicates
@@ -206,7 +206,7 @@ groups:
           description: >-
             The oldest record has outlived the retention by {{ $value | humanizeDuration }}, so the table grows. First,
             look for an old open checkpoint: inbox checkpoints --group '{{ $labels.messaging_consumer_group_name }}'.
-            If there is none, the purge fails or is too slow: look for the warning "cannot delete old records".
+            If there is none, the purge fails or is too slow: look for the warning with the code purge_failed.
 
       - alert: InboxCommitsLost
         expr: >-
@@ -221,7 +221,8 @@ groups:
           summary: "{{ $labels.messaging_consumer_group_name }}: the database has lost commits, and their messages run again"
           description: >-
             This follows a restore or a failover. The consumer writes the effects in the database again, and may repeat
-            those outside it. First, read its warnings "the database has lost commits", and check the other data of that time.
+            those outside it. First, read its warnings with the code commits_lost, and check the other data of that
+            time.
 
       - alert: InboxGapNotChecked
         expr: >-
@@ -235,8 +236,9 @@ groups:
           runbook: runbooks/missing-effects.md
           summary: "{{ $labels.messaging_consumer_group_name }}: effects may be missing"
           description: >-
-            The broker counts messages as acknowledged that the consumer cannot account for. First, read its errors "cannot
-            read up to". If the database was restored or has failed over, their field "reason" decides what to do.
+            The broker counts messages as acknowledged that the consumer cannot account for. First, read its errors
+            whose code begins with possible_loss. If the database was restored or has failed over, their field "reason"
+            decides what to do.
 
       - alert: InboxReplaySkipped
         expr: >-
@@ -301,4 +303,5 @@ groups:
           summary: "{{ $labels.messaging_consumer_group_name }}: a schedule has skipped runs"
           description: >-
             Its policy or an operator may want that, but a deployment can also have removed the schedule. First, look for
-            "skipping" and "removing a schedule" in the consumers' logs.
+            the codes schedule_runs_skipped and schedule_removed, and for "skipping" at level INFO, in the consumers'
+            logs.

@@ -82,6 +82,7 @@ impl IdGuard {
                 end_switch(inbox, ids, end).await?;
             }
             _ => tracing::warn!(
+                code = "ordered_ids_switch_started",
                 group = %inbox.group(), first = configured.first(),
                 "the group begins its switch to ordered ids; all its processes need this setting before messages reach that \
                  number, or checkpoints begin again, and a restore can repeat follow-ups"
@@ -101,6 +102,7 @@ impl IdGuard {
         }
         if history == GroupHistory::Unknown {
             tracing::warn!(
+                code = "ordered_ids_history_unknown",
                 %group,
                 "the group uses ordered ids from now on, and cannot tell whether it has records. If it is not new, redelivered \
                  messages are processed again; then add `.switching_at({})` for as long as they can come",
@@ -153,6 +155,7 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
     let read = match GroupState::of(inbox).ids().await {
         Err(error) if error.kind() == ErrorKind::Denied => {
             tracing::warn!(
+                code = "ordered_ids_setting_unreadable",
                 %group, error = format!("{error:#}"),
                 "cannot read whether the group uses ordered ids; if it does, this consumer processes redelivered messages \
                  again. Let its user read the table of checkpoints"
@@ -167,8 +170,12 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
     match read.get()?.order {
         IdOrder::Unordered => Ok(()),
         IdOrder::Switching { .. } => {
-            tracing::warn!(%group, "this consumer has unordered ids, so the group's switch to ordered ones has to begin again; finish the \
-                 pending messages, because a late copy of one with an ordered id would run too");
+            tracing::warn!(
+                code = "ordered_ids_switch_reverted",
+                %group,
+                "this consumer has unordered ids, so the group's switch to ordered ones has to begin again; finish the \
+                 pending messages, because a late copy of one with an ordered id would run too"
+            );
             store_order(inbox, &read, IdOrder::Unordered).await
         }
         IdOrder::Ordered { first, end } => Err(mismatch_error(inbox, first, end)),
@@ -186,8 +193,10 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
         Err(error) if is_refusal(&error) => {
             if configured != IdOrder::Unordered {
                 tracing::warn!(
+                    code = "outbox_id_setting_unchecked",
                     %group, error = format!("{error:#}"),
-                    "cannot check that `ordered_ids_from` has stayed the same; after a change, a restore can repeat follow-ups"
+                    "cannot check that `ordered_ids_from` has stayed the same; after a change, a restore can repeat \
+                     follow-ups"
                 );
             }
             return Ok(());
@@ -199,6 +208,7 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
         return Ok(());
     }
     tracing::warn!(
+        code = "outbox_id_setting_changed",
         %group, first = configured.first(), before = stored.first(),
         "this outbox has a new setting of `ordered_ids_from`; if it has sent follow-ups that would now get other ids, \
          receivers process them again after a restore. All processes need the same setting before causes reach its number"
@@ -275,6 +285,7 @@ fn check_switch_age(
         Some(_) => Ok(()),
         None => {
             tracing::warn!(
+                code = "ordered_ids_switch_age_unknown",
                 group = %inbox.group(), since = %humantime::format_rfc3339_seconds(since),
                 "without a retention, this consumer cannot tell whether the switch to ordered ids has lasted long enough; if \
                  a message from before it can come again with a number beyond its end, return to `switching_at`"
@@ -289,6 +300,7 @@ async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> 
     // A process on version 0.1.4 or earlier may still be recording unordered ids. Those versions do not store their id
     // format, so we cannot detect such a process and can only warn.
     tracing::warn!(
+        code = "ordered_ids_switch_ended",
         group = %inbox.group(), end,
         "the group ends its switch to ordered ids; version 0.1.4 and earlier must get no message from this number on. If \
          one has had such a message within the retention, return to `switching_at` until no copy of it can come"

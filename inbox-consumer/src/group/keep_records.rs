@@ -101,7 +101,11 @@ async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &Canc
     let group = retention.upkeep.group();
     let extend = async {
         while let Err(error) = (&mut call).await {
-            tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
+            tracing::warn!(
+                code = "retention_update_failed",
+                %group, error = format!("{error:#}"),
+                "cannot set the retention; trying again later"
+            );
             if !error.is_retryable() || ended.run_until_cancelled(sleep(RETRY_DELAY)).await.is_none() {
                 return;
             }
@@ -111,7 +115,11 @@ async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &Canc
     let shutdown_deadline = async {
         ended.cancelled().await;
         sleep(SHUTDOWN_TIMEOUT).await;
-        tracing::warn!(%group, "cannot set the retention of all records before the end; if you have raised it, run for longer");
+        tracing::warn!(
+            code = "retention_update_unfinished",
+            %group,
+            "cannot set the retention of all records before the end; if you have raised it, run for longer"
+        );
     };
     select(Box::pin(extend), Box::pin(shutdown_deadline)).await;
 }

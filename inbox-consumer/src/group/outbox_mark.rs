@@ -100,7 +100,11 @@ async fn reject_outbox_group(inbox: &AnyInbox) -> Result<()> {
             .iter()
             .try_for_each(reject_outbox_message)?;
     }
-    tracing::warn!(%group, "this consumer's group has the name of an outbox, whose messages it would take; rename it");
+    tracing::warn!(
+        code = "group_named_like_outbox",
+        %group,
+        "this consumer's group has the name of an outbox, whose messages it would take; rename it"
+    );
     Ok(())
 }
 

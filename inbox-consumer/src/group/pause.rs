@@ -57,7 +57,11 @@ async fn poll(
     health.record_response();
     let group = inbox.group();
     match (pause.set(is_paused), is_paused) {
-        (false, true) => tracing::warn!(%group, "an operator has paused the group; `inbox resume` continues it"),
+        (false, true) => tracing::warn!(
+            code = "group_paused",
+            %group,
+            "an operator has paused the group; `inbox resume` continues it"
+        ),
         (true, false) => tracing::info!(%group, "an operator has resumed the group"),
         _ => {}
     }

@@ -157,8 +157,8 @@ impl<S: Transactions> Outbox<S> {
     pub fn follow_up(&self, cause: &Message, subject: impl Into<String>, payload: impl Into<Vec<u8>>) -> NewMessage {
         if cause.is_reread() {
             tracing::warn!(
-                group = %self.inbox.group(),
-                cause = cause.original_id,
+                code = "follow_up_may_repeat",
+                group = %self.inbox.group(), cause = cause.original_id,
                 "this message runs again after lost commits; if its follow-up has another payload than before, receivers \
                  process both. Use `follow_up_as`"
             );
@@ -201,8 +201,8 @@ impl<S: Transactions> Outbox<S> {
         let sent = self.inbox.enqueue(tx, self.prepare(outgoing)?).await?;
         if sent == Enqueued::Duplicate {
             tracing::warn!(
-                group = %self.inbox.group(),
-                %message_id,
+                code = "outbox_duplicate_skipped",
+                group = %self.inbox.group(), %message_id,
                 "not sending a message whose id was sent before; if it is a different one, give it its own id"
             );
         }
@@ -237,8 +237,8 @@ impl<S: Transactions> Outbox<S> {
         let messages = sent.iter().filter(|sent| **sent == Enqueued::Duplicate).count();
         if messages > 0 {
             tracing::warn!(
-                group = %self.inbox.group(),
-                messages,
+                code = "outbox_duplicate_skipped",
+                group = %self.inbox.group(), messages,
                 "not sending messages whose ids were sent before; if they are different ones, give each its own id"
             );
         }

@@ -163,7 +163,11 @@ impl Service {
             tokio::select! {
                 ended = serving => ended.map_err(|error| failure("a server has failed".into(), error)),
                 () = shutdown.then(|()| sleep(limit)) => {
-                    tracing::warn!(?limit, "a server takes too long to shut down; cancelling it");
+                    tracing::warn!(
+                        code = "server_shutdown_timed_out",
+                        ?limit,
+                        "a server takes too long to shut down; cancelling it"
+                    );
                     Ok(())
                 }
             }

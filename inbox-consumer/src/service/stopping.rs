@@ -61,8 +61,10 @@ impl Running {
         // which is intentional.
         if let Some((part, Kind::Server | Kind::Task)) = self.join_one().await {
             tracing::warn!(
+                code = "service_task_exited",
                 part,
-                "a part has returned, which stops the whole service; if its work can end, start it with `tokio::spawn` instead"
+                "a part has returned, which stops the whole service; if its work can end, start it with `tokio::spawn` \
+                 instead"
             );
         }
     }
@@ -92,6 +94,7 @@ impl Running {
             let mut parts: Vec<_> = self.parts.values().map(|(name, _)| name).collect();
             parts.sort_unstable();
             tracing::warn!(
+                code = "service_shutdown_timed_out",
                 ?limit,
                 ?parts,
                 "the shutdown takes too long; cancelling the remaining parts"
@@ -117,7 +120,12 @@ impl Running {
             |(_, ended)| ended,
         );
         if let Err(error) = ended {
-            tracing::error!(part, error = format!("{error:#}"), "a part of the service has failed");
+            tracing::error!(
+                code = "service_task_failed",
+                part,
+                error = format!("{error:#}"),
+                "a part of the service has failed"
+            );
             self.error.get_or_insert(error);
             return None;
         }

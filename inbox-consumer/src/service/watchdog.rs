@@ -77,7 +77,10 @@ impl Watchdog {
             let second = signals.next().await;
             let _ = service.send(second);
             sleep(GRACE_PERIOD).await;
-            tracing::error!("the program has not ended after a second signal; ending the process");
+            tracing::error!(
+                code = "exit_forced_by_signal",
+                "the program has not ended after a second signal; ending the process"
+            );
             // Use the conventional exit code for the signal: 128 plus its number.
             exit(if second == Signal::Terminate { 143 } else { 130 })
         };
@@ -92,6 +95,7 @@ impl Watchdog {
             while self.service.strong_count() > 0 || self.probes.has_running_handler() {
                 if Instant::now() >= deadline {
                     tracing::error!(
+                        code = "exit_forced_by_deadline",
                         "some code blocks its thread past the deadline of the shutdown; ending the process"
                     );
                     exit(1);

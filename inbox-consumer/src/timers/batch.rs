@@ -149,8 +149,8 @@ impl Slots<'_> {
         }
         if self.commit(&[Firing::delete(row.clone())]).await? == CommitResult::Committed {
             tracing::warn!(
-                group = %self.inbox.group(),
-                schedule = row.message.original_id,
+                code = "schedule_removed_from_shard",
+                group = %self.inbox.group(), schedule = row.message.original_id,
                 "removing a schedule from a shard that no longer keeps it; runs that it had missed here are dropped"
             );
         }
@@ -171,9 +171,8 @@ impl Slots<'_> {
             let (group, schedule) = (self.inbox.group(), &row.message.original_id);
             meter::skipped_runs(group, times);
             tracing::warn!(
-                %group,
-                schedule,
-                times,
+                code = "schedule_removed",
+                %group, schedule, times,
                 "removing a schedule that no consumer has declared for an hour; its missed runs are dropped"
             );
         }
@@ -185,7 +184,11 @@ impl Slots<'_> {
             return self.release(row, &error.details(), RELEASE_DELAY.pause_after(1)).await;
         }
         let (group, timer) = (self.inbox.group(), &row.message.original_id);
-        tracing::warn!(%group, timer, error = format!("{error:#}"), "cannot fire the timer; trying again later");
+        tracing::warn!(
+            code = "timer_fire_failed",
+            %group, timer, error = format!("{error:#}"),
+            "cannot fire the timer; trying again later"
+        );
         self.release(row, &error.details(), PERMANENT_ERROR_DELAY).await
     }
 

@@ -185,7 +185,11 @@ impl Slots<'_> {
             meter::skipped_runs(group, times);
             match reason {
                 Skip::Missed => {
-                    tracing::warn!(%group, schedule, times, "skipping missed runs of the schedule, as its policy says");
+                    tracing::warn!(
+                        code = "schedule_runs_skipped",
+                        %group, schedule, times,
+                        "skipping missed runs of the schedule, as its policy says"
+                    );
                 }
                 Skip::RunIsWaiting => {
                     tracing::info!(%group, schedule, times, "skipping runs of the schedule, because one still waits");
@@ -197,9 +201,8 @@ impl Slots<'_> {
         }
         for rule in &plan.unknown {
             tracing::warn!(
-                %group,
-                schedule,
-                rule,
+                code = "schedule_rule_unreadable",
+                %group, schedule, rule,
                 "cannot read the former times of the schedule, so only the first that was missed counts; for cron expressions, \
                  keep the feature `cron` during the deployment"
             );

@@ -229,7 +229,11 @@ impl Timers {
         }
         let is_paused = state.clock.is_paused(slots).await?;
         if is_paused && state.paused_gauge.is_none() {
-            tracing::warn!(%group, "an operator has paused the timers; `inbox timers resume` continues them");
+            tracing::warn!(
+                code = "timers_paused",
+                %group,
+                "an operator has paused the timers; `inbox timers resume` continues them"
+            );
             state.paused_gauge = Some(meter::timers_paused(group));
         } else if !is_paused && state.paused_gauge.take().is_some() {
             tracing::info!(%group, "an operator has resumed the timers");
@@ -279,7 +283,11 @@ impl Timers {
         for schedule in &self.schedules {
             if let Some(reason) = schedule.times().ambiguity() {
                 let schedule = schedule.name();
-                tracing::warn!(%group, schedule, reason, "the cron expression may not mean what it seems to");
+                tracing::warn!(
+                    code = "cron_expression_ambiguous",
+                    %group, schedule, reason,
+                    "the cron expression may not mean what it seems to"
+                );
             }
         }
         let new_state = |schedule| ScheduleState {
@@ -334,7 +342,11 @@ impl Timers {
             UnreachableShard::Since(time) if time.elapsed() >= SHARD_WARN_THRESHOLD => {
                 *unreachable_shard = UnreachableShard::Reported;
                 let group = self.parts.shards[0].inbox.group();
-                tracing::warn!(%group, shard, "schedules wait until all shards answer, so that no run happens in two");
+                tracing::warn!(
+                    code = "schedules_wait_for_shard",
+                    %group, shard,
+                    "schedules wait until all shards answer, so that no run happens in two"
+                );
             }
             UnreachableShard::Since(_) | UnreachableShard::Reported => {}
         }
@@ -410,6 +422,10 @@ fn delay_after_error(group: &ConsumerGroup, error: &Error, default: Duration) ->
     if error.is_retryable() {
         return default;
     }
-    tracing::warn!(%group, error = format!("{error:#}"), "cannot fire timers; trying again later");
+    tracing::warn!(
+        code = "timer_poll_failed",
+        %group, error = format!("{error:#}"),
+        "cannot fire timers; trying again later"
+    );
     PERMANENT_ERROR_DELAY
 }

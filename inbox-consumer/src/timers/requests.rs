@@ -138,6 +138,7 @@ impl Slots<'_> {
         } in changes.dropped
         {
             tracing::warn!(
+                code = "run_request_dropped",
                 group = %self.inbox.group(), name, subject = run.subject(), next_subject,
                 due = %humantime::format_rfc3339_millis(run.due),
                 "dropping a request for a run, because the next run of its name has another subject or an earlier time; give \

@@ -80,7 +80,11 @@ impl<'a> Slots<'a> {
         for dead in dead_letters {
             meter::dead_letter(&dead.group);
             let message_id = dead.message.original_id;
-            tracing::error!(group = %dead.group, message_id, error = dead.error, "the timer is a dead letter now");
+            tracing::error!(
+                code = "timer_dead_lettered",
+                group = %dead.group, message_id, error = dead.error,
+                "the timer is a dead letter now"
+            );
         }
         if firings.iter().any(|firing| firing.message.is_some()) {
             self.inbox.wake_consumers();

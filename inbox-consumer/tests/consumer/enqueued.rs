@@ -87,6 +87,7 @@ async fn store_that_cannot_refuse_the_commit_after_a_failed_enqueue_says_so() {
         }
         setup.inbox.enqueue(&mut tx, job("leased")).await.unwrap_err();
     };
-    let said = warnings("roll back its transaction", test).await;
+    let said = warnings("code=enqueue_incomplete", test).await;
     assert!(matches!(&said[..], [one] if one.contains("leased")), "{said:?}");
+    assert!(said[0].contains("roll back"), "{said:?}");
 }

@@ -53,7 +53,7 @@ async fn cloud_event_with_the_nil_uuid_keeps_its_id_and_warns() {
         let event = message(&[("ce_source", "/shop"), ("ce_id", text)], "");
         let released = MessageId::from_parts(["/shop", text]).unwrap();
         let identify = async { assert_eq!(id(&IdSource::cloud_events(), event), Ok(released)) };
-        assert_eq!(warnings("nil UUID", identify).await.len(), expected);
+        assert_eq!(warnings("code=cloud_event_nil_id", identify).await.len(), expected);
     }
 }
 

@@ -244,7 +244,7 @@ async fn processes_of_a_new_group_start_together_without_a_warning() {
         let all = join_all((0..3).map(|_| deploy(&inbox, ordered()))).await;
         assert_eq!(all, [Ok(()), Ok(()), Ok(())]);
     };
-    assert_eq!(warnings("ordered ids", starts).await, [""; 0]);
+    assert_eq!(warnings("code=ordered_ids_*", starts).await, [""; 0]);
     assert_eq!(inbox.store().state(Clone::clone), ["order-17"]);
 }
 
@@ -325,7 +325,7 @@ async fn new_group_starts_with_enqueued_messages_also_while_another_process_fini
         let both = async {
             tokio::try_join!(start(SECOND / 10), start(2 * SECOND)).unwrap();
         };
-        assert_eq!(warnings("ordered ids", Box::pin(both)).await, [""; 0]);
+        assert_eq!(warnings("code=ordered_ids_*", Box::pin(both)).await, [""; 0]);
         assert_eq!(inbox.store().state(Vec::len), 3);
     }
 }
@@ -336,7 +336,7 @@ async fn store_that_cannot_tell_whether_the_group_is_new_keeps_the_warning() {
         let inbox = with_enqueued(enqueued).await;
         let start = async { start_ordered(&inbox, search, None).await.unwrap() };
         assert_eq!(
-            warnings("cannot tell whether it has records", Box::pin(start))
+            warnings("code=ordered_ids_history_unknown", Box::pin(start))
                 .await
                 .len(),
             1
@@ -368,7 +368,12 @@ async fn what_cannot_be_checked_is_a_warning() {
         let ids = IdSource::from_fn(|message| MessageId::ordered(17, String::from_utf8_lossy(&message.payload)));
         process(&billing(), ids, &["a", "b"]).run(handle).await.unwrap();
     };
-    assert_eq!(warnings("returns a UUIDv8", by_a_function).await.len(), 1);
+    assert_eq!(
+        warnings("code=ordered_ids_from_custom_function", by_a_function)
+            .await
+            .len(),
+        1
+    );
 
     let inbox = billing();
     deploy(&inbox, ordered().switching_at(20)).await.unwrap();
@@ -377,12 +382,17 @@ async fn what_cannot_be_checked_is_a_warning() {
         consumer.run(handle).await.unwrap();
     };
     assert_eq!(
-        warnings("has lasted long enough", end_without_a_retention).await.len(),
+        warnings("code=ordered_ids_switch_age_unknown", end_without_a_retention)
+            .await
+            .len(),
         1
     );
 
     let without_a_consumer = async { drop(identify(ordered(), "17")) };
-    assert_eq!(warnings("nothing has checked", without_a_consumer).await.len(), 1);
+    assert_eq!(
+        warnings("code=ordered_ids_unchecked", without_a_consumer).await.len(),
+        1
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -573,6 +583,10 @@ async fn relay_warns_of_each_change() {
     let inbox = billing();
     for (first, expected) in [(None, 0), (Some(5), 1), (Some(5), 0), (Some(6), 1), (None, 1)] {
         let run = async { drop(sent(&inbox, first, &[]).await) };
-        assert_eq!(warnings("ordered_ids_from", run).await.len(), expected, "{first:?}");
+        assert_eq!(
+            warnings("code=outbox_id_setting_*", run).await.len(),
+            expected,
+            "{first:?}"
+        );
     }
 }

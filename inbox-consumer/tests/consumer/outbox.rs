@@ -148,12 +148,12 @@ async fn only_named_follow_ups_keep_their_id_when_their_cause_runs_again() {
     let mut again = first.clone();
     again.headers.push(Message::REREAD_HEADER, "true");
     let runs = [(&first, "at 9:00"), (&again, "at 9:05")];
-    let warned = inbox_test_support::warnings("Use `follow_up_as`", async {
+    let warned = inbox_test_support::warnings("code=follow_up_may_repeat", async {
         let [a, b] = runs.map(|(cause, time)| outbox.follow_up_as(cause, "invoice", time).message.id);
         let [c, d] = runs.map(|(cause, time)| outbox.follow_up(cause, "invoices", time).message.id);
         assert!(a == b && c != d);
     });
-    assert_eq!(warned.await.len(), 1);
+    assert!(matches!(&warned.await[..], [one] if one.contains("Use `follow_up_as`")));
 }
 
 #[tokio::test(start_paused = true)]

@@ -185,7 +185,7 @@ async fn dropped(inbox: &Billing, subjects: &[&str], script: impl Future<Output 
     let both = async {
         tokio::join!(run, script).0.unwrap();
     };
-    events(Level::WARN, "dropping a request", Box::pin(both)).await
+    events(Level::WARN, "code=run_request_dropped", Box::pin(both)).await
 }
 
 /// Returns the warnings after two requests. Without a pause, one round gathers both.

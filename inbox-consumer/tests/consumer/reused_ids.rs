@@ -33,7 +33,7 @@ async fn other_content_is_reported_and_the_same_is_not() {
         (cancellation().ordering_key("7"), true),
         (cancellation().header("reason", "fraud"), true),
     ] {
-        let lines = warnings("id is taken", async {
+        let lines = warnings("code=message_id_conflict", async {
             assert_eq!(
                 inbox.enqueue(&mut tx, message.clone()).await.unwrap(),
                 Enqueued::Duplicate
@@ -69,7 +69,7 @@ async fn reminder_that_enqueues_its_own_id_is_reported() {
     let mut tx = setup.store().begin().await.unwrap();
     setup.inbox.enqueue(&mut tx, reminder()).await.unwrap();
     setup.store().commit(tx).await.unwrap();
-    let lines = warnings("id is taken", async {
+    let lines = warnings("code=message_id_conflict", async {
         let consumer = Consumer::from_store(setup.inbox.clone()).until(sleep(Duration::from_secs(1)));
         let run = consumer.run(async |tx, _| setup.inbox.enqueue(tx, reminder().delay(DAY)).await.map(drop));
         assert_eq!(run.await.unwrap().processed, 1);

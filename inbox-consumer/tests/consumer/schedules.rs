@@ -82,12 +82,7 @@ async fn deployment_changes_and_removes_a_schedule() {
         (Some("every 4m"), hour + 20 * MINUTE)
     );
 
-    let dropped = events(
-        Level::WARN,
-        "missed runs are dropped",
-        deploy(&inbox, None, 90 * MINUTE),
-    )
-    .await;
+    let dropped = events(Level::WARN, "code=schedule_removed", deploy(&inbox, None, 90 * MINUTE)).await;
     assert!(
         matches!(&dropped[..], [only] if only["times"].parse::<u32>().unwrap() >= 15),
         "{dropped:?}"
@@ -128,7 +123,7 @@ async fn each_skipped_time_is_logged() {
     sleep(HOUR).await;
     let skipped = events(
         Level::WARN,
-        "skipping missed runs",
+        "code=schedule_runs_skipped",
         deploy(&inbox, Some(&schedule), MINUTE),
     )
     .await;
@@ -193,7 +188,7 @@ async fn shutdown_during_a_commit_still_reports_the_skipped_runs() {
         let routes = Routes::new(()).schedule(schedule, note);
         consumer.until(sleep(SECOND)).run_parallel(routes).await.unwrap();
     };
-    assert_eq!(warnings("skipping missed runs", run).await.len(), 1);
+    assert_eq!(warnings("code=schedule_runs_skipped", run).await.len(), 1);
 }
 
 /// Runs a process that lists these of the shards, with a run in every minute.
@@ -296,7 +291,7 @@ async fn with_unreachable_shard(shards: &[Billing]) {
 #[tokio::test(start_paused = true)]
 async fn schedule_waits_for_a_shard_that_is_down_and_says_so() {
     let (shards, hour) = three_shards().await;
-    let logged = warnings("schedules wait until all shards", with_unreachable_shard(&shards)).await;
+    let logged = warnings("code=schedules_wait_for_shard", with_unreachable_shard(&shards)).await;
     assert_eq!(logged.len(), 1);
     assert_eq!(minutes_of_all(&shards, hour), [11, 12, 13, 14, 15]);
 }
@@ -354,7 +349,7 @@ async fn home_is_marked_again_after_a_restore_and_a_move_is_reported() {
         };
         tokio::join!(with_shards(&shards, &[0, 1], 2 * MINUTE), later);
     };
-    assert_eq!(warnings("another shard keeps schedules", removal).await.len(), 1);
+    assert_eq!(warnings("code=schedule_shard_changed", removal).await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -424,7 +419,7 @@ async fn pause_of_the_timers_stops_no_other_message() {
     let both = async {
         tokio::join!(consumer.run_parallel(routes), operator).0.unwrap();
     };
-    assert_eq!(warnings("has paused the timers", both).await.len(), 1);
+    assert_eq!(warnings("code=timers_paused", both).await.len(), 1);
     let mut found = minutes(&inbox, hour);
     found.sort_unstable();
     assert_eq!(found, [12, 15, 30]);
@@ -527,7 +522,7 @@ mod cron {
             );
             let schedule = Schedule::cron("job", expression, "UTC").unwrap();
             let logged = warnings(
-                "may not mean what it seems to",
+                "code=cron_expression_ambiguous",
                 deploy(&billing(), Some(&schedule), SECOND),
             )
             .await;

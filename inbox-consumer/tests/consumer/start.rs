@@ -59,14 +59,14 @@ async fn consumer_that_was_there_first_leaves_the_messages_of_an_outbox() {
 #[tokio::test(start_paused = true)]
 async fn name_of_an_outbox_alone_only_warns() {
     let run = async { intrude(&Setup::new()).await.unwrap() };
-    assert_eq!(warnings("name of an outbox", run).await.len(), 1);
+    assert_eq!(warnings("code=group_named_like_outbox", run).await.len(), 1);
 }
 
 #[tokio::test(start_paused = true)]
 async fn consumers_of_one_group_warn_if_their_sources_differ() {
     let setup = Setup::new();
     let run = |order| async { crate::brokers::consumer(&setup, order, 1).run(handle).await.unwrap() };
-    let lines = warnings("different sources", async {
+    let lines = warnings("code=group_has_multiple_sources", async {
         tokio::join!(run(DeliveryOrder::Kept), run(DeliveryOrder::Kept));
         run(DeliveryOrder::Unknown).await;
         tokio::join!(run(DeliveryOrder::Kept), run(DeliveryOrder::Unknown));

@@ -239,11 +239,12 @@ async fn handler_for_batches_is_told_once_that_its_timers_need_ids() {
         Ok::<_, Error>(())
     };
     let consumer = process(&inbox, &broker).batch(10).until(sleep(SECOND));
-    let logged = warnings("`.id(..)`", async {
+    let logged = warnings("code=batch_timer_without_id", async {
         consumer.run_batches(handler).await.unwrap();
     })
     .await;
     assert_eq!((logged.len(), inbox.timers(99, 99).await.unwrap().len()), (1, 20));
+    assert!(logged[0].contains("`.id(..)`"), "{logged:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -23,7 +23,11 @@ impl<S: InboxStore> Inbox<S> {
     pub(crate) async fn warn_if_checkpoint_abandoned(&self, group: &ConsumerGroup) {
         let shards = Shards::of(self.store());
         if let Some(problem) = describe_abandoned(&shards.tables(group).await.unwrap_or_default(), group) {
-            tracing::warn!(%group, "{problem}; {ABANDONED_REMEDY}");
+            tracing::warn!(
+                code = "checkpoint_abandoned",
+                %group,
+                "{problem}; {ABANDONED_REMEDY}"
+            );
         }
     }
 }

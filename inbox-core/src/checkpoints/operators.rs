@@ -160,6 +160,7 @@ pub(crate) fn warn_if_denied<T>(result: Result<T>) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::Denied => {
             let error = format!("{error:#}");
             tracing::warn!(
+                code = "checkpoint_change_denied",
                 error,
                 "cannot change the checkpoints, so consumers that have them still skip a replay"
             );

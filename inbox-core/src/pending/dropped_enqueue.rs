@@ -25,8 +25,8 @@ impl Drop for WarnOnDrop<'_> {
         let Self(group, message_id) = *self;
         meter::cancelled_enqueue(group);
         tracing::warn!(
-            %group,
-            %message_id,
+            code = "enqueue_canceled",
+            %group, %message_id,
             "an enqueue or a send was cancelled; roll back its transaction, because a commit either fails or may lack \
              the message"
         );

@@ -72,7 +72,11 @@ impl Enqueuing {
         if self.on_conflict == OnConflict::Fail {
             return Err(conflict);
         }
-        tracing::warn!(%group, message_id = %message.id, error = %conflict, "dropping a message whose id is taken");
+        tracing::warn!(
+            code = "message_id_conflict",
+            %group, message_id = %message.id, error = %conflict,
+            "dropping a message whose id is taken"
+        );
         Ok(Enqueued::Duplicate)
     }
 }

@@ -114,7 +114,11 @@ impl<S: Transactions> Inbox<S> {
             // We lost the lease, so another consumer may be processing the message. Cancel `work`.
             _ = lost => {
                 meter::lost_leases(self.group(), 1);
-                tracing::warn!(group = %self.group(), message_id = %leased.id, "the lease is lost; cancelling the work");
+                tracing::warn!(
+                    code = "lease_lost",
+                    group = %self.group(), message_id = %leased.id,
+                    "the lease is lost; cancelling the work"
+                );
                 return Ok(Outcome::InFlight(InFlight::new()));
             }
         };
@@ -169,7 +173,11 @@ impl<S: Transactions> Inbox<S> {
                 meter::lost_leases(self.group(), leases.len());
                 let only = leases.first().filter(|_| leases.len() == 1);
                 let message_id = only.map(|lease| tracing::field::display(lease.id));
-                tracing::warn!(group = %self.group(), message_id, "the lease is lost; cancelling the work");
+                tracing::warn!(
+                    code = "lease_lost",
+                    group = %self.group(), message_id,
+                    "the lease is lost; cancelling the work"
+                );
                 None
             }
         }

@@ -174,8 +174,8 @@ fn warn_if_batch_handler(timer: &str) {
     if let Some(group) = handled_batch() {
         ONCE.call_once(|| {
             tracing::warn!(
-                %group,
-                timer,
+                code = "batch_timer_without_id",
+                %group, timer,
                 "a handler for batches sets a timer without an id, so its batches shrink to one message; give the timer an \
                  `.id(..)`"
             );

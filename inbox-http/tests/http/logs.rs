@@ -18,11 +18,10 @@ use crate::{Tx, app, inbox, request, send, with_header};
 const LEVELS: &[(&str, Level)] = &[("", Level::INFO)];
 
 #[track_caller]
-fn assert_contains(logs: &Logs, texts: &[&str]) {
+fn assert_contains(logs: &Logs, searches: &[&str]) {
+    let missing = searches.iter().find(|search| logs.count_lines(&[**search]) == 0);
     let log = logs.take_text();
-    for text in texts {
-        assert!(log.contains(text), "{text:?} is not in {log}");
-    }
+    assert!(missing.is_none(), "{missing:?} is not in {log}");
     assert!(!log.contains("acknowledge"), "{log}");
 }
 
@@ -35,24 +34,50 @@ async fn wrong_setup_is_explained_in_the_log_but_not_to_clients() {
     let without_layer = axum::Router::new().route("/orders", route());
     let leased = layer.clone().leased(Duration::from_secs(30));
     let without_caller = layer.clone().caller(|_| None);
-    for (app, method, status, cause) in [
-        (without_layer, Method::POST, 500, "add an IdempotencyLayer"),
-        (app(layer.clone(), route()), Method::GET, 500, "only for POST and PATCH"),
-        (app(leased, route()), Method::POST, 500, "not under a lease"),
+    let no_transaction = "code=http_transaction_missing";
+    for (app, method, status, code, advice) in [
+        (
+            without_layer,
+            Method::POST,
+            500,
+            no_transaction,
+            "add an IdempotencyLayer",
+        ),
+        (
+            app(layer.clone(), route()),
+            Method::GET,
+            500,
+            no_transaction,
+            "only for POST and PATCH",
+        ),
+        (
+            app(leased, route()),
+            Method::POST,
+            500,
+            no_transaction,
+            "not under a lease",
+        ),
         (
             app(layer.clone(), route()).layer(layer),
             Method::POST,
             500,
+            "code=http_duplicate_layer",
             "remove one",
         ),
-        (app(without_caller, route()), Method::POST, 401, "must run first"),
+        (
+            app(without_caller, route()),
+            Method::POST,
+            401,
+            "code=http_caller_unknown",
+            "must run first",
+        ),
     ] {
         let mut request = request("a", "");
         *request.method_mut() = method.clone();
         let reply = send(&app, request).await;
         assert_eq!(reply.status, status, "{reply:?}");
         assert!(!reply.body.contains("Layer") && !reply.body.contains("Tx"), "{reply:?}");
-        assert_contains(&log, &["ERROR", method.as_str(), "/orders", cause]);
+        assert_contains(&log, &["ERROR", method.as_str(), "/orders", code, advice]);
     }
 }
 
@@ -87,7 +112,7 @@ async fn lost_lease_is_logged() {
         "paid"
     };
     assert_eq!(send(&app(layer, post(pay)), request("a", "")).await.body, "paid");
-    assert_contains(&log, &["ERROR", "POST", "/orders", "the lease was lost"]);
+    assert_contains(&log, &["ERROR", "POST", "/orders", "code=http_lease_lost"]);
 }
 
 #[tokio::test]
@@ -115,10 +140,10 @@ async fn changed_event_is_logged() {
     let event = |body: &'static str| Request::post("/orders").body(body.into()).unwrap();
     send(&app, event("attempt 1")).await;
     assert!(send(&app, event("attempt 2")).await.is_replayed());
-    assert_contains(&log, &["WARN", "/orders", "compare_bodies"]);
+    assert_contains(&log, &["WARN", "/orders", "code=http_key_reused", "compare_bodies"]);
 }
 
-const NO_CALLER: &str = "the layer has no caller";
+const NO_CALLER: &str = "code=http_keys_shared";
 
 #[tokio::test]
 async fn credentials_without_a_caller_warn_once() {

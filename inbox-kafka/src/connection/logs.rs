@@ -7,6 +7,11 @@ pub(crate) fn log(level: RDKafkaLogLevel, facility: &str, text: &str) {
     match level {
         RDKafkaLogLevel::Debug => tracing::debug!(target: "librdkafka", facility, "{text}"),
         RDKafkaLogLevel::Info | RDKafkaLogLevel::Notice => tracing::info!(target: "librdkafka", facility, "{text}"),
-        _ => tracing::warn!(target: "librdkafka", facility, "{text}"),
+        _ => tracing::warn!(
+            target: "librdkafka",
+            code = "kafka_client_warning",
+            facility,
+            "{text}"
+        ),
     }
 }

@@ -163,6 +163,7 @@ impl FaultMonitor {
             drop(assignment);
             if lost > 0 {
                 tracing::warn!(
+                    code = "kafka_messages_deleted",
                     topic,
                     partition = number,
                     lost,

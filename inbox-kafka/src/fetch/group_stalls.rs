@@ -67,7 +67,7 @@ impl GroupStallDetector {
             let is_group_stalled = owned.is_empty() && self.lagging.values().all(|entry| self.is_stalled(entry.1));
             self.outage = match stalled {
                 Some(error) if !is_group_stalled => {
-                    tracing::warn!("{error}");
+                    tracing::warn!(code = "kafka_partitions_stalled", "{error}");
                     None
                 }
                 outage => outage,

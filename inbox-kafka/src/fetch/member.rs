@@ -70,7 +70,11 @@ impl MemberContext {
             return;
         }
         if let Err(error) = client.pause(&unread) {
-            tracing::warn!(%error, "cannot pause Kafka's internal topics; their messages are fetched, but not processed");
+            tracing::warn!(
+                code = "kafka_pause_failed",
+                %error,
+                "cannot pause Kafka's internal topics; their messages are fetched, but not processed"
+            );
         }
     }
 
@@ -98,7 +102,11 @@ impl MemberContext {
             commits.clear();
         }
         if let Err(error) = offsets::commit_revoked(client, &self.state.assignment, &commits) {
-            tracing::warn!(%error, "cannot commit revoked partitions; their next owner will skip duplicates");
+            tracing::warn!(
+                code = "kafka_rebalance_commit_failed",
+                %error,
+                "cannot commit revoked partitions; their next owner will skip duplicates"
+            );
         }
     }
 }

@@ -13,7 +13,7 @@ use super::fault_monitor::{FaultMonitor, OwnedPartitions};
 use super::member::MemberContext;
 use super::offsets;
 use super::prefetcher::{BUSY_WAIT, Prefetcher};
-use super::state::{ConsumerState, Phase};
+use super::state::{ConsumerState, Phase, warn_of_outage};
 use crate::delivery::assignment::PartitionName;
 use crate::delivery::commit::Commit;
 use crate::delivery::partition::Partition;
@@ -142,7 +142,7 @@ impl Poller {
         }
         let warning = self.state.health.lock().due_warning(Instant::now());
         if let Some(error) = warning {
-            tracing::warn!("{error}");
+            warn_of_outage(&error);
         }
     }
 

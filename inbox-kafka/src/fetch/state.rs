@@ -73,7 +73,7 @@ impl ConsumerState {
         let warning = health.due_warning(now);
         drop(health);
         if let Some(error) = warning {
-            tracing::warn!("{error}");
+            warn_of_outage(&error);
         }
     }
 
@@ -86,4 +86,16 @@ pub(crate) fn spawn(name: &str, work: impl FnOnce() + Send + 'static) -> Result<
     let thread = thread::Builder::new().name(name.into()).spawn(work);
     let failure = |error| Error::new(ErrorKind::Broker, "cannot start a thread for Kafka").with_source(error);
     thread.map(drop).map_err(failure)
+}
+
+/// Logs the error of an ongoing outage.
+pub(super) fn warn_of_outage(error: &Error) {
+    tracing::warn!(
+        code = match error.kind() {
+            ErrorKind::Denied => "kafka_access_denied",
+            ErrorKind::InvalidInput => "kafka_settings_rejected",
+            _ => "kafka_consumer_failing",
+        },
+        "{error}"
+    );
 }

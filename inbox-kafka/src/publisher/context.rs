@@ -36,7 +36,12 @@ impl ClientContext for PublisherContext {
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        tracing::warn!(target: "librdkafka", %error, "{reason}");
+        tracing::warn!(
+            target: "librdkafka",
+            code = "kafka_producer_error",
+            %error,
+            "{reason}"
+        );
         if let Some(error) = ClientError::new(&error, reason) {
             *self.last_error.lock() = Some(error);
         }

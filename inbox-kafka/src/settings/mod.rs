@@ -70,7 +70,10 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
     // librdkafka skips checksums by default, and would deliver messages that were corrupted on disk or in transit.
     settings.set_default("check.crcs", "true");
     if settings.is("check.crcs", &["false", "f", "0"]) {
-        tracing::warn!("the Kafka setting `check.crcs=false` lets damaged messages reach the handler; remove it");
+        tracing::warn!(
+            code = "kafka_checksums_disabled",
+            "the Kafka setting `check.crcs=false` lets damaged messages reach the handler; remove it"
+        );
     }
     // By default, librdkafka prefetches 100,000 messages, then stops fetching for a second even if its queue runs
     // empty. Prefetch less, and resume sooner.

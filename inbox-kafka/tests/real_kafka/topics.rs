@@ -178,8 +178,10 @@ fn messages_that_were_deleted_unread_are_counted_and_leave_no_lag() {
             for delivery in receive(&broker, remaining).await {
                 ack(&broker, &delivery).await.unwrap();
             }
-            WAIT.eventually("the warning", async || has_logged(&[&topic.name, "lost=500"]))
-                .await;
+            WAIT.eventually("the warning", async || {
+                has_logged(&["code=kafka_messages_deleted", &topic.name, "lost=500"])
+            })
+            .await;
             let end = 501 + i64::try_from(remaining).unwrap();
             WAIT.eventually("no lag", async || topic.offsets(0) == (end, end)).await;
             // Nobody has acknowledged them.

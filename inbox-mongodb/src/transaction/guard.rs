@@ -113,6 +113,7 @@ impl Drop for CommitGuard<'_> {
         // The application's commit normally fails now. But if none of the transaction's operations completed, the
         // driver reports success without contacting the server, and this warning is the only sign of the failure.
         tracing::warn!(
+            code = "mongodb_enqueue_aborted",
             group = %self.group,
             "an enqueue was cancelled or has failed, so nothing of its transaction is stored, and the server refuses \
              its session; run the transaction again in a new session"

@@ -187,6 +187,7 @@ fn rejection_cause(error: &Error) -> Option<&sqlx::Error> {
 
 fn warn_barrier_rejected(rejection: &sqlx::Error) {
     tracing::warn!(
+        code = "mysql_durability_unconfirmed",
         error = %rejection,
         "cannot wait until the record of a duplicate is on the disk, so a power failure can undo the effects of a \
          message that was acknowledged; allow three connections beside the pool, on a server that is not read-only"

@@ -10,7 +10,7 @@ use inbox_test_support::Logs;
 use crate::database::{Database, Server, Store, id, ids, pool, process};
 use crate::messages::HOUR;
 
-const NO_WAIT: &str = "cannot wait until the record of a duplicate is on the disk";
+const NO_WAIT: &str = "code=mysql_durability_unconfirmed";
 
 #[tokio::test]
 async fn record_of_a_duplicate_survives_a_crash() {

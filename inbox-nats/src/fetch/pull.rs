@@ -46,7 +46,7 @@ pub(crate) struct Puller {
     end_check: StreamEndCheck,
     stall: Mutex<StallWarning>,
     /// Warnings about the consumer's settings that were already logged, so that each appears only once.
-    warnings: Mutex<HashSet<&'static str>>,
+    warnings: Mutex<HashSet<settings::ConsumerRisk>>,
     /// The reply subscription to reuse for the next pull. We keep it only if the previous request completed. Otherwise
     /// the server could still send that request's messages to the subscription while nobody is reading it.
     replies: Mutex<Option<Replies>>,
@@ -153,8 +153,8 @@ impl Puller {
     }
 
     fn warn_about_settings(&self, info: &Info) {
-        for warning in settings::consumer_warnings(info).filter(|warning| self.warnings.lock().insert(warning)) {
-            tracing::warn!(stream = info.stream_name, consumer = info.name, "{warning}");
+        for warning in settings::consumer_warnings(info).filter(|warning| self.warnings.lock().insert(*warning)) {
+            warning.warn(&info.stream_name, &info.name);
         }
     }
 

@@ -56,6 +56,7 @@ impl StallWarning {
         self.warned_at = Some(Instant::now());
         let (stream, consumer, seconds) = (&info.stream_name, &info.name, since.elapsed().as_secs());
         tracing::warn!(
+            code = "jetstream_pull_stalled",
             stream,
             consumer,
             "pull requests get no response, and `max_ack_pending` has been reached for {seconds} s without an ack. \

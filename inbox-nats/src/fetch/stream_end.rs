@@ -76,6 +76,7 @@ async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
     }
     if is_beyond {
         tracing::error!(
+            code = "jetstream_consumer_past_end",
             stream = info.stream_name,
             consumer = info.name,
             position = last + 1,

@@ -107,6 +107,7 @@ impl StreamLog {
         if let Some(reason) = unsupported_setting(config) {
             self.is_off.store(true, Ordering::Relaxed);
             tracing::warn!(
+                code = "checkpoints_unsupported",
                 stream = self.consumer.stream_name,
                 consumer = self.consumer.name,
                 "working without checkpoints until the next start, because of the consumer's settings: {reason}"

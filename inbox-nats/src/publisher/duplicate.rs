@@ -56,9 +56,8 @@ pub(crate) async fn check(context: &Context, message: &Message, ack: &PublishAck
         // We cannot read the original, so assume a true duplicate, which is the most likely case. Returning an error
         // would make the message a dead letter. An operator might then resend it, and consumers would process it twice.
         tracing::warn!(
-            id = ?message.original_id,
-            subject = message.subject,
-            stream = ack.stream,
+            code = "jetstream_duplicate_unverified",
+            id = ?message.original_id, subject = message.subject, stream = ack.stream,
             "the stream drops a message because of its id, and the publisher cannot compare it with the first one, \
              which is deleted or out of reach; if two different messages had this id, send this one again with another"
         );

@@ -43,6 +43,7 @@ impl ConfirmedPositions {
             if highest.reported_at.is_none_or(|time| now - time >= ERROR_INTERVAL) {
                 highest.reported_at = Some(now);
                 tracing::error!(
+                    code = "jetstream_sequence_went_back",
                     stream = ack.stream,
                     position = ack.sequence,
                     confirmed = highest.position,

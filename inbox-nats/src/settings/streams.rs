@@ -31,7 +31,7 @@ struct Stream {
     /// may be behind a leaf node, where our messages reach it but those requests do not.
     is_local: bool,
     /// The warnings from the last successful check, or `None` if no check has succeeded yet.
-    warnings: Option<HashSet<&'static str>>,
+    warnings: Option<HashSet<settings::StreamRisk>>,
 }
 
 impl StreamMonitor {
@@ -83,6 +83,7 @@ impl StreamMonitor {
         let Some(info) = info else {
             if stream.warnings.is_none() {
                 tracing::warn!(
+                    code = "jetstream_settings_unchecked",
                     stream = name,
                     "cannot check whether the stream drops messages; allow this user to publish to \
                      $JS.API.STREAM.INFO.{name}"
@@ -92,8 +93,8 @@ impl StreamMonitor {
         };
         let earlier = stream.warnings.replace(settings::stream_warnings(&info).collect());
         for warning in settings::stream_warnings(&info) {
-            if earlier.as_ref().is_none_or(|earlier| !earlier.contains(warning)) {
-                tracing::warn!(stream = name, "{warning}");
+            if earlier.as_ref().is_none_or(|earlier| !earlier.contains(&warning)) {
+                warning.warn(&name);
             }
         }
         tracing::debug!(stream = name, "checked the stream's settings");

@@ -13,7 +13,7 @@ use crate::WAIT;
 use crate::limits::next;
 use crate::permissions::connect;
 
-const WARNING: &str = "pull requests get no response";
+const WARNING: &str = "code=jetstream_pull_stalled";
 const PULL_SUBJECT: &str = "$JS.API.CONSUMER.MSG.NEXT.ORDERS.billing";
 
 /// The warning's 20 s threshold, plus time for the pull requests before and after it.

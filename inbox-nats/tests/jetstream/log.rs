@@ -90,7 +90,7 @@ async fn floor_of_a_new_or_filtered_consumer_stays_below_unacknowledged_messages
 async fn settings_with_which_the_floor_passes_messages_turn_the_log_off() {
     let server = Server::with_durable(json!({})).await;
     let (logs, _collecting) = Logs::collect(LOG_LEVELS);
-    let warnings = |setting| logs.count_lines(&["WARN", "without checkpoints", setting]);
+    let warnings = |setting| logs.count_lines(&["WARN", "code=checkpoints_unsupported", setting]);
     server.publish_both(0..2).await;
     let broker = server.broker().await;
     let log = broker.log().unwrap();

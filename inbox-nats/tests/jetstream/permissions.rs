@@ -226,7 +226,7 @@ async fn consumer_and_relay_wait_for_a_missing_permission() {
     }))
     .await;
     assert!(running.iter().all(|running| !running.is_finished()));
-    assert!(logs.count_lines(&["WARN", "$JS.API.STREAM.INFO.row0later"]) > 0);
+    assert!(logs.count_lines(&["code=jetstream_settings_unchecked", "$JS.API.STREAM.INFO.row0later"]) > 0);
 }
 
 #[tokio::test]

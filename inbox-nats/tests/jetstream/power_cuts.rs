@@ -16,8 +16,8 @@ use crate::checkpoints::durable;
 use crate::histories::{Process, swap};
 use crate::{LOG_LEVELS, Server, Store, WAIT, assert_orders, inbox};
 
-const GONE_BACK: &str = "the stream's sequence has gone back";
-const BEYOND: &str = "the durable consumer is beyond the end";
+const GONE_BACK: &str = "code=jetstream_sequence_went_back";
+const BEYOND: &str = "code=jetstream_consumer_past_end";
 const COMPARED: &str = "compared the consumer with the end";
 
 impl Server {

@@ -175,7 +175,10 @@ async fn message_with_the_id_of_a_deleted_one_is_confirmed_with_a_warning() {
     let stream = server.context.get_stream("ORDERS").await.unwrap();
     assert!(stream.delete_message(1).await.unwrap());
     assert_eq!(publish(&server, &[event("17")]).await, [None]);
-    assert_eq!(logs.count_lines(&["WARN", "17", "ORDERS", "cannot compare"]), 1);
+    assert_eq!(
+        logs.count_lines(&["WARN", "17", "ORDERS", "code=jetstream_duplicate_unverified"]),
+        1
+    );
 }
 
 #[tokio::test]

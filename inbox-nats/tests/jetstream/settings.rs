@@ -28,13 +28,13 @@ async fn publisher_and_consumer_name_each_setting_of_a_stream_that_drops_message
     let server = Server::start().await;
     let (logs, _collecting) = Logs::collect(LOG_LEVELS);
     let rows = [
-        (json!({"max_msgs": 10}), Some("`max_msgs`")),
-        (json!({"max_bytes": 100_000}), Some("`max_bytes`")),
+        (json!({"max_msgs": 10}), Some("code=jetstream_max_msgs")),
+        (json!({"max_bytes": 100_000}), Some("code=jetstream_max_bytes")),
         (
             json!({"max_msgs_per_subject": 9, "discard": "new"}),
-            Some("`max_msgs_per_subject`"),
+            Some("code=jetstream_max_msgs_per_subject"),
         ),
-        (json!({"storage": "memory"}), Some("`storage`")),
+        (json!({"storage": "memory"}), Some("code=jetstream_memory_storage")),
         (json!({"max_msgs": 10, "max_bytes": 100_000, "discard": "new"}), None),
         (
             json!({"max_age": 3_600_000_000_000_u64, "retention": "workqueue"}),
@@ -75,7 +75,7 @@ async fn publisher_warns_of_interest_retention() {
     let event = NewMessage::new("1", "").unwrap().subject("news");
     assert_eq!(publish(&server, &[event]).await, [None]);
     WAIT.until("the warning", || {
-        logs.count_lines(&["WARN", "`retention`", "no consumer"]) == 1
+        logs.count_lines(&["WARN", "code=jetstream_interest_no_consumers"]) == 1
     })
     .await;
 }
@@ -96,7 +96,7 @@ async fn consumer_names_its_own_settings_that_drop_messages() {
     };
     let consumer = server.context.create_consumer_on_stream(ephemeral, "ORDERS").await;
     JetStream::new(consumer.unwrap()).unwrap();
-    for setting in ["`max_deliver`", "`inactive_threshold`"] {
+    for setting in ["code=jetstream_max_deliver", "code=jetstream_inactive_threshold"] {
         assert_eq!(logs.count_lines(&["WARN", setting]), 1, "{setting}");
     }
 }

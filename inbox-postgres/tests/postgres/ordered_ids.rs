@@ -10,7 +10,7 @@ use crate::support::driver::{Driver, Sqlx};
 
 #[tokio::test]
 async fn without_the_checkpoints_ordered_ids_are_refused_and_others_warn() {
-    const WARNING: &str = "whether the group uses ordered ids";
+    const WARNING: &str = "code=ordered_ids_setting_unreadable";
     let database = Database::new(1).await;
     let pool = <Sqlx as Driver>::connect(&database.application().await, &[], 2).await;
     let inbox = Inbox::new(Store::new(pool.unwrap()), "billing").unwrap();

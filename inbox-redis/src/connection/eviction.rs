@@ -59,15 +59,18 @@ impl EvictionMonitor {
         let has_warned = last.as_ref().is_some_and(|last| last.unsafe_policy.is_some());
         if memory.unsafe_policy.is_some() && !has_warned {
             tracing::warn!(
+                code = "redis_eviction_enabled",
                 prefix,
                 policy = memory.unsafe_policy,
                 evicted_keys = memory.evicted_keys,
-                "Redis deletes records when its memory is full, so effects can repeat; set maxmemory-policy to noeviction"
+                "Redis deletes records when its memory is full, so effects can repeat; set maxmemory-policy to \
+                 noeviction"
             );
         }
         let keys = last.map_or(0, |last| memory.evicted_keys.saturating_sub(last.evicted_keys));
         if keys > 0 {
             tracing::error!(
+                code = "redis_keys_evicted",
                 prefix,
                 keys,
                 "Redis has evicted keys, so records may be gone, and effects can repeat; set maxmemory-policy to noeviction, \

@@ -85,6 +85,7 @@ fn has_run(reply: &Reply) -> bool {
 /// error, and returns the commands' results in the form that `EXEC` would have.
 fn non_atomic_results(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Vec<Reply> {
     tracing::error!(
+        code = "redis_commit_not_atomic",
         multi = ?replies.first(),
         "Redis has run a commit without a transaction, so watched keys were not checked; check its effects, and allow \
          this user to run MULTI"

@@ -8,8 +8,8 @@ use inbox_test_support::Logs;
 
 use crate::{Database, WAIT};
 
-const AT_RISK: &str = "Redis deletes records when its memory is full";
-const EVICTED: &str = "Redis has evicted keys";
+const AT_RISK: &str = "code=redis_eviction_enabled";
+const EVICTED: &str = "code=redis_keys_evicted";
 
 async fn with_memory(server: &Redis, limit: &str, policy: &str) -> Database {
     let database = Database::on(&server.url()).await;

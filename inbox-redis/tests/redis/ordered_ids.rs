@@ -38,6 +38,6 @@ async fn group_with_records_is_refused_and_a_large_database_keeps_the_warning() 
         let () = database.run(cmd("EVAL").arg((fill, 0, keys))).await;
         let new = database.inbox.for_group(format!("new-{keys}")).unwrap();
         assert_eq!(deliver(&new, ids().ordered(), None).await.unwrap(), 1);
-        assert_eq!(warnings.count("cannot tell whether it has records"), expected);
+        assert_eq!(warnings.count("code=ordered_ids_history_unknown"), expected);
     }
 }

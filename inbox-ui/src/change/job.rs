@@ -28,7 +28,11 @@ pub(super) fn start<S: Upkeep + Pending>(
         let stage = match apply(&inbox, change, &selection, &job).await {
             Ok(changed) => Stage::Done(app.selections.add(inbox.group(), changed.len(), Arc::new(changed))),
             Err(error) => {
-                tracing::warn!(group = ?inbox.group().as_str(), error = format!("{error:#}"), "an operator's change was interrupted");
+                tracing::warn!(
+                    code = "ui_change_interrupted",
+                    group = ?inbox.group().as_str(), error = format!("{error:#}"),
+                    "an operator's change was interrupted"
+                );
                 Stage::Failed(error)
             }
         };

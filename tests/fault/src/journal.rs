@@ -48,15 +48,23 @@ pub(crate) fn history<'a>(journal: &'a str, subject: &str) -> Vec<&'a str> {
     lines.into_iter().take(last + 2).skip(first.saturating_sub(1)).collect()
 }
 
+/// Counts the events with a log code. A `*` at the end of `search` matches any suffix.
+///
+/// Searches begin with `code=`, so that `docs/tests/warnings.rs` checks them for typos.
+fn count(journal: &str, search: &str) -> usize {
+    let field = format!("{}\"", search.replace('=', "=\""));
+    journal.matches(field.trim_end_matches("*\"")).count()
+}
+
 /// Returns whether an operator would find an error whose runbook begins with a rewind.
 pub(crate) fn asks_for_rewind(journal: &str) -> bool {
-    let errors = ["the durable consumer is beyond", "the stream's sequence has gone back"];
-    errors.iter().any(|error| journal.contains(error))
+    let errors = ["code=jetstream_consumer_past_end", "code=jetstream_sequence_went_back"];
+    errors.iter().any(|error| count(journal, error) > 0)
 }
 
 /// Shows whether a run has given the checkpoints anything to do.
 pub(crate) fn checkpoint_reports(journal: &str) -> String {
-    let [lost, unchecked, replays] = ["has lost commits", "cannot read up to", "replays finished messages"]
-        .map(|text| journal.matches(text).count());
+    let [lost, unchecked, replays] =
+        ["code=commits_lost*", "code=possible_loss_*", "code=replay_skipped"].map(|search| count(journal, search));
     format!("the consumers reported {lost} losses, {unchecked} gaps that they could not read, and {replays} replays")
 }

@@ -8,7 +8,7 @@ use tracing::Level;
 
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
-pub(super) const UNACCOUNTED: &str = "neither a checkpoint nor a record accounts for";
+pub(super) const UNACCOUNTED: &str = "code=replay_in_doubt";
 
 /// Returns the first position of each reported replay.
 async fn reported(test: impl Future<Output = ()>) -> Vec<u64> {
@@ -258,7 +258,8 @@ async fn consumer_notices_what_a_purge_has_deleted_behind_a_released_checkpoint(
         let mut world = World::new(kind);
         world.lose_acks_and_crash(5, SECOND / 2).await;
         sleep(2 * day).await;
-        assert_eq!(warnings("inbox checkpoints release", world.purge()).await.len(), 1);
+        let said = warnings("code=checkpoint_abandoned", world.purge()).await;
+        assert!(matches!(&said[..], [one] if one.contains("inbox checkpoints release")));
         world.inbox().release_checkpoints(day).await.unwrap();
         world.purge().await;
 

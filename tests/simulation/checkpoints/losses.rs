@@ -95,12 +95,13 @@ async fn what_the_broker_has_deleted_is_reported_with_its_number_and_time() {
     world.expire(35);
     world.database().restore_dump(&backup);
     let test = async { assert_eq!(world.run().await.unchecked, 25) };
-    let reports = events(Level::ERROR, "cannot read up to 25", test).await;
+    let reports = events(Level::ERROR, "code=possible_loss_*", test).await;
     assert_eq!((reports.len(), world.tally()), (1, [25, 25, 0]));
     assert_eq!(
         [&reports[0]["position"], &reports[0]["since"]],
         ["10", "1970-01-01T00:00:08Z"]
     );
+    assert_eq!(reports[0]["messages"], "25");
     assert!(reports[0]["message"].contains("After a rewind, take a new backup"));
 }
 
@@ -113,7 +114,12 @@ async fn gap_is_read_again_even_if_compaction_has_deleted_the_anchor() {
     world.compact(9..10);
     world.database().restore_dump(&backup);
     let test = async { assert_eq!(world.run().await.reread, 10) };
-    assert_eq!(events(Level::WARN, "compaction", test).await.len(), 1);
+    assert_eq!(
+        events(Level::WARN, "code=checkpoint_messages_deleted", test)
+            .await
+            .len(),
+        1
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -210,7 +216,7 @@ async fn reported_gap_still_covers_its_messages_that_have_a_record() {
         // Like a consumer that has not noticed the restore yet.
         world.bill_without_checkpoints(20).await;
         let test = async { assert_eq!(world.run().await.unchecked, 720) };
-        assert_eq!(events(Level::ERROR, "cannot read up to", test).await.len(), 1);
+        assert_eq!(events(Level::ERROR, "code=possible_loss_*", test).await.len(), 1);
 
         world.purge().await;
         world.move_to(0);
@@ -338,7 +344,7 @@ async fn move_that_only_a_program_without_checkpoints_has_seen_is_neither_overru
     for (filter, share) in [("", 10), ("7", 1)] {
         let mut world = moved_behind_the_back(filter).await;
         let test = async { assert_eq!(world.bill(10).await.reread, 0) };
-        let reports = events(Level::ERROR, "cannot read up to", test).await;
+        let reports = events(Level::ERROR, "code=possible_loss_*", test).await;
         assert!(matches!(&reports[..], [one] if one["reason"].contains("rewind it")));
         assert_eq!(world.tally()[1..], [3 * share, 0]);
 
@@ -358,8 +364,9 @@ async fn move_that_redeliveries_hide_is_named_as_a_possibility() {
     let world = moved_behind_the_back("").await;
     world.broker.lock().durable(world.subscription).last_number += 40;
     let test = async { assert_eq!(world.run().await.reread, 40) };
-    let warnings = warnings("moved it past them on purpose, run `inbox checkpoints reset`", test).await;
-    assert_eq!(warnings.len(), 1);
+    let warnings = warnings("code=acked_messages_presumed_lost", test).await;
+    let advice = "moved it past them on purpose, run `inbox checkpoints reset`";
+    assert!(matches!(&warnings[..], [one] if one.contains(advice)), "{warnings:?}");
 }
 
 /// The move passes many excerpts. Before it, a consumer has crashed; after it, one without checkpoints has run.

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 use inbox_simulation::database::Backup;
-use inbox_test_support::{Fields, Random, all_events, warnings};
+use inbox_test_support::{Fields, Random, all_events, has_code, warnings};
 use tokio::time::sleep;
 use tracing::Level;
 
@@ -191,9 +191,7 @@ async fn run(mut world: World, kind: Kind, seed: u64) -> bool {
             .map(|(_, fields)| fields)
     };
     let reports: Vec<&Fields> = of_level(Level::ERROR).collect();
-    let doubts: Vec<&Fields> = of_level(Level::WARN)
-        .filter(|one| one["message"].contains(UNACCOUNTED))
-        .collect();
+    let doubts: Vec<&Fields> = of_level(Level::WARN).filter(|one| has_code(one, UNACCOUNTED)).collect();
     let context = format!(
         "{kind:?}, seed {seed}: {}; {reports:?}; {doubts:?}",
         model.story.join(", ")
@@ -205,7 +203,7 @@ async fn run(mut world: World, kind: Kind, seed: u64) -> bool {
         .collect();
     let number = |report: &Fields, field| report[field].parse::<usize>().unwrap();
     let gap = |report: &&Fields| {
-        assert!(report["message"].contains("cannot read up to"), "{context}");
+        assert!(has_code(report, "code=possible_loss_*"), "{context}");
         number(report, "position")..number(report, "position") + number(report, "messages")
     };
     let gaps: Vec<Range<usize>> = reports.iter().map(gap).collect();

@@ -37,7 +37,7 @@ async fn loss_soon_after_the_end_of_an_old_replica_is_reported_and_a_later_one_i
         new.stop().await;
         world.database().restore_dump(&backup);
 
-        let reports = events(Level::ERROR, "cannot read up to", async { _ = world.run().await }).await;
+        let reports = events(Level::ERROR, "code=possible_loss_*", async { _ = world.run().await }).await;
         let named: Vec<_> = reports.iter().map(|one| [&one["position"], &one["messages"]]).collect();
         if is_repaired {
             assert_eq!((named.len(), world.tally()), (0, [0, 30, 0]));
@@ -148,6 +148,7 @@ async fn rerun_without_an_anchor_names_other_ids_as_a_possibility() {
         world.expire(10);
         world.database().restore_dump(&backup);
         let test = async { assert_eq!(world.run().await.reread, 10) };
-        assert_eq!(warnings("under another source of ids", test).await.len(), 1);
+        let said = warnings("code=commits_lost", test).await;
+        assert!(matches!(&said[..], [one] if one.contains("under another source of ids")));
     }
 }

@@ -2,8 +2,9 @@
 
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, MessageId, Purge};
-use inbox_test_support::warnings;
+use inbox_test_support::{events, has_code, warnings};
 use tokio::time::sleep;
+use tracing::Level;
 
 use crate::{KINDS, Kind, SECOND, World};
 
@@ -51,7 +52,7 @@ async fn subscription_with_a_new_name_skips_too_and_names_the_reset() {
     world.subscription = "billing-2";
     world.move_to(0);
     let test = async { assert_eq!(world.run().await.skipped, 20) };
-    let warnings = warnings("replays finished messages", test).await;
+    let warnings = warnings("code=replay_skipped", test).await;
     assert!(matches!(&warnings[..], [one] if one.contains("inbox checkpoints reset")));
 }
 
@@ -252,9 +253,12 @@ async fn consumer_without_the_table_or_a_permission_warns_once_and_works() {
         world.database().quirks.lock().refusal = store;
         world.broker.lock().quirks.read_refusal = log;
         let test = async { assert_eq!(world.bill(20).await.processed, 20) };
-        let warnings = warnings("", test).await;
+        let warnings = events(Level::WARN, "", test).await;
         // The same table says whether the group has ordered ids.
-        let of_ids = warnings.iter().filter(|text| text.contains("ordered ids")).count();
+        let of_ids = warnings
+            .iter()
+            .filter(|one| has_code(one, "code=ordered_ids_*"))
+            .count();
         assert_eq!(of_ids, usize::from(store == Some(ErrorKind::Denied)), "{warnings:?}");
         assert_eq!(warnings.len() - of_ids, 1, "{warnings:?}");
         assert!(world.inbox().purge_delay().await.unwrap().is_zero());

@@ -10,7 +10,7 @@ use tracing::Level;
 use crate::shards::{act, lose_for_good};
 use crate::{KINDS, Kind, SECOND, World, seeds};
 
-const MISSED_MOVE: &str = "has missed the last move";
+const MISSED_MOVE: &str = "code=shard_missed_resharding";
 
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Change {
@@ -153,7 +153,7 @@ async fn new_shard_waits_until_it_knows_what_the_others_have_finished() {
         world.database().quirks.lock().refusal = (!is_log).then_some(ErrorKind::Unavailable);
         let process = world.start();
         assert!(
-            !warnings("cannot update the checkpoints", sleep(10 * SECOND))
+            !warnings("code=checkpoint_update_failed", sleep(10 * SECOND))
                 .await
                 .is_empty()
         );
@@ -313,7 +313,7 @@ async fn consumer_says_why_it_waits_if_a_shard_takes_no_checkpoint() {
     world.publish(10);
     let process = world.start();
     assert!(
-        !warnings("cannot update the checkpoints", sleep(10 * SECOND))
+        !warnings("code=checkpoint_update_failed", sleep(10 * SECOND))
             .await
             .is_empty()
     );
@@ -353,7 +353,7 @@ async fn shard_that_is_removed_together_with_a_move_confirms_nothing() {
         world.database().restore_dump(&backup);
         reshard(&mut world, change);
         world.inboxes.remove(0);
-        assert_eq!(warnings("a shard is gone", replay(&world)).await.len(), 1);
+        assert_eq!(warnings("code=shard_removed", replay(&world)).await.len(), 1);
         assert_eq!(world.tally(), [0, 40, 0], "{kind:?}");
     }
 }

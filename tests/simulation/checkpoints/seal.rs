@@ -12,8 +12,8 @@ use tracing::Level;
 
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
-const RESTORED: &str = "restored without its checkpoints";
-pub(super) const IN_DOUBT: &str = "records are gone, up to its newest";
+const RESTORED: &str = "code=restored_without_checkpoints";
+pub(super) const IN_DOUBT: &str = "code=records_gone";
 
 /// Restores the records, and rewinds to the position of the backup. Each message must then have one effect.
 async fn assert_repaired(world: &World, backup: &Backup, position: u64) {

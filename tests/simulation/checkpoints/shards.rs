@@ -155,7 +155,11 @@ async fn survey_waits_for_a_shard_that_is_down() {
     lose_for_good(&mut world, 0, 40).await;
     world.inboxes[1].store().quirks.lock().refusal = Some(ErrorKind::Unavailable);
     let process = world.start();
-    assert!(!warnings("cannot survey", sleep(10 * SECOND)).await.is_empty());
+    assert!(
+        !warnings("code=checkpoint_backfill_failed", sleep(10 * SECOND))
+            .await
+            .is_empty()
+    );
     assert!(world.inbox().checkpoints().await.unwrap()[0].unsurveyed.is_some());
     process.crash().await;
 

@@ -85,7 +85,7 @@ async fn purges_wait_for_a_survey_that_has_failed_or_was_stopped() {
     world.bill_without_checkpoints(20).await;
     world.broker.lock().quirks.read_refusal = Some(ErrorKind::Unavailable);
     let test = async { assert_eq!(world.bill(5).await.processed, 5) };
-    assert_eq!(warnings("cannot survey", test).await.len(), 1);
+    assert_eq!(warnings("code=checkpoint_backfill_failed", test).await.len(), 1);
     world.purge().await;
 
     world.broker.lock().quirks.read_refusal = None;
@@ -273,7 +273,7 @@ async fn consumer_waits_and_says_why_while_the_database_takes_no_checkpoint() {
     world.database().quirks.lock().failing_swaps = u32::MAX;
     world.publish(5);
     let process = world.start();
-    let said = warnings("cannot update the checkpoints", sleep(600 * SECOND)).await;
+    let said = warnings("code=checkpoint_update_failed", sleep(600 * SECOND)).await;
     assert!(
         said.len() == 1 && said[0].contains("connect to one primary"),
         "{said:?}"

@@ -95,7 +95,8 @@ async fn truncation_during_a_replay_warns_of_repeated_effects() {
         process.stop().await;
         assert_eq!(world.tally()[0], 0);
     };
-    assert_eq!(warnings("their effects can be repeated", history).await.len(), 1);
+    let said = warnings("code=broker_log_replaced", history).await;
+    assert!(matches!(&said[..], [one] if one.contains("their effects can be repeated")));
 }
 
 /// This is why a covered position is not enough to skip a message that the log has lost.

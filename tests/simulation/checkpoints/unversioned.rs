@@ -47,7 +47,10 @@ async fn restored_shard_catches_up_by_itself_while_the_others_have_their_records
 async fn after_a_purge_the_report_says_how_a_version_repairs_the_loss() {
     for kind in KINDS {
         let mut world = restored_after_a_purge(kind).await;
-        let reports = events(Level::ERROR, "cannot read up to", async { _ = world.surveyed().await }).await;
+        let reports = events(Level::ERROR, "code=possible_loss_*", async {
+            _ = world.surveyed().await
+        })
+        .await;
         assert!(
             reports.len() == 1 && reports[0]["reason"].contains("shard_version(0)"),
             "{reports:?}"

@@ -230,7 +230,8 @@ fn commit_between_a_failover_and_a_crash_is_repeated_under_other_ids_with_a_warn
         world.setting.handlers = Handlers::Failing;
         world.pass(REST).await;
         world.act(ChangeIds).await;
-        assert_eq!(warnings("under another source of ids", world.settle()).await.len(), 1);
+        let said = warnings("code=commits_lost", world.settle()).await;
+        assert!(matches!(&said[..], [one] if one.contains("under another source of ids")));
     });
 }
 
@@ -303,7 +304,7 @@ async fn truncate_and_refill(world: &mut World) {
 fn truncation_is_not_mistaken_for_another_database() {
     let tally = check(SHARED, 2, async |world| {
         process(world, 0, 40).await;
-        let logged = warnings("has passed messages that have no record", truncate_and_refill(world)).await;
+        let logged = warnings("code=subscription_passed_unrecorded", truncate_and_refill(world)).await;
         assert!(
             checkpoints(world)
                 .await

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use inbox_test_support::has_code;
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
@@ -51,16 +52,19 @@ impl Subscriber for Logs {
             text("position")
         ));
         let says = |words| text("message").contains(words);
+        let is = |code| has_code(&fields.0, code);
         let (kind, end) = match number("position") {
             first if *event.metadata().level() == Level::ERROR => (
                 Kind::Missing,
                 first.zip(number("messages")).map(|(first, count)| first + count),
             ),
-            Some(first) if says("has moved the subscription forward") => {
+            Some(first) if is("code=subscription_moved_forward") => {
                 (Kind::Passed, number("positions").map(|count| first + count))
             }
-            Some(_) if says("of another database") || says("has passed messages") => (Kind::Passed, Some(u64::MAX)),
-            Some(_) if says("their effects are repeated") => (Kind::InDoubt, number("until")),
+            Some(_) if is("code=subscription_shared") || is("code=subscription_passed_unrecorded") => {
+                (Kind::Passed, Some(u64::MAX))
+            }
+            Some(_) if is("code=replay_in_doubt") => (Kind::InDoubt, number("until")),
             _ if says("older than the retention") => (Kind::OldMessage, None),
             _ => return,
         };

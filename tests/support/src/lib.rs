@@ -5,14 +5,16 @@
 mod cancel;
 mod distant_check;
 mod gauge;
+pub mod log_codes;
 mod logs;
 pub mod markdown;
 mod random;
+pub mod source;
 mod wait;
 
 pub use cancel::cancel_at;
 pub use distant_check::assert_few_round_trips;
 pub use gauge::OutageGauge;
-pub use logs::{Fields, Logs, all_events, events, set_subscriber, warnings};
+pub use logs::{Fields, Logs, all_events, events, has_code, set_subscriber, warnings};
 pub use random::Random;
 pub use wait::{Wait, eventually};

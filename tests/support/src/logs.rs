@@ -1,4 +1,4 @@
-//! Collects the log events of a test.
+//! Collects the log events of a test. Search for a warning or error by [its code](crate::log_codes), not by its text.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Write};
@@ -11,6 +11,8 @@ use tracing::{Dispatch, Event, Level, Subscriber};
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::{Context, SubscriberExt};
 use tracing_subscriber::{Layer, Registry};
+
+use crate::log_codes::CodeSearch;
 
 /// The fields of an event and of its spans.
 pub type Fields = BTreeMap<&'static str, String>;
@@ -61,19 +63,23 @@ impl Logs {
         Registry::default().with(self.clone()).with(targets)
     }
 
-    /// Returns how many warnings contain `words`.
-    pub fn count(&self, words: &str) -> usize {
-        self.count_if(|entry| entry.level == Level::WARN && entry.line.contains(words))
+    /// Returns how many warnings match `search`, which is a [code search](crate::log_codes) or any text in the event.
+    #[track_caller]
+    pub fn count(&self, search: &str) -> usize {
+        self.count_matching(Some(Level::WARN), &[search])
     }
 
-    /// Returns how many errors contain `words`.
-    pub fn count_errors(&self, words: &str) -> usize {
-        self.count_if(|entry| entry.level == Level::ERROR && entry.line.contains(words))
+    /// Like [`count`](Self::count), but for errors.
+    #[track_caller]
+    pub fn count_errors(&self, search: &str) -> usize {
+        self.count_matching(Some(Level::ERROR), &[search])
     }
 
-    /// Returns how many events contain all these parts. A part can also be a level, such as `WARN`.
+    /// Returns how many events match all these parts. A part is a [code search](crate::log_codes), any text in the
+    /// event, or a level such as `WARN`.
+    #[track_caller]
     pub fn count_lines(&self, parts: &[&str]) -> usize {
-        self.count_if(|entry| parts.iter().all(|part| entry.line.contains(part)))
+        self.count_matching(None, parts)
     }
 
     /// Removes all events, and returns a line for each.
@@ -81,8 +87,21 @@ impl Logs {
         self.take().map(|entry| entry.line + "\n").collect()
     }
 
-    fn count_if(&self, matches: impl Fn(&&Entry) -> bool) -> usize {
-        self.entries.lock().unwrap().iter().filter(matches).count()
+    #[track_caller]
+    fn count_matching(&self, level: Option<Level>, parts: &[&str]) -> usize {
+        let mut searches = Vec::new();
+        for part in parts {
+            searches.push((*part, CodeSearch::parse(part, level)));
+        }
+        let entries = self.entries.lock().unwrap();
+        let found = entries.iter().filter(|entry| {
+            level.is_none_or(|level| level == entry.level)
+                && searches.iter().all(|(text, code)| match code {
+                    Some(code) => is_found(*code, &entry.fields),
+                    None => entry.line.contains(text),
+                })
+        });
+        found.count()
     }
 
     fn take(&self) -> impl Iterator<Item = Entry> {
@@ -90,16 +109,32 @@ impl Logs {
     }
 }
 
-/// Runs a test, and returns its warnings that contain `words`, each with all its fields.
-pub async fn warnings(words: &str, test: impl Future<Output = ()>) -> Vec<String> {
-    let events = events(Level::WARN, words, test).await;
+/// Returns whether an event matches a [code search](crate::log_codes), such as `"code=replay_skipped"`.
+#[track_caller]
+pub fn has_code(fields: &Fields, search: &str) -> bool {
+    is_found(CodeSearch::parse(search, None).unwrap(), fields)
+}
+
+fn is_found(search: CodeSearch<'_>, fields: &Fields) -> bool {
+    fields.get("code").is_some_and(|code| search.matches(code))
+}
+
+/// Like [`events`] for warnings, but returns each as a text with all its fields.
+pub async fn warnings(search: &str, test: impl Future<Output = ()>) -> Vec<String> {
+    let events = events(Level::WARN, search, test).await;
     events.iter().map(|fields| format!("{fields:?}")).collect()
 }
 
-/// Runs a test, and returns the fields of each event at `level` whose message contains `words`.
-pub async fn events(level: Level, words: &str, test: impl Future<Output = ()>) -> Vec<Fields> {
+/// Runs a test, and returns the fields of each event at `level` that matches `search`, which is a
+/// [code search](crate::log_codes) or a part of the message.
+pub async fn events(level: Level, search: &str, test: impl Future<Output = ()>) -> Vec<Fields> {
+    let code = CodeSearch::parse(search, Some(level));
+    let matches = |fields: &Fields| match code {
+        Some(code) => is_found(code, fields),
+        None => fields["message"].contains(search),
+    };
     let all = all_events(test).await.into_iter();
-    let found = all.filter(|(own, fields)| *own == level && fields["message"].contains(words));
+    let found = all.filter(|(own, fields)| *own == level && matches(fields));
     found.map(|(_, fields)| fields).collect()
 }
 

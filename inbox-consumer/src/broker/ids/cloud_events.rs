@@ -63,8 +63,8 @@ fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), IdError> {
     // a second time.
     if Uuid::try_parse_ascii(id).is_ok_and(|uuid| uuid.is_nil()) {
         tracing::warn!(
-            message_id = &*String::from_utf8_lossy(id),
-            source = ?String::from_utf8_lossy(source),
+            code = "cloud_event_nil_id",
+            message_id = &*String::from_utf8_lossy(id), source = ?String::from_utf8_lossy(source),
             "the id of this CloudEvent is the nil UUID, so it counts as a duplicate of the first such event of its \
              source, or becomes a dead letter; let the producer set a unique id"
         );

@@ -166,6 +166,7 @@ impl OrderedIds {
 
 fn warn_missing_check() {
     tracing::warn!(
+        code = "ordered_ids_unchecked",
         "nothing has checked that these ordered ids fit the group's records, so messages that were recorded under unordered \
          ids can be processed again; use them in a `Consumer`, with a broker that implements `Broker::id_source`"
     );

@@ -171,8 +171,8 @@ impl PartitionTasks<'_, '_> {
         if let Some(log) = &shard.log {
             log.inner.work_for(None);
             tracing::warn!(
-                group = %shard.store.group(),
-                error = format!("{error:#}"),
+                code = "checkpoints_disabled",
+                group = %shard.store.group(), error = format!("{error:#}"),
                 "working without checkpoints until the next start: lost commits go unnoticed, and a replay repeats the \
                  messages whose records are purged"
             );

@@ -380,7 +380,11 @@ impl<'s> PartitionTask<'_, 's> {
         match work.await {
             Err(Failure::Store(error) | Failure::Log(error)) => {
                 let (group, partition, error) = (ctx.shard.store.group(), &*self.name, format!("{error:#}"));
-                tracing::warn!(%group, partition, error, "cannot survey older messages, so purges wait; trying again");
+                tracing::warn!(
+                    code = "checkpoint_backfill_failed",
+                    %group, partition, error,
+                    "cannot survey older messages, so purges wait; trying again"
+                );
                 self.survey_due = Instant::now() + SURVEY_BACKOFF;
                 Ok(())
             }

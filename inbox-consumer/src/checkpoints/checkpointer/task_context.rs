@@ -131,7 +131,11 @@ impl<'s> TaskContext<'s> {
         failure_guard.outage = outage.map(|outage| self.outage.get_or_create(|| outage));
         let warn = || {
             if shard.log.is_some() {
-                tracing::warn!(%group, error = format!("{error:#}"), "cannot update the checkpoints; trying again");
+                tracing::warn!(
+                    code = "checkpoint_update_failed",
+                    %group, error = format!("{error:#}"),
+                    "cannot update the checkpoints; trying again"
+                );
             }
         };
         failure_guard.warning = Some(self.warning.get_or_create(warn));

@@ -233,6 +233,7 @@ async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result
 async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
     let key = seal_key(shard);
     tracing::warn!(
+        code = "records_gone",
         group = %key.group(), newest = %humantime::format_rfc3339_seconds(newest),
         "the group's records are gone, up to its newest. After a purge or an expiry, all is well. If they were restored \
          from a backup without the checkpoints, effects are missing and a replay would skip them: run `inbox checkpoints \
@@ -265,6 +266,7 @@ fn report_restore(shard: &ShardContext, newest: SystemTime) -> Result<(), Failur
     }
     shard.counts.unchecked(group, 1);
     tracing::error!(
+        code = "restored_without_checkpoints",
         %group, %newest,
         "the records are older than the checkpoints, so the database was restored without its checkpoints, or \
          connections reach two primaries; the checkpoints begin again. Leave only one primary, run `inbox checkpoints reset`, \

@@ -216,6 +216,7 @@ impl<'w> HeldDeliveries<'w, '_> {
     fn warn_of_skips(&self, position: u64) {
         if !self.has_warned_of_skips.swap(true, Ordering::Relaxed) {
             tracing::warn!(
+                code = "replay_skipped",
                 group = %self.shard.store.group(), partition = %self.partition, position,
                 "the broker replays finished messages; skipping them. To process them again, on purpose or because their \
                  effects were restored without the checkpoints, run `inbox checkpoints reset` for this group; those that \
@@ -247,6 +248,7 @@ fn report_possible_repeats(shard: &ShardContext, partition: &str, position: u64,
         return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
     }
     tracing::warn!(
+        code = "replay_in_doubt",
         %group, partition, position, until,
         "processing messages that neither a checkpoint nor a record accounts for, although the subscription may have passed \
          them before. If it has processed them, their effects are repeated; to prevent that, stop the consumer, and move \

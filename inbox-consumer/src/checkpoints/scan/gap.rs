@@ -364,6 +364,7 @@ impl GapScan<'_, '_> {
         }
         self.state.has_enough_deliveries = true;
         tracing::warn!(
+            code = "acked_messages_presumed_lost",
             group = %self.shard.store.group(), partition, position = first,
             "acknowledged messages have no record, and nothing shows that the subscription was moved, so they count as lost. \
              After a restore or a failover, that is right. Only if you have moved it past them on purpose, \

@@ -127,16 +127,28 @@ impl ShardContext {
         let since = humantime::format_rfc3339_seconds(unchecked.since);
         if unchecked.reason == Reason::OtherIds {
             tracing::error!(
-                %group, partition, position = unchecked.position, messages = positions,
-                %since, reason = unchecked.reason.text(),
+                code = "possible_loss_id_source_changed",
+                %group, partition, position = unchecked.position, messages = positions, %since,
+                reason = unchecked.reason.text(),
                 "cannot read up to {positions} acknowledged messages again; do not rewind, unless the database was also \
                  restored or has failed over, and your tables lack their effects"
             );
             return;
         }
         tracing::error!(
-            %group, partition, position = unchecked.position, messages = positions,
-            %since, reason = unchecked.reason.text(),
+            code = match unchecked.reason {
+                Reason::Deleted => "possible_loss_messages_deleted",
+                Reason::Released => "possible_loss_checkpoint_released",
+                Reason::Purged => "possible_loss_records_purged",
+                Reason::NoCheckpoint => "possible_loss_before_checkpoint",
+                Reason::UnknownLog => "possible_loss_unknown_log",
+                Reason::Moved => "possible_loss_subscription_moved",
+                Reason::OtherDatabase => "possible_loss_other_database",
+                Reason::Unversioned => "possible_loss_unversioned_shards",
+                Reason::OtherIds => "possible_loss_id_source_changed",
+            },
+            %group, partition, position = unchecked.position, messages = positions, %since,
+            reason = unchecked.reason.text(),
             "cannot read up to {positions} acknowledged messages again; if the database was restored or has failed over, \
              their effects may be missing. The reason says what to do. A rewind also repeats the effects of messages whose records \
              were only purged. If two primaries have taken commits, earlier effects are missing too: then run `inbox checkpoints \
@@ -148,6 +160,7 @@ impl ShardContext {
         let (group, partition) = (self.store.group(), &checkpoint.partition);
         match warning {
             Warning::LogReplaced => tracing::warn!(
+                code = "broker_log_replaced",
                 %group, partition,
                 "the log was created again or truncated, or the ids are read differently; its checkpoint begins again \
                  after the last message that it recognizes, and the former one stays in case its log returns. If later \
@@ -155,6 +168,7 @@ impl ShardContext {
             ),
             Warning::IdsChanged if self.has_warned_of_ids.swap(true, Ordering::Relaxed) => {}
             Warning::IdsChanged => tracing::warn!(
+                code = "id_source_changed",
                 %group, partition,
                 "the source of ids has probably changed, because a message has the position and the time that the \
                  checkpoint knows, but another id; or else the log was replaced. Earlier messages are not read again, and \
@@ -162,36 +176,46 @@ impl ShardContext {
                  all consumers have the same source"
             ),
             Warning::FormerLogReturned => {
-                tracing::warn!(%group, partition, "a former log has returned; continuing its checkpoint");
+                tracing::warn!(
+                    code = "broker_log_returned",
+                    %group, partition,
+                    "a former log has returned; continuing its checkpoint"
+                );
             }
             Warning::AnchorsDeleted => tracing::warn!(
+                code = "checkpoint_messages_deleted",
                 %group, partition,
                 "the broker has deleted the messages by which the checkpoint recognizes the log, as in a compaction, or \
                  has lost them; after the last one that remains, it covers only the messages that still have a record"
             ),
             Warning::FilterChanged => tracing::warn!(
+                code = "subscription_filter_changed",
                 %group, partition,
                 "the subscription's filter has changed; messages that the earlier filter has left out are processed only \
                  after a rewind. {AFTER_A_REWIND}"
             ),
             Warning::ShardsChanged => tracing::warn!(
+                code = "shards_changed_early",
                 %group, partition, shard = self.index, position = checkpoint.next,
                 "messages may have moved before all shards had caught up; if one was restored, its lost messages are \
                  processed only after a rewind to this position. {AFTER_A_REWIND}"
             ),
             Warning::MovedForward { position, positions } => tracing::warn!(
+                code = "subscription_moved_forward",
                 %group, partition, position, positions,
                 "an operator, another program or the broker's retention has moved the subscription forward; its checkpoint \
                  leaves out those of these positions that have no record. If the database was restored, their effects may be \
                  missing; then rewind the subscription to this position. {AFTER_A_REWIND}"
             ),
             Warning::Unprocessed { position } => tracing::warn!(
+                code = "subscription_passed_unrecorded",
                 %group, partition, position,
                 "the subscription has passed messages that have no record. Either their records were purged, or the log \
                  was truncated and its positions reused. Only if their effects are missing, rewind the subscription to \
                  this position. {AFTER_A_REWIND}"
             ),
             Warning::OtherDatabase { position } => tracing::warn!(
+                code = "subscription_shared",
                 %group, partition, position,
                 "a consumer of another database has acknowledged messages of this subscription; the checkpoint leaves them \
                  out, so a replay processes them here. If this database was restored, its own lost messages may be among them; then \

@@ -53,6 +53,7 @@ pub(super) fn latest_sharding(stored: &[Checkpoint], partition: &str) -> Option<
 /// automatically, because checkpoints do not record which messages were moved.
 pub(super) fn report_missed_move(shard: &ShardContext, partition: &str) {
     tracing::error!(
+        code = "shard_missed_resharding",
         group = %shard.store.group(), partition, shard = shard.index,
         "this shard has missed the last move of messages. If it was restored to a time before that, it lacks the data that \
          was moved to it, and a replay skips those messages; move the data and its records again"
@@ -113,6 +114,7 @@ impl<'s> AllShards<'s> {
         };
         if to.shards < required_shards {
             tracing::warn!(
+                code = "shard_removed",
                 group = %shard.store.group(), partition,
                 "a shard is gone, and cannot confirm what it had finished; the checkpoints begin again, and cover only the \
                  messages that still have a record"

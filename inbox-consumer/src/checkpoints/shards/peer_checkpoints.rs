@@ -148,6 +148,7 @@ impl<'s> PeerCheckpoints<'s> {
     fn warn_unreachable(&mut self, shard: usize) {
         if !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
+                code = "shard_checkpoint_unreadable",
                 group = %self.shard.store.group(), shard,
                 "cannot ask a shard how far it has got; if messages have just moved from it to a restored shard, a replay \
                  repeats those whose records are purged. Set `Consumer::shard_version` to let the shards agree on each move"

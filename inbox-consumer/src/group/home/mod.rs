@@ -142,8 +142,8 @@ impl Home {
         let is_written = self.write(reads, &[(shard_index, row)]).await?;
         if is_written {
             tracing::warn!(
-                group = %self.shards[0].group(),
-                shard = shard_index,
+                code = "schedule_shard_changed",
+                group = %self.shards[0].group(), shard = shard_index,
                 "another shard keeps schedules and rate limits now, because the former one is not in this list, or was \
                  restored to before it was chosen; check whether a run was due before this moment and has not happened"
             );
@@ -154,8 +154,8 @@ impl Home {
     fn warn_rejected(&self, error: &Error) {
         if self.shards.len() > 1 {
             tracing::warn!(
-                group = %self.shards[0].group(),
-                error = format!("{error:#}"),
+                code = "schedule_shard_not_stored",
+                group = %self.shards[0].group(), error = format!("{error:#}"),
                 "cannot note which shard keeps schedules and rate limits; list the same shard first in all processes, or runs \
                  are repeated"
             );

@@ -36,9 +36,8 @@ impl Registry {
             .find(|other| **other != *source)
         {
             tracing::warn!(
-                %group,
-                source,
-                other_source = &*other,
+                code = "group_has_multiple_sources",
+                %group, source, other_source = &*other,
                 "two consumers of one inbox group read different sources, so each retries the other's messages with its own \
                  handler; unless the handlers are the same, give each a group of its own with `Inbox::for_group`"
             );

@@ -66,8 +66,8 @@ impl Drop for WarnOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(PendingMessage { group, message, .. }) = self.0 {
             tracing::warn!(
-                %group,
-                message_id = message.original_id,
+                code = "enqueue_incomplete",
+                %group, message_id = message.original_id,
                 "an enqueue has failed or was cancelled; roll back its transaction. This store does not implement \
                  `unfinished_enqueues`, so a commit could lose the message and make its id a duplicate"
             );

@@ -133,6 +133,7 @@ impl ClockGuard {
         };
         self.warning.call_once(|| {
             tracing::warn!(
+                code = "database_clock_ahead",
                 group = %self.group, minutes = lead.as_secs() / 60,
                 "the store's clock is ahead of this machine's, so this purge keeps records that much longer, unless they \
                  expire; synchronize both clocks"
@@ -177,13 +178,21 @@ impl BackgroundPurge {
         loop {
             let keep = self.inbox.store().keep_records_for(group, self.purge.older_than);
             if let Err(error) = with_timeout(self.interval, keep).await {
-                tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
+                tracing::warn!(
+                    code = "retention_update_failed",
+                    %group, error = format!("{error:#}"),
+                    "cannot set the retention; trying again later"
+                );
             }
             if should_sleep {
                 sleep(jitter.pause_after(1)).await;
             }
             if let Err(error) = self.purge_once().await {
-                tracing::warn!(%group, error = format!("{error:#}"), "cannot delete old records; trying again later");
+                tracing::warn!(
+                    code = "purge_failed",
+                    %group, error = format!("{error:#}"),
+                    "cannot delete old records; trying again later"
+                );
             }
             let _ = timeout(MINUTE, self.inbox.warn_if_checkpoint_abandoned(group)).await;
             if cfg!(any(feature = "metrics", feature = "metrics-0_24")) {

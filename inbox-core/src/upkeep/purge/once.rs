@@ -185,6 +185,10 @@ async fn release_stalled(table: &mut CheckpointTable<'_>, group: &ConsumerGroup,
             StallReason::Gap | StallReason::Survey => "its consumer cannot read the log again",
         };
         tracing::warn!(
+            code = match stall_reason {
+                StallReason::NoConsumer => "checkpoint_released_no_consumer",
+                StallReason::Gap | StallReason::Survey => "checkpoint_released_unreadable",
+            },
             %group, subscription = checkpoint.subscription, partition = checkpoint.partition, reason,
             "a checkpoint has not advanced for three retentions, so purges no longer wait for it; a replay can repeat the \
              messages that it does not cover"

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{Inbox, Message, NewMessage, PendingState, Transactions};
-use inbox_test_support::warnings;
+use inbox_test_support::{events, has_code};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
+use tracing::Level;
 
 use self::service::{Fate, LEASE, Policy, Process, Service, Setting, WORKERS};
 use crate::SECOND;
@@ -56,13 +57,16 @@ pub(crate) async fn run() -> Verdict {
         }
         world.finish().await;
     };
-    let mut warnings = Box::pin(warnings("", history)).await;
+    let mut warnings = Box::pin(events(Level::WARN, "", history)).await;
     for &wait in &world.waits {
-        let is_named = warnings.iter().any(|warning| warning.contains(wait));
+        let is_named = warnings.iter().any(|warning| warning["message"].contains(wait));
         world.verdict.demand("a name for a wait", is_named, || wait.into());
     }
     if hazards.iter().all(|hazard| matches!(hazard, Deployment | Pause)) {
-        warnings.retain(|warning| !warning.contains("the message failed") && !warning.contains("has paused"));
+        let pauses = ["code=group_paused", "code=timers_paused"];
+        warnings.retain(|warning| {
+            !warning["message"].contains("the message failed") && !pauses.iter().any(|code| has_code(warning, code))
+        });
         world
             .verdict
             .demand("no alarm", warnings.is_empty(), || format!("{warnings:?}"));

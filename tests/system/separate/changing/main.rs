@@ -28,15 +28,16 @@ async fn survives<Old: Store, New: Store>(old: &Inbox<Old>, change: impl AsyncFn
     let (logs, _collecting) = inbox_test_support::Logs::warnings();
     service.finish_work(&new).await;
     service.replay(&new).await;
-    let text = logs.take_text();
-    for words in [
+    for search in [
         "ERROR",
-        "lost commits",
-        "records are gone",
+        "code=commits_lost*",
+        "code=checkpoints_disabled",
+        "code=follow_up_may_repeat",
+        "code=records_gone",
         "out of order",
         "another payload",
     ] {
-        assert!(!text.contains(words), "{text}");
+        assert_eq!(logs.count_lines(&[search]), 0, "{}", logs.take_text());
     }
 }
 

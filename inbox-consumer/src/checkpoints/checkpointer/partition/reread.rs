@@ -74,7 +74,11 @@ impl<'s> PartitionUpdater<'_, 's> {
             ledger.on_anchors_seen(lost.seen.first().copied().as_slice());
         }
         if observation.progress.is_over {
-            tracing::warn!(%group, %partition, since, "the database has lost commits; the next consumer processes them again");
+            tracing::warn!(
+                code = "commits_lost_deferred",
+                %group, %partition, since,
+                "the database has lost commits; the next consumer processes them again"
+            );
             return Ok(Some(GapResume::OnNextPoll));
         }
         let is_suspect = ledger.on_reread_started();
@@ -88,6 +92,7 @@ impl<'s> PartitionUpdater<'_, 's> {
         ctx.gate.partitions.lock().close(&partition);
         ctx.shard.counts.reread(group, lost.messages.len() as u64);
         tracing::warn!(
+            code = "commits_lost",
             %group, %partition, position = next, messages = lost.messages.len(), since,
             "the database has lost commits, as in a restore or a failover; processing these messages again. If there \
              was neither, they may have records under another source of ids, and this repeats their effects"
