@@ -1,0 +1,69 @@
+//! Pins the marker phrases that are spelled out away from their constants.
+//!
+//! These phrases are stored in a message's error text. Released versions search for them to decide whether a retry is
+//! safe, so rewording one would break a rollback or a rolling deployment.
+
+#![cfg(test)]
+
+use inbox_test_support::source::{library_files, quoted};
+
+const MARKERS: &str = "inbox-core/src/error/markers.rs";
+const STORED_TEXTS: &str = "inbox-consumer/src/stored_texts/";
+const IDS: &str = "inbox-consumer/src/broker/ids/";
+const LATER_DELIVERY: &str = "do not retry, because a later delivery was processed";
+
+/// The code that writes a phrase, the code that searches for it, and the phrase.
+const PHRASES: [(&str, &str, &str); 11] = [
+    (
+        "inbox-mysql/src/",
+        MARKERS,
+        "only some of the handler's changes may be stored",
+    ),
+    (
+        "inbox-postgres/src/",
+        MARKERS,
+        "the handler ended the transaction with its own COMMIT",
+    ),
+    ("inbox-postgres/src/", MARKERS, LATER_DELIVERY),
+    (
+        "inbox-sqlite/src/",
+        MARKERS,
+        "the transaction has already ended, because the handler ran COMMIT",
+    ),
+    ("inbox-sqlite/src/", MARKERS, LATER_DELIVERY),
+    (
+        "inbox-rabbitmq/src/",
+        STORED_TEXTS,
+        "nothing links this message to a copy",
+    ),
+    (IDS, STORED_TEXTS, "; configure the producer to set it to a unique id"),
+    (IDS, STORED_TEXTS, "; configure the producer to set only one"),
+    (
+        IDS,
+        STORED_TEXTS,
+        "the message has no timestamp, so its position may repeat",
+    ),
+    (
+        IDS,
+        STORED_TEXTS,
+        "the message is not a CloudEvent: it has no header such as ce_id",
+    ),
+    (IDS, STORED_TEXTS, "cannot derive the id of the message"),
+];
+
+#[test]
+fn stored_errors_keep_the_phrases_that_released_versions_search_for() {
+    let files = library_files();
+    for (writer, reader, phrase) in PHRASES {
+        for folder in [writer, reader] {
+            let files = files.iter().filter(|(path, _)| path.starts_with(folder));
+            // A unit test that repeats the phrase does not count.
+            let mut strings =
+                files.flat_map(|(_, code)| quoted(code.split("#[cfg(test)]\nmod tests {").next().unwrap()));
+            assert!(
+                strings.any(|text| text.contains(phrase)),
+                "{folder} must keep {phrase:?}"
+            );
+        }
+    }
+}
