@@ -177,6 +177,13 @@ fn each_warning_and_error_has_a_code() {
 }
 
 #[test]
+fn each_event_with_a_code_gives_the_next_step() {
+    let mut events = library_events();
+    events.retain(|(_, event)| !event.codes.is_empty() && !event.has_help);
+    assert!(events.is_empty(), "add a `help` field: {events:#?}");
+}
+
+#[test]
 fn page_lists_exactly_the_logged_codes_with_their_levels() {
     let mut logged = BTreeSet::new();
     for (_, Event { level, codes, .. }) in library_events() {

@@ -156,12 +156,17 @@ impl<S: Transactions> IdempotencyLayer<S> {
                 Err(error) => tracing::error!(
                     code = "http_response_not_stored",
                     %group, %message_id, error = error.details(),
-                    "cannot store a response"
+                    help = "The client got its response. Fix the cause in `error`, and check for duplicate calls to \
+                            other services.",
+                    "the handler ran, but its response could not be stored; a client retry could run the handler again"
                 ),
                 Ok(Outcome::InFlight(_)) => tracing::error!(
                     code = "http_lease_lost",
                     %group, %message_id,
-                    "cannot store a response, because the lease was lost; another request can run the handler again"
+                    help = "The client got its response. Look for a frozen process or a database outage, and check for \
+                            duplicate calls to other services.",
+                    "the request's lease on its idempotency key was lost, so its response was not stored; the handler \
+                     could run again"
                 ),
                 Ok(Outcome::Processed(()) | Outcome::Duplicate(_)) => {}
             }
@@ -190,7 +195,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
                     tracing::error!(
                         code = "http_handler_failed",
                         %group, %message_id, error = error.details(),
-                        "a request failed"
+                        help = "Fix the cause in `error`. Effects outside the transaction were not undone.",
+                        "the request's handler failed; its transaction was rolled back, or its lease released"
                     );
                 }
                 undone.reply.take()

@@ -57,9 +57,10 @@ pub(crate) fn invalid_key() -> Response {
 pub(crate) fn unknown_caller() -> Response {
     tracing::error!(
         code = "http_caller_unknown",
-        "refused a request, because the function that you passed to `IdempotencyLayer::caller` returned `None`; the \
-         layer that authenticates must run first, so add it after the IdempotencyLayer; if you allow anonymous callers, \
-         return Some(\"anonymous\") for them"
+        help = "The authentication layer must run first, so add it after the IdempotencyLayer. If you allow anonymous \
+                callers, return `Some(\"anonymous\")` for them.",
+        "rejected a request with status 401, because the `IdempotencyLayer::caller` function returned `None`; the \
+         handler did not run"
     );
     problem(
         StatusCode::UNAUTHORIZED,
@@ -112,9 +113,10 @@ pub(crate) fn no_transaction(request: &Parts) -> Response {
     tracing::error!(
         code = "http_transaction_missing",
         %method, path,
-        "a handler uses `Tx`, but the request has no open transaction; add an IdempotencyLayer of the same store to this \
-         route, and use `Tx` only for POST and PATCH, or PUT and DELETE, only once per handler, and \
-         not under a lease"
+        help = "To fix this, add an IdempotencyLayer of the same store to this route. Use `Tx` only for POST and \
+                PATCH, or PUT and DELETE, only once per handler, and not under a lease.",
+        "a handler uses `Tx`, but the request has no open transaction; responding with status 500 without running the \
+         handler"
     );
     internal()
 }
@@ -124,8 +126,9 @@ pub(crate) fn body_was_read(request: &Parts) -> Response {
     tracing::error!(
         code = "http_body_already_read",
         %method, path,
-        "a handler uses `Tx`, but another layer has already read the body; call `IdempotencyLayer::method` with this \
-         method"
+        help = "Call `IdempotencyLayer::method` with this request's method.",
+        "a handler uses `Tx`, but another layer already read the request body; responding with status 500 without \
+         running the handler"
     );
     internal()
 }
@@ -133,7 +136,9 @@ pub(crate) fn body_was_read(request: &Parts) -> Response {
 pub(crate) fn two_layers() -> Response {
     tracing::error!(
         code = "http_duplicate_layer",
-        "a request passed two IdempotencyLayers, which would wait for each other; remove one from this route"
+        help = "A route can have only a single IdempotencyLayer, so remove one.",
+        "a request passed through two IdempotencyLayers, which would deadlock; responding with status 500 without \
+         running the handler"
     );
     internal()
 }
@@ -163,7 +168,8 @@ pub(crate) fn from_error(error: &Error) -> Response {
         tracing::warn!(
             code = "http_request_unavailable",
             error = error.details(),
-            "a request must be repeated"
+            help = "If this persists, check `error` for a database outage, a locked row or a handler timeout.",
+            "a request hit a temporary error and got status 503; the client can retry with the same idempotency key"
         );
         let response = problem(
             StatusCode::SERVICE_UNAVAILABLE,
@@ -176,7 +182,8 @@ pub(crate) fn from_error(error: &Error) -> Response {
     tracing::error!(
         code = "http_request_failed",
         error = error.details(),
-        "a request failed"
+        help = "Fix the cause in `error`, which also says if effects may have been stored.",
+        "a request failed and got status 500; the client should retry only with the same idempotency key"
     );
     internal()
 }

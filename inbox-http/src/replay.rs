@@ -46,8 +46,10 @@ impl<S: Transactions> IdempotencyLayer<S> {
             tracing::warn!(
                 code = "http_key_reused",
                 group = %self.inbox.group(), message_id = %identity.id(),
-                "a request gets the response to an earlier one with the same key and another body; to refuse such \
-                 requests, call `IdempotencyLayer::compare_bodies`"
+                help = "This is expected if a webhook sender changes the body between retries. To reject such \
+                        requests, call `IdempotencyLayer::compare_bodies`.",
+                "a request reused an idempotency key with a different body; it was not processed, and gets the earlier \
+                 response"
             );
         }
         response::decode(answer).ok_or_else(|| problem::response_not_stored().into())

@@ -85,14 +85,17 @@ impl<S: Transactions> IdempotencyLayer<S> {
             }
             ReadOutcome::Partial { .. } => tracing::error!(
                 code = "http_response_too_large",
-                "a response with the status {} was replaced, because it is too large to be stored; return a smaller \
-                 one, or call `pass_large_bodies`",
-                parts.status
+                status = parts.status.as_u16(),
+                help = "Return a smaller response, or call `pass_large_bodies`.",
+                "a response is too large to be stored; responding with status 500 instead, and rolling back the \
+                 request's transaction"
             ),
             ReadOutcome::Failed { error, .. } => tracing::error!(
                 code = "http_response_body_failed",
-                "a response with the status {} was replaced, because its body failed: {error}",
-                parts.status
+                status = parts.status.as_u16(), %error,
+                help = "Fix the cause in `error`.",
+                "could not read the handler's response body; responding with status 500 instead, and rolling back the \
+                 request's transaction"
             ),
         }
         Ok(Reply::unstored(problem::internal()))

@@ -17,8 +17,10 @@ pub(crate) fn warn_once(headers: &HeaderMap, options: &Options, group: &Consumer
             tracing::warn!(
                 code = "http_keys_shared",
                 %group,
-                "a request has credentials, but the layer has no caller, so users can get each other's responses; \
-                 call `IdempotencyLayer::caller`. Retries of requests from before that change will look new"
+                help = "Call `IdempotencyLayer::caller` to scope keys per user. Retries of requests from before that \
+                        change will look new, and run again. Logged once.",
+                "authenticated users share one set of idempotency keys, so a user could receive another user's \
+                 response"
             );
         });
     }

@@ -136,7 +136,9 @@ impl From<Error> for Problem {
             tracing::warn!(
                 code = "ui_store_error",
                 error = format!("{error:#}"),
-                "the page for operators cannot read the store"
+                help = "Check `error`, and that the web UI's server can reach the database with the required \
+                        privileges.",
+                "a web UI request failed because of a database error"
             );
         }
         Self {

@@ -84,8 +84,10 @@ impl IdGuard {
             _ => tracing::warn!(
                 code = "ordered_ids_switch_started",
                 group = %inbox.group(), first = configured.first(),
-                "the group begins its switch to ordered ids; all its processes need this setting before messages reach that \
-                 number, or checkpoints begin again, and a restore can repeat follow-ups"
+                help = "Deploy this setting to all instances before message numbers reach `first`. Otherwise, \
+                        checkpoints start over, and a restore can repeat follow-up messages.",
+                "the group started switching to ordered ids; if the deployment finishes too late, a restore could send \
+                 duplicate messages"
             ),
         }
         store_order(inbox, &read, configured).await
@@ -104,9 +106,13 @@ impl IdGuard {
             tracing::warn!(
                 code = "ordered_ids_history_unknown",
                 %group,
-                "the group uses ordered ids from now on, and cannot tell whether it has records. If it is not new, redelivered \
-                 messages are processed again; then add `.switching_at({})` for as long as they can come",
-                configured.first().unwrap_or_default()
+                help = format!(
+                    "No action is needed for a new group. Otherwise, add `.switching_at({})` for as long as older \
+                     messages can be redelivered.",
+                    configured.first().unwrap_or_default()
+                ),
+                "the group now uses ordered ids, but may have older records; if so, redelivered messages are processed \
+                 again"
             );
         }
         Ok(())
@@ -157,8 +163,9 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
             tracing::warn!(
                 code = "ordered_ids_setting_unreadable",
                 %group, error = format!("{error:#}"),
-                "cannot read whether the group uses ordered ids; if it does, this consumer processes redelivered messages \
-                 again. Let its user read the table of checkpoints"
+                help = "Allow the consumer's database user to read the checkpoints table.",
+                "no permission to check whether the group uses ordered ids; if it does, this consumer processes \
+                 redelivered messages again"
             );
             return Ok(());
         }
@@ -173,8 +180,10 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
             tracing::warn!(
                 code = "ordered_ids_switch_reverted",
                 %group,
-                "this consumer has unordered ids, so the group's switch to ordered ones has to begin again; finish the \
-                 pending messages, because a late copy of one with an ordered id would run too"
+                help = "Finish the pending messages, because a late duplicate of one with an ordered id would run too. \
+                        The switch must then start again.",
+                "this consumer uses unordered ids, which cancels the group's switch to ordered ids; pending messages \
+                 could run twice"
             );
             store_order(inbox, &read, IdOrder::Unordered).await
         }
@@ -195,8 +204,9 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
                 tracing::warn!(
                     code = "outbox_id_setting_unchecked",
                     %group, error = format!("{error:#}"),
-                    "cannot check that `ordered_ids_from` has stayed the same; after a change, a restore can repeat \
-                     follow-ups"
+                    help = "Fix the cause in `error`, and keep the setting the same across deployments.",
+                    "cannot check whether the outbox's `ordered_ids_from` setting changed; if it did, a database \
+                     restore could send duplicate messages"
                 );
             }
             return Ok(());
@@ -210,8 +220,10 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
     tracing::warn!(
         code = "outbox_id_setting_changed",
         %group, first = configured.first(), before = stored.first(),
-        "this outbox has a new setting of `ordered_ids_from`; if it has sent follow-ups that would now get other ids, \
-         receivers process them again after a restore. All processes need the same setting before causes reach its number"
+        help = "The risk applies only to follow-up messages that were already sent and would now get other ids. Deploy \
+                the same setting to all instances before incoming messages reach the number in `first`.",
+        "the outbox's `ordered_ids_from` setting changed; after a database restore, receivers could process resent \
+         messages twice"
     );
     match store_order(inbox, &read, configured).await {
         // Start even if we cannot store the new setting. The only consequence is that the next start warns again.
@@ -287,8 +299,10 @@ fn check_switch_age(
             tracing::warn!(
                 code = "ordered_ids_switch_age_unknown",
                 group = %inbox.group(), since = %humantime::format_rfc3339_seconds(since),
-                "without a retention, this consumer cannot tell whether the switch to ordered ids has lasted long enough; if \
-                 a message from before it can come again with a number beyond its end, return to `switching_at`"
+                help = "If a message from before the switch can be redelivered with a number beyond the end of \
+                        `switched_during`, return to `switching_at`.",
+                "cannot check that the switch to ordered ids lasted long enough, because no retention is set; \
+                 duplicates could run"
             );
             Ok(())
         }
@@ -302,8 +316,10 @@ async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> 
     tracing::warn!(
         code = "ordered_ids_switch_ended",
         group = %inbox.group(), end,
-        "the group ends its switch to ordered ids; version 0.1.4 and earlier must get no message from this number on. If \
-         one has had such a message within the retention, return to `switching_at` until no copy of it can come"
+        help = "Version 0.1.4 and earlier must get no message numbered `end` or higher. If such an instance got one \
+                within the retention period, return to `switching_at` until no duplicate of it can arrive.",
+        "the group finished switching to ordered ids; effects could repeat only if version 0.1.4 or earlier handles \
+         newer messages"
     );
     Ok(())
 }

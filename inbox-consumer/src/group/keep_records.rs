@@ -104,7 +104,10 @@ async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &Canc
             tracing::warn!(
                 code = "retention_update_failed",
                 %group, error = format!("{error:#}"),
-                "cannot set the retention; trying again later"
+                help = "If this persists, fix the cause in `error`. Until then, existing records may keep their \
+                        previous expiry time.",
+                "could not apply the retention to existing records, retrying later; records that expire early would \
+                 let duplicates through"
             );
             if !error.is_retryable() || ended.run_until_cancelled(sleep(RETRY_DELAY)).await.is_none() {
                 return;
@@ -118,7 +121,10 @@ async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &Canc
         tracing::warn!(
             code = "retention_update_unfinished",
             %group,
-            "cannot set the retention of all records before the end; if you have raised it, run for longer"
+            help = "If you raised the retention, let a consumer run for longer, so that it can extend all existing \
+                    records.",
+            "the consumer stopped before applying the retention to all records; records that expire early would let \
+             duplicates through"
         );
     };
     select(Box::pin(extend), Box::pin(shutdown_deadline)).await;

@@ -103,7 +103,10 @@ async fn reject_outbox_group(inbox: &AnyInbox) -> Result<()> {
     tracing::warn!(
         code = "group_named_like_outbox",
         %group,
-        "this consumer's group has the name of an outbox, whose messages it would take; rename it"
+        help = "Rename the consumer's group so that it does not end in `-outbox`. Records belong to a group, so if \
+                this group has already run, follow \"Changing a running service\" in the guide.",
+        "this consumer's group is named like an outbox; it would consume that outbox's messages before they are \
+         published"
     );
     Ok(())
 }

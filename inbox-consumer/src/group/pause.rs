@@ -60,7 +60,8 @@ async fn poll(
         (false, true) => tracing::warn!(
             code = "group_paused",
             %group,
-            "an operator has paused the group; `inbox resume` continues it"
+            help = "Run `inbox resume` for this group to continue.",
+            "an operator paused this consumer group; messages wait, and none are lost"
         ),
         (true, false) => tracing::info!(%group, "an operator has resumed the group"),
         _ => {}

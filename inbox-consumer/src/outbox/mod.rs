@@ -159,8 +159,10 @@ impl<S: Transactions> Outbox<S> {
             tracing::warn!(
                 code = "follow_up_may_repeat",
                 group = %self.inbox.group(), cause = cause.original_id,
-                "this message runs again after lost commits; if its follow-up has another payload than before, receivers \
-                 process both. Use `follow_up_as`"
+                help = "Check the receivers for duplicates. Use `follow_up_as` instead of `follow_up`, so that the id \
+                        does not depend on the payload.",
+                "a message is being reprocessed after lost commits; if its outgoing message's payload changed, \
+                 receivers process both versions"
             );
         }
         let (subject, payload) = (subject.into(), payload.into());
@@ -203,7 +205,8 @@ impl<S: Transactions> Outbox<S> {
             tracing::warn!(
                 code = "outbox_duplicate_skipped",
                 group = %self.inbox.group(), %message_id,
-                "not sending a message whose id was sent before; if it is a different one, give it its own id"
+                help = "If it is a different message, send it again with its own id.",
+                "the outbox did not send a message because its id was already sent; harmless if it is the same message"
             );
         }
         Ok(sent)
@@ -239,7 +242,9 @@ impl<S: Transactions> Outbox<S> {
             tracing::warn!(
                 code = "outbox_duplicate_skipped",
                 group = %self.inbox.group(), messages,
-                "not sending messages whose ids were sent before; if they are different ones, give each its own id"
+                help = "If they are different messages, send each again with its own id.",
+                "the outbox did not send some messages because their ids were already sent; harmless if they are the \
+                 same messages"
             );
         }
         Ok(sent)

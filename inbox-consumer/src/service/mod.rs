@@ -166,7 +166,9 @@ impl Service {
                     tracing::warn!(
                         code = "server_shutdown_timed_out",
                         ?limit,
-                        "a server takes too long to shut down; cancelling it"
+                        help = "Look for slow requests or long-lived connections. If they need more time, raise \
+                                `Service::server_timeout`.",
+                        "a server did not shut down in time and was canceled; its open requests may be cut off"
                     );
                     Ok(())
                 }

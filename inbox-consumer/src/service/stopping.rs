@@ -63,8 +63,8 @@ impl Running {
             tracing::warn!(
                 code = "service_task_exited",
                 part,
-                "a part has returned, which stops the whole service; if its work can end, start it with `tokio::spawn` \
-                 instead"
+                help = "`part` names the task. Use `tokio::spawn` for work that can finish.",
+                "a service task or server returned, so the whole service is shutting down; no messages are lost"
             );
         }
     }
@@ -97,7 +97,10 @@ impl Running {
                 code = "service_shutdown_timed_out",
                 ?limit,
                 ?parts,
-                "the shutdown takes too long; cancelling the remaining parts"
+                help = "`parts` lists the tasks. If this happens on every deployment, shorten the handlers or raise \
+                        the shutdown timeout.",
+                "shutdown timed out, so the remaining tasks are canceled; unfinished messages will be processed by \
+                 another instance"
             );
         }
     }
@@ -124,7 +127,10 @@ impl Running {
                 code = "service_task_failed",
                 part,
                 error = format!("{error:#}"),
-                "a part of the service has failed"
+                help = "`part` names the component. Fix the cause in `error`, and follow any advice there before you \
+                        restart.",
+                "a service component failed, so the service is shutting down; unfinished messages will be processed by \
+                 another instance"
             );
             self.error.get_or_insert(error);
             return None;

@@ -79,7 +79,10 @@ impl Watchdog {
             sleep(GRACE_PERIOD).await;
             tracing::error!(
                 code = "exit_forced_by_signal",
-                "the program has not ended after a second signal; ending the process"
+                help = "For a graceful shutdown, send only one signal. If the shutdown hangs, look for code that \
+                        blocks its thread.",
+                "still running after a second stop signal, so the process exits now; another instance will process \
+                 unfinished messages"
             );
             // Use the conventional exit code for the signal: 128 plus its number.
             exit(if second == Signal::Terminate { 143 } else { 130 })
@@ -96,7 +99,10 @@ impl Watchdog {
                 if Instant::now() >= deadline {
                     tracing::error!(
                         code = "exit_forced_by_deadline",
-                        "some code blocks its thread past the deadline of the shutdown; ending the process"
+                        help = "Look for a handler or task that blocks its thread, and move that work to \
+                                `spawn_blocking`.",
+                        "blocking code outlasted the shutdown deadline, so the process exits now; another instance \
+                         will process unfinished messages"
                     );
                     exit(1);
                 }

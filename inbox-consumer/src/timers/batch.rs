@@ -151,7 +151,9 @@ impl Slots<'_> {
             tracing::warn!(
                 code = "schedule_removed_from_shard",
                 group = %self.inbox.group(), schedule = row.message.original_id,
-                "removing a schedule from a shard that no longer keeps it; runs that it had missed here are dropped"
+                help = "Another shard runs the schedules now. To make up for a missed run, use `inbox timers run`.",
+                "removed a leftover schedule from a shard that no longer runs schedules; runs that it missed there are \
+                 dropped"
             );
         }
         Ok(())
@@ -173,7 +175,9 @@ impl Slots<'_> {
             tracing::warn!(
                 code = "schedule_removed",
                 %group, schedule, times,
-                "removing a schedule that no consumer has declared for an hour; its missed runs are dropped"
+                help = "No action is needed if the schedule was removed on purpose. Otherwise, deploy a consumer that \
+                        declares it.",
+                "removed a schedule that no consumer has declared for an hour; its missed runs are dropped"
             );
         }
         Ok(())
@@ -187,7 +191,8 @@ impl Slots<'_> {
         tracing::warn!(
             code = "timer_fire_failed",
             %group, timer, error = format!("{error:#}"),
-            "cannot fire the timer; trying again later"
+            help = "Fix the cause in `error`. The timer is late until then.",
+            "could not fire a timer; it is not lost, and will be retried later"
         );
         self.release(row, &error.details(), PERMANENT_ERROR_DELAY).await
     }

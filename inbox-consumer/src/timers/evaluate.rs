@@ -188,7 +188,9 @@ impl Slots<'_> {
                     tracing::warn!(
                         code = "schedule_runs_skipped",
                         %group, schedule, times,
-                        "skipping missed runs of the schedule, as its policy says"
+                        help = "`times` is the number of skipped runs. Check why no consumer ran them. To make up for \
+                                one, use `inbox timers run`.",
+                        "a schedule missed runs, which are skipped as its policy specifies"
                     );
                 }
                 Skip::RunIsWaiting => {
@@ -203,8 +205,10 @@ impl Slots<'_> {
             tracing::warn!(
                 code = "schedule_rule_unreadable",
                 %group, schedule, rule,
-                "cannot read the former times of the schedule, so only the first that was missed counts; for cron expressions, \
-                 keep the feature `cron` during the deployment"
+                help = "If `rule` is a cron expression, keep the `cron` feature enabled during the deployment that \
+                        replaces it.",
+                "cannot parse the schedule's previous rule; of the runs missed under that rule, all but the first are \
+                 dropped"
             );
         }
     }

@@ -232,7 +232,8 @@ impl Timers {
             tracing::warn!(
                 code = "timers_paused",
                 %group,
-                "an operator has paused the timers; `inbox timers resume` continues them"
+                help = "Run `inbox timers resume` for this group to continue.",
+                "an operator paused this group's timers and schedules; nothing fires until they are resumed"
             );
             state.paused_gauge = Some(meter::timers_paused(group));
         } else if !is_paused && state.paused_gauge.take().is_some() {
@@ -286,7 +287,8 @@ impl Timers {
                 tracing::warn!(
                     code = "cron_expression_ambiguous",
                     %group, schedule, reason,
-                    "the cron expression may not mean what it seems to"
+                    help = "`reason` says how the expression is interpreted, and how to rewrite it.",
+                    "a cron expression is ambiguous, so its schedule may run at unintended times"
                 );
             }
         }
@@ -345,7 +347,8 @@ impl Timers {
                 tracing::warn!(
                     code = "schedules_wait_for_shard",
                     %group, shard,
-                    "schedules wait until all shards answer, so that no run happens in two"
+                    help = "Bring the database of `shard` back. Schedules then resume automatically.",
+                    "a shard is unreachable; schedules wait until all shards respond, so that no job runs twice"
                 );
             }
             UnreachableShard::Since(_) | UnreachableShard::Reported => {}
@@ -425,7 +428,8 @@ fn delay_after_error(group: &ConsumerGroup, error: &Error, default: Duration) ->
     tracing::warn!(
         code = "timer_poll_failed",
         %group, error = format!("{error:#}"),
-        "cannot fire timers; trying again later"
+        help = "Fix the cause in `error`. Timers and schedules are late until then.",
+        "could not fire this group's timers; they are not lost, and will be retried later"
     );
     PERMANENT_ERROR_DELAY
 }

@@ -141,8 +141,8 @@ impl Slots<'_> {
                 code = "run_request_dropped",
                 group = %self.inbox.group(), name, subject = run.subject(), next_subject,
                 due = %humantime::format_rfc3339_millis(run.due),
-                "dropping a request for a run, because the next run of its name has another subject or an earlier time; give \
-                 each subject and each time a name of its own"
+                help = "The requested run will not happen. Use a separate job name for each subject and each time.",
+                "dropped a request to run a job, because that job's next run has another subject or an earlier time"
             );
         }
         for_consumers::commit(self.inbox, tx).await

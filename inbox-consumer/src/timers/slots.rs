@@ -83,7 +83,10 @@ impl<'a> Slots<'a> {
             tracing::error!(
                 code = "timer_dead_lettered",
                 group = %dead.group, message_id, error = dead.error,
-                "the timer is a dead letter now"
+                help = "Retry the dead letter only if it is not a duplicate. Give the timer a new id each time you set \
+                        it.",
+                "a timer fired with a message id that was already used; its message went to the dead letter queue \
+                 unprocessed"
             );
         }
         if firings.iter().any(|firing| firing.message.is_some()) {

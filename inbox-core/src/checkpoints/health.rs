@@ -25,8 +25,10 @@ impl<S: InboxStore> Inbox<S> {
         if let Some(problem) = describe_abandoned(&shards.tables(group).await.unwrap_or_default(), group) {
             tracing::warn!(
                 code = "checkpoint_abandoned",
-                %group,
-                "{problem}; {ABANDONED_REMEDY}"
+                %group, reason = problem,
+                help = format!("`reason` names the checkpoint. To fix this, {ABANDONED_REMEDY}."),
+                "no consumer has updated an unfinished checkpoint for a day; purges keep all newer records, so the \
+                 table grows"
             );
         }
     }

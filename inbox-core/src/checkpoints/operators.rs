@@ -162,7 +162,10 @@ pub(crate) fn warn_if_denied<T>(result: Result<T>) -> Result<()> {
             tracing::warn!(
                 code = "checkpoint_change_denied",
                 error,
-                "cannot change the checkpoints, so consumers that have them still skip a replay"
+                help = "To have those messages processed again, repeat the operation as a database user who can write \
+                        to the checkpoints table.",
+                "no permission to update the checkpoints; consumers that use them will still skip the deleted records' \
+                 messages in a replay"
             );
             Ok(())
         }

@@ -27,8 +27,10 @@ impl Drop for WarnOnDrop<'_> {
         tracing::warn!(
             code = "enqueue_canceled",
             %group, %message_id,
-            "an enqueue or a send was cancelled; roll back its transaction, because a commit either fails or may lack \
-             the message"
+            help = "Make sure that the application rolls back this transaction. Look for a timeout or `select!` around \
+                    the call.",
+            "an enqueue or outbox send was canceled midway; committing its transaction will fail or may lose the \
+             message"
         );
     }
 }

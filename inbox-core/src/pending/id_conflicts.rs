@@ -75,7 +75,9 @@ impl Enqueuing {
         tracing::warn!(
             code = "message_id_conflict",
             %group, message_id = %message.id, error = %conflict,
-            "dropping a message whose id is taken"
+            help = "The message was not stored, so you cannot retry it. Give each message a unique id, and enqueue or \
+                    send this one again.",
+            "dropped a new message because its id was already used; it will not be processed or sent"
         );
         Ok(Enqueued::Duplicate)
     }

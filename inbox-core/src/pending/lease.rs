@@ -117,7 +117,10 @@ impl<S: Transactions> Inbox<S> {
                 tracing::warn!(
                     code = "lease_lost",
                     group = %self.group(), message_id = %leased.id,
-                    "the lease is lost; cancelling the work"
+                    help = "This instance could not renew its exclusive claim in time. Look for a frozen process or a \
+                            database outage, and check for duplicate calls to other services.",
+                    "the lease is lost, so this message's work is canceled; another instance may rerun it and repeat \
+                     external effects"
                 );
                 return Ok(Outcome::InFlight(InFlight::new()));
             }
@@ -176,7 +179,10 @@ impl<S: Transactions> Inbox<S> {
                 tracing::warn!(
                     code = "lease_lost",
                     group = %self.group(), message_id,
-                    "the lease is lost; cancelling the work"
+                    help = "This instance could not renew its exclusive claim in time. Look for a frozen process or a \
+                            database outage, and check for duplicate calls to other services.",
+                    "the lease is lost, so this message's work is canceled; another instance may rerun it and repeat \
+                     external effects"
                 );
                 None
             }

@@ -176,8 +176,8 @@ fn warn_if_batch_handler(timer: &str) {
             tracing::warn!(
                 code = "batch_timer_without_id",
                 %group, timer,
-                "a handler for batches sets a timer without an id, so its batches shrink to one message; give the timer an \
-                 `.id(..)`"
+                help = "Give the timer an `.id(..)` to restore batching. Logged once.",
+                "a batch handler set a timer without an id, so messages run one at a time; nothing is lost"
             );
         });
     }

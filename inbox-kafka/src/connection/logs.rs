@@ -11,7 +11,8 @@ pub(crate) fn log(level: RDKafkaLogLevel, facility: &str, text: &str) {
             target: "librdkafka",
             code = "kafka_client_warning",
             facility,
-            "{text}"
+            help = "If this persists, check the Kafka cluster and the client's settings.",
+            "the Kafka client library reported a problem: {text}"
         ),
     }
 }

@@ -167,8 +167,10 @@ impl FaultMonitor {
                     topic,
                     partition = number,
                     lost,
-                    "Kafka has deleted up to {lost} messages before the consumer read them; raise the topic's \
-                     retention, and alert on the group's lag"
+                    help = "`lost` is the most that can be missing. Raise the topic's retention, and alert on the \
+                            group's lag.",
+                    "Kafka deleted messages before the consumer read them; they are lost unless their producers resend \
+                     them"
                 );
             }
         }

@@ -67,7 +67,14 @@ impl GroupStallDetector {
             let is_group_stalled = owned.is_empty() && self.lagging.values().all(|entry| self.is_stalled(entry.1));
             self.outage = match stalled {
                 Some(error) if !is_group_stalled => {
-                    tracing::warn!(code = "kafka_partitions_stalled", "{error}");
+                    tracing::warn!(
+                        code = "kafka_partitions_stalled",
+                        %error,
+                        help = "`error` names a partition. Find its owner with `kafka-consumer-groups.sh --describe` \
+                                and restart it, or restart the group's coordinator if there is no owner.",
+                        "Kafka partitions that this consumer does not own have stopped advancing; their messages are \
+                         delayed"
+                    );
                     None
                 }
                 outage => outage,

@@ -73,7 +73,9 @@ impl MemberContext {
             tracing::warn!(
                 code = "kafka_pause_failed",
                 %error,
-                "cannot pause Kafka's internal topics; their messages are fetched, but not processed"
+                help = "To avoid the extra traffic, use a topic pattern that excludes the internal topics.",
+                "could not pause Kafka's internal topics; their messages are fetched but not processed, so no data is \
+                 at risk"
             );
         }
     }
@@ -105,7 +107,9 @@ impl MemberContext {
             tracing::warn!(
                 code = "kafka_rebalance_commit_failed",
                 %error,
-                "cannot commit revoked partitions; their next owner will skip duplicates"
+                help = "No action is needed unless this happens often. If it does, check `error`.",
+                "could not commit offsets during a rebalance; the partitions' next owner will get some messages again \
+                 and skip the duplicates"
             );
         }
     }

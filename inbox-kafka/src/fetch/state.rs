@@ -96,6 +96,8 @@ pub(super) fn warn_of_outage(error: &Error) {
             ErrorKind::InvalidInput => "kafka_settings_rejected",
             _ => "kafka_consumer_failing",
         },
-        "{error}"
+        %error,
+        help = "`error` gives the cause and what to do. This repeats every 10 seconds until the consumer recovers.",
+        "cannot read from Kafka or commit offsets; messages may be delayed or redelivered, but are still deduplicated"
     );
 }

@@ -40,7 +40,9 @@ impl ClientContext for PublisherContext {
             target: "librdkafka",
             code = "kafka_producer_error",
             %error,
-            "{reason}"
+            help = "If this persists, check the Kafka cluster and the producer's settings. Unpublished messages stay \
+                    in the outbox.",
+            "the Kafka producer reported an error, so publishing may be delayed: {reason}"
         );
         if let Some(error) = ClientError::new(&error, reason) {
             *self.last_error.lock() = Some(error);

@@ -72,7 +72,8 @@ pub(crate) fn for_consumer(config: &ClientConfig) -> Result<ConsumerSettings> {
     if settings.is("check.crcs", &["false", "f", "0"]) {
         tracing::warn!(
             code = "kafka_checksums_disabled",
-            "the Kafka setting `check.crcs=false` lets damaged messages reach the handler; remove it"
+            help = "Remove the setting, so that the client verifies checksums.",
+            "the Kafka setting `check.crcs=false` lets corrupted messages reach the handler"
         );
     }
     // By default, librdkafka prefetches 100,000 messages, then stops fetching for a second even if its queue runs

@@ -115,8 +115,9 @@ impl Drop for CommitGuard<'_> {
         tracing::warn!(
             code = "mongodb_enqueue_aborted",
             group = %self.group,
-            "an enqueue was cancelled or has failed, so nothing of its transaction is stored, and the server refuses \
-             its session; run the transaction again in a new session"
+            help = "Run the transaction again in a new session, because the server now refuses this session.",
+            "an enqueue failed or was canceled; nothing in its MongoDB transaction is stored, even if the commit \
+             reports success"
         );
     }
 }

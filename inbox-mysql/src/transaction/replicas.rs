@@ -189,8 +189,9 @@ fn warn_barrier_rejected(rejection: &sqlx::Error) {
     tracing::warn!(
         code = "mysql_durability_unconfirmed",
         error = %rejection,
-        "cannot wait until the record of a duplicate is on the disk, so a power failure can undo the effects of a \
-         message that was acknowledged; allow three connections beside the pool, on a server that is not read-only"
+        help = "Allow three connections in addition to the pool, on a server that is not read-only. Logged once.",
+        "cannot confirm that a duplicate's original commit is on disk; a power failure could lose an acknowledged \
+         message's effects"
     );
 }
 

@@ -59,9 +59,13 @@ impl StallWarning {
             code = "jetstream_pull_stalled",
             stream,
             consumer,
-            "pull requests get no response, and `max_ack_pending` has been reached for {seconds} s without an ack. \
-             Either a slow handler holds the unacked messages, possibly on another instance, or this user may no longer \
-             publish to $JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
+            seconds,
+            help = format!(
+                "Either a slow handler holds the unacked messages, possibly on another instance, or this user may no \
+                 longer publish to $JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
+            ),
+            "JetStream is not responding to pull requests, and `max_ack_pending` is reached; messages are delayed, but \
+             not lost"
         );
     }
 }

@@ -81,8 +81,10 @@ async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
             consumer = info.name,
             position = last + 1,
             delivered,
-            "the durable consumer is beyond the end of its stream, which has lost messages, so the server does not deliver \
-             the next ones; rewind it to this position, or to the time of the server's failure if anybody has published since"
+            help = "Rewind the durable consumer to `position`, or to the time of the server's failure if anything was \
+                    published since.",
+            "the JetStream stream lost messages, and the durable consumer is now past its end, so new messages will be \
+             skipped"
         );
     }
     Some(())

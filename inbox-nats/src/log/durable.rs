@@ -19,13 +19,13 @@ pub(super) struct DurableInfo {
 /// must never skip an unacked message.
 pub(super) fn unsupported_setting(config: &Value) -> Option<&'static str> {
     if config["durable_name"].as_str().is_none_or(str::is_empty) {
-        Some("it is ephemeral; give it a `durable_name`")
+        Some("the consumer is ephemeral; give it a `durable_name`")
     } else if config["max_deliver"].as_i64() > Some(0) {
-        Some("its ack floor passes messages that have used up `max_deliver`; set that to -1")
+        Some("messages that have used up `max_deliver` look acknowledged; set that to -1")
     } else if config["deliver_policy"] == "last_per_subject" {
-        Some("its ack floor passes the messages that `last_per_subject` leaves out")
+        Some("messages that `last_per_subject` leaves out look acknowledged")
     } else if config["replay_policy"] == "original" {
-        Some("its ack floor passes a message that the `replay_policy` delays; use `instant`")
+        Some("a message that the `replay_policy` delays looks acknowledged; use `instant`")
     } else {
         None
     }

@@ -110,7 +110,11 @@ impl StreamLog {
                 code = "checkpoints_unsupported",
                 stream = self.consumer.stream_name,
                 consumer = self.consumer.name,
-                "working without checkpoints until the next start, because of the consumer's settings: {reason}"
+                reason,
+                help = "Change the setting that `reason` names, then restart. Messages that still have a record are \
+                        deduplicated as usual.",
+                "a JetStream consumer setting disables checkpoints until restart; lost database commits go undetected, \
+                 and replays could repeat effects"
             );
         }
     }

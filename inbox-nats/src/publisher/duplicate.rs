@@ -58,8 +58,10 @@ pub(crate) async fn check(context: &Context, message: &Message, ack: &PublishAck
         tracing::warn!(
             code = "jetstream_duplicate_unverified",
             id = ?message.original_id, subject = message.subject, stream = ack.stream,
-            "the stream drops a message because of its id, and the publisher cannot compare it with the first one, \
-             which is deleted or out of reach; if two different messages had this id, send this one again with another"
+            help = "If two different messages had this id, send this message again with a new id. Otherwise, do not \
+                    resend it.",
+            "JetStream dropped a message as a duplicate, and the original is unavailable for comparison; if they \
+             differ, it is lost"
         );
         return Ok(());
     };

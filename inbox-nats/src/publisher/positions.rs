@@ -47,9 +47,10 @@ impl ConfirmedPositions {
                     stream = ack.stream,
                     position = ack.sequence,
                     confirmed = highest.position,
-                    "the stream's sequence has gone back, so it has lost confirmed messages, or was created again; run \
-                     `inbox forget` for them in the outbox's group, and send them again with the same ids. Against power \
-                     cuts, give the servers `sync_interval: always`"
+                    help = "Run `inbox forget` for the lost messages in the outbox's group, and send them again with \
+                            the same ids. To survive power failures, set `sync_interval: always` on the servers.",
+                    "the JetStream stream's sequence went backward; the stream lost confirmed messages or was \
+                     recreated"
                 );
             }
         }

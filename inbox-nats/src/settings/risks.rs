@@ -14,14 +14,17 @@ impl ConsumerRisk {
                 code = "jetstream_max_deliver",
                 stream,
                 consumer,
-                "the server drops messages after `max_deliver` deliveries, even after crashes; set it to -1"
+                help = "Set `max_deliver` to -1.",
+                "the JetStream consumer sets `max_deliver`, so the server drops a message after that many deliveries, \
+                 even if crashes caused them"
             ),
             Self::InactiveThreshold => tracing::warn!(
                 code = "jetstream_inactive_threshold",
                 stream,
                 consumer,
-                "the server deletes the consumer and its position after an outage of `inactive_threshold`; create a \
-             durable one without it"
+                help = "Create a durable consumer without this setting.",
+                "the JetStream consumer sets `inactive_threshold`, so a long outage deletes the consumer and its \
+                 position; messages could be missed"
             ),
         }
     }
@@ -45,40 +48,48 @@ impl StreamRisk {
             Self::MaxMessages => tracing::warn!(
                 code = "jetstream_max_msgs",
                 stream,
-                "at `max_msgs`, the stream drops its oldest messages, even unread ones; set `discard` to `new`"
+                help = "Set the stream's `discard` to `new`.",
+                "the JetStream stream is configured to drop its oldest messages, even unread ones, when it reaches \
+                 `max_msgs`"
             ),
             Self::MaxBytes => tracing::warn!(
                 code = "jetstream_max_bytes",
                 stream,
-                "at `max_bytes`, the stream drops its oldest messages, even unread ones; set `discard` to `new`"
+                help = "Set the stream's `discard` to `new`.",
+                "the JetStream stream is configured to drop its oldest messages, even unread ones, when it reaches \
+                 `max_bytes`"
             ),
             Self::MaxMessagesPerSubject => tracing::warn!(
                 code = "jetstream_max_msgs_per_subject",
                 stream,
-                "at `max_msgs_per_subject`, the stream drops a subject's oldest messages, even unread ones; set `discard` \
-             to `new`, and `discard_new_per_subject`"
+                help = "Set the stream's `discard` to `new`, and enable `discard_new_per_subject`.",
+                "the JetStream stream is configured to drop a subject's oldest messages, even unread ones, when it \
+                 reaches `max_msgs_per_subject`"
             ),
             Self::InterestWithoutConsumers => tracing::warn!(
                 code = "jetstream_interest_no_consumers",
                 stream,
-                "the stream drops all messages, because its `retention` is `interest` and it has no consumer; create the \
-             consumers first"
+                help = "Create the consumers before you publish.",
+                "the JetStream stream drops all messages, because its `retention` is `interest` and it has no consumer"
             ),
             Self::InterestRetention => tracing::warn!(
                 code = "jetstream_interest_retention",
                 stream,
-                "the stream drops messages whose subject no consumer reads, because its `retention` is `interest`; make \
-             sure that each subject has one, or use `limits`"
+                help = "Make sure that each subject has a consumer, or use `limits` retention.",
+                "the JetStream stream's `retention` is `interest`, so it drops messages on any subject that no \
+                 consumer reads"
             ),
             Self::MemoryStorage => tracing::warn!(
                 code = "jetstream_memory_storage",
                 stream,
-                "the stream loses its messages when its servers stop, because its `storage` is `memory`; use `file`"
+                help = "Use `file` storage.",
+                "the JetStream stream's `storage` is `memory`, so its messages will be lost if its servers stop"
             ),
             Self::AsyncPersistence => tracing::warn!(
                 code = "jetstream_async_persistence",
                 stream,
-                "a crash loses confirmed messages, because the stream's `persist_mode` is `async`; use `default`"
+                help = "Use the `default` mode.",
+                "the JetStream stream's `persist_mode` is `async`, so a server crash can lose confirmed messages"
             ),
         }
     }

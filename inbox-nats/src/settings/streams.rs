@@ -85,8 +85,8 @@ impl StreamMonitor {
                 tracing::warn!(
                     code = "jetstream_settings_unchecked",
                     stream = name,
-                    "cannot check whether the stream drops messages; allow this user to publish to \
-                     $JS.API.STREAM.INFO.{name}"
+                    help = format!("Allow this user to publish to $JS.API.STREAM.INFO.{name}"),
+                    "could not read the JetStream stream's settings, so settings that drop messages would go unnoticed"
                 );
             }
             return;

@@ -63,8 +63,9 @@ impl EvictionMonitor {
                 prefix,
                 policy = memory.unsafe_policy,
                 evicted_keys = memory.evicted_keys,
-                "Redis deletes records when its memory is full, so effects can repeat; set maxmemory-policy to \
-                 noeviction"
+                help = "Set `maxmemory-policy` to `noeviction`.",
+                "Redis is configured to evict keys when its memory is full; losing deduplication records would let \
+                 effects repeat"
             );
         }
         let keys = last.map_or(0, |last| memory.evicted_keys.saturating_sub(last.evicted_keys));
@@ -73,8 +74,8 @@ impl EvictionMonitor {
                 code = "redis_keys_evicted",
                 prefix,
                 keys,
-                "Redis has evicted keys, so records may be gone, and effects can repeat; set maxmemory-policy to noeviction, \
-                 and raise maxmemory"
+                help = "Set `maxmemory-policy` to `noeviction`, and raise `maxmemory`.",
+                "Redis evicted keys; deduplication records may be gone, so duplicate messages can repeat their effects"
             );
         } else if memory.unsafe_policy.is_some() {
             self.next_poll = Some(Instant::now() + POLL_INTERVAL_AT_RISK);

@@ -87,8 +87,9 @@ fn non_atomic_results(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Ve
     tracing::error!(
         code = "redis_commit_not_atomic",
         multi = ?replies.first(),
-        "Redis has run a commit without a transaction, so watched keys were not checked; check its effects, and allow \
-         this user to run MULTI"
+        help = "Watched keys were not checked, so check this commit's effects. Allow this user to run MULTI.",
+        "Redis ran a commit without a transaction, so conflicts were not checked; its effects may be duplicated or \
+         inconsistent"
     );
     tx.guards.supports_multi.store(false, Ordering::Relaxed);
     // No transaction ran, so the connection is still watching keys and must not return to the pool.

@@ -31,7 +31,9 @@ pub(super) fn start<S: Upkeep + Pending>(
                 tracing::warn!(
                     code = "ui_change_interrupted",
                     group = ?inbox.group().as_str(), error = format!("{error:#}"),
-                    "an operator's change was interrupted"
+                    help = "Fix the cause in `error`. Check which messages remain before you repeat the change.",
+                    "an operator's change in the web UI failed partway; only some of the selected messages may have \
+                     been changed"
                 );
                 Stage::Failed(error)
             }

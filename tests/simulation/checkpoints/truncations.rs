@@ -96,7 +96,7 @@ async fn truncation_during_a_replay_warns_of_repeated_effects() {
         assert_eq!(world.tally()[0], 0);
     };
     let said = warnings("code=broker_log_replaced", history).await;
-    assert!(matches!(&said[..], [one] if one.contains("their effects can be repeated")));
+    assert!(matches!(&said[..], [one] if one.contains("could run twice")));
 }
 
 /// This is why a covered position is not enough to skip a message that the log has lost.

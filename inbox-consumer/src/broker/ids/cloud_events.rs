@@ -65,8 +65,9 @@ fn combine(source: &[u8], id: &[u8]) -> Result<(MessageId, String), IdError> {
         tracing::warn!(
             code = "cloud_event_nil_id",
             message_id = &*String::from_utf8_lossy(id), source = ?String::from_utf8_lossy(source),
-            "the id of this CloudEvent is the nil UUID, so it counts as a duplicate of the first such event of its \
-             source, or becomes a dead letter; let the producer set a unique id"
+            help = "Have the producer set a unique id on each event. Only the first event with this id is processed.",
+            "CloudEvent id is the nil UUID; later such events from this source are skipped as duplicates or \
+             dead-lettered"
         );
     }
     Ok((

@@ -314,9 +314,9 @@ fn with_uuid_text(id: MessageId) -> (MessageId, String) {
 fn warn_unchecked_order() {
     tracing::warn!(
         code = "ordered_ids_from_custom_function",
-        "the function of `from_fn` returns a UUIDv8. If it calls `MessageId::ordered`, messages that the group has recorded \
-         under unordered ids are processed again; use `from_text_fn(..).ordered()` instead. If the producer has made this id, \
-         return its text from `from_text_fn`"
+        help = "If the `from_fn` function calls `MessageId::ordered`, use `from_text_fn(..).ordered()` instead. If the \
+                producer made this id, return its text from `from_text_fn`. Logged once.",
+        "a custom id function returned a UUIDv8; if it switched to ordered ids, processed messages can run again"
     );
 }
 

@@ -167,8 +167,10 @@ impl OrderedIds {
 fn warn_missing_check() {
     tracing::warn!(
         code = "ordered_ids_unchecked",
-        "nothing has checked that these ordered ids fit the group's records, so messages that were recorded under unordered \
-         ids can be processed again; use them in a `Consumer`, with a broker that implements `Broker::id_source`"
+        help = "Use these ids in a `Consumer` whose broker implements `Broker::id_source`, so that they are checked \
+                against the group's records. Logged once.",
+        "ordered ids are in use without a startup check; messages recorded under unordered ids could be processed \
+         again"
     );
 }
 

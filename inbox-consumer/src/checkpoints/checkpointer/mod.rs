@@ -173,8 +173,10 @@ impl PartitionTasks<'_, '_> {
             tracing::warn!(
                 code = "checkpoints_disabled",
                 group = %shard.store.group(), error = format!("{error:#}"),
-                "working without checkpoints until the next start: lost commits go unnoticed, and a replay repeats the \
-                 messages whose records are purged"
+                help = "Fix the cause in `error`, then restart the consumer. Messages that still have a record are \
+                        deduplicated as usual.",
+                "checkpoints are off until restart; lost database commits go undetected, and replayed messages with \
+                 purged records run again"
             );
         }
         ctx.gate.partitions.lock().turn_off();

@@ -383,7 +383,10 @@ impl<'s> PartitionTask<'_, 's> {
                 tracing::warn!(
                     code = "checkpoint_backfill_failed",
                     %group, partition, error,
-                    "cannot survey older messages, so purges wait; trying again"
+                    help = "If this persists, fix the cause in `error`. Do not delete records by hand, or a replay \
+                            could repeat effects.",
+                    "could not add older messages to the checkpoint; no data is lost, but purges wait until a retry \
+                     succeeds"
                 );
                 self.survey_due = Instant::now() + SURVEY_BACKOFF;
                 Ok(())

@@ -134,7 +134,9 @@ impl<'s> TaskContext<'s> {
                 tracing::warn!(
                     code = "checkpoint_update_failed",
                     %group, error = format!("{error:#}"),
-                    "cannot update the checkpoints; trying again"
+                    help = "If this persists, fix the cause in `error`, which comes from the database or the broker.",
+                    "could not update the checkpoints, retrying; no data is lost, but purges and some deliveries may \
+                     be delayed"
                 );
             }
         };

@@ -235,9 +235,11 @@ async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
     tracing::warn!(
         code = "records_gone",
         group = %key.group(), newest = %humantime::format_rfc3339_seconds(newest),
-        "the group's records are gone, up to its newest. After a purge or an expiry, all is well. If they were restored \
-         from a backup without the checkpoints, effects are missing and a replay would skip them: run `inbox checkpoints \
-         reset` for this group, and rewind it to the oldest message that was unprocessed at the time of the backup"
+        help = "Act only if a backup was restored without the checkpoints, because a replay would then skip the lost \
+                messages: run `inbox checkpoints reset` for this group, and rewind it to the oldest message that was \
+                unprocessed at the time of the backup.",
+        "the group's deduplication records are gone; harmless after a purge or expiry, but after a restore, effects \
+         are missing"
     );
     shard.store.insert_marker(key.id()).await?;
     // The new record gets the store's current time. If that clock has gone back, the record is older than the latest
@@ -268,9 +270,11 @@ fn report_restore(shard: &ShardContext, newest: SystemTime) -> Result<(), Failur
     tracing::error!(
         code = "restored_without_checkpoints",
         %group, %newest,
-        "the records are older than the checkpoints, so the database was restored without its checkpoints, or \
-         connections reach two primaries; the checkpoints begin again. Leave only one primary, run `inbox checkpoints reset`, \
-         and rewind the group to the oldest message that was unprocessed at the time of the backup or the split"
+        help = "The records are older than the checkpoints, so the checkpoints start over. Leave only one primary, run \
+                `inbox checkpoints reset`, and rewind the group to the oldest message that was unprocessed at the \
+                time of the backup or the split.",
+        "the database was restored without its checkpoints, or connections reach two primaries; effects of recent \
+         messages may be missing"
     );
     Ok(())
 }

@@ -218,9 +218,11 @@ impl<'w> HeldDeliveries<'w, '_> {
             tracing::warn!(
                 code = "replay_skipped",
                 group = %self.shard.store.group(), partition = %self.partition, position,
-                "the broker replays finished messages; skipping them. To process them again, on purpose or because their \
-                 effects were restored without the checkpoints, run `inbox checkpoints reset` for this group; those that \
-                 have a record are still duplicates"
+                help = "Usually no action is needed. To process them again, on purpose or because the database was \
+                        restored without its checkpoints, run `inbox checkpoints reset` for this group. Messages that \
+                        have a record are still skipped.",
+                "the broker is replaying messages that were already processed; skipping them, so no effects are \
+                 repeated"
             );
         }
     }
@@ -250,9 +252,10 @@ fn report_possible_repeats(shard: &ShardContext, partition: &str, position: u64,
     tracing::warn!(
         code = "replay_in_doubt",
         %group, partition, position, until,
-        "processing messages that neither a checkpoint nor a record accounts for, although the subscription may have passed \
-         them before. If it has processed them, their effects are repeated; to prevent that, stop the consumer, and move \
-         the subscription forward"
+        help = "To prevent that, stop the consumer now. Check your tables for the effects of the messages from \
+                `position` to `until`, and move the subscription forward past those that were processed.",
+        "processing replayed messages that have no record or checkpoint; if they were processed before, their effects \
+         are repeated"
     );
     Ok(())
 }

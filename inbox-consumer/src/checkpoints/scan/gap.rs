@@ -366,9 +366,10 @@ impl GapScan<'_, '_> {
         tracing::warn!(
             code = "acked_messages_presumed_lost",
             group = %self.shard.store.group(), partition, position = first,
-            "acknowledged messages have no record, and nothing shows that the subscription was moved, so they count as lost. \
-             After a restore or a failover, that is right. Only if you have moved it past them on purpose, \
-             run `inbox checkpoints reset` for this group to leave the rest out"
+            help = "That is correct after a restore or failover, and nothing shows that the subscription was moved. \
+                    Only if you moved it past them on purpose, run `inbox checkpoints reset` for this group to skip \
+                    the rest.",
+            "acknowledged messages have no record in the database; treating them as lost, so they will be reprocessed"
         );
         Ok(false)
     }

@@ -24,7 +24,7 @@ use crate::engine::parts::{Parts, Pause};
 /// Suppose that a backup is taken, and a rewind then processes messages that we had moved past. Restoring that backup
 /// loses their effects. We might not notice, because the backup's checkpoint is already past those messages.
 const AFTER_A_REWIND: &str = "After a rewind, take a new backup: if you restore an earlier one, you must rewind again, and \
-                              may get no further report";
+                              may get no further report.";
 
 pub(crate) struct ShardContext {
     pub(crate) store: RecordStore,
@@ -130,8 +130,10 @@ impl ShardContext {
                 code = "possible_loss_id_source_changed",
                 %group, partition, position = unchecked.position, messages = positions, %since,
                 reason = unchecked.reason.text(),
-                "cannot read up to {positions} acknowledged messages again; do not rewind, unless the database was also \
-                 restored or has failed over, and your tables lack their effects"
+                help = "Do not rewind, because that would repeat effects, unless the database was also restored or \
+                        failed over and your tables lack the effects of these messages.",
+                "cannot verify that acknowledged messages were processed, probably because the id source changed; if \
+                 so, nothing is lost"
             );
             return;
         }
@@ -149,10 +151,13 @@ impl ShardContext {
             },
             %group, partition, position = unchecked.position, messages = positions, %since,
             reason = unchecked.reason.text(),
-            "cannot read up to {positions} acknowledged messages again; if the database was restored or has failed over, \
-             their effects may be missing. The reason says what to do. A rewind also repeats the effects of messages whose records \
-             were only purged. If two primaries have taken commits, earlier effects are missing too: then run `inbox checkpoints \
-             reset`, and rewind to before their split. {AFTER_A_REWIND}"
+            help = format!(
+                "`reason` says what to do. A rewind also repeats the effects of messages whose records were only \
+                 purged. If two primaries accepted commits, earlier effects are missing too: run `inbox checkpoints \
+                 reset`, and rewind to before the split. {AFTER_A_REWIND}"
+            ),
+            "cannot verify or reprocess acknowledged messages; if the database was restored or failed over, their \
+             effects may be missing"
         );
     }
 
@@ -162,65 +167,84 @@ impl ShardContext {
             Warning::LogReplaced => tracing::warn!(
                 code = "broker_log_replaced",
                 %group, partition,
-                "the log was created again or truncated, or the ids are read differently; its checkpoint begins again \
-                 after the last message that it recognizes, and the former one stays in case its log returns. If later \
-                 messages are delivered again after a purge of their records, their effects can be repeated"
+                help = "Find out what changed. The checkpoint restarts after the last message that it recognizes, so \
+                        only records protect later messages from a replay. The old checkpoint is kept in case the \
+                        original topic or stream returns.",
+                "the topic or stream was recreated or truncated, or message ids changed; redelivered messages with \
+                 purged records could run twice"
             ),
             Warning::IdsChanged if self.has_warned_of_ids.swap(true, Ordering::Relaxed) => {}
             Warning::IdsChanged => tracing::warn!(
                 code = "id_source_changed",
                 %group, partition,
-                "the source of ids has probably changed, because a message has the position and the time that the \
-                 checkpoint knows, but another id; or else the log was replaced. Earlier messages are not read again, and \
-                 a rewind would repeat the effects of those that were processed under other ids. Take a new backup when \
-                 all consumers have the same source"
+                help = "Do not rewind: earlier messages were recorded under other ids, and are not reread. Take a new \
+                        backup once all consumers use the same id source. If the id source is unchanged, the topic or \
+                        stream was replaced. Logged once.",
+                "a known message now has a different id, so the id source probably changed; a rewind would repeat \
+                 effects"
             ),
             Warning::FormerLogReturned => {
                 tracing::warn!(
                     code = "broker_log_returned",
                     %group, partition,
-                    "a former log has returned; continuing its checkpoint"
+                    help = "No action is needed if this was intended, as after a broker failback. Otherwise, check \
+                            which cluster the consumer connects to.",
+                    "the broker is serving an earlier topic or stream again after a replacement; resuming from its \
+                     saved checkpoint"
                 );
             }
             Warning::AnchorsDeleted => tracing::warn!(
                 code = "checkpoint_messages_deleted",
                 %group, partition,
-                "the broker has deleted the messages by which the checkpoint recognizes the log, as in a compaction, or \
-                 has lost them; after the last one that remains, it covers only the messages that still have a record"
+                help = "This is expected after compaction. Otherwise, check the broker for data loss. Beyond the last \
+                        such message that remains, the checkpoint covers only messages that still have a record.",
+                "the broker deleted or lost messages that the checkpoint relies on; replayed messages with purged \
+                 records could run twice"
             ),
             Warning::FilterChanged => tracing::warn!(
                 code = "subscription_filter_changed",
                 %group, partition,
-                "the subscription's filter has changed; messages that the earlier filter has left out are processed only \
-                 after a rewind. {AFTER_A_REWIND}"
+                help = format!("If you need those messages, rewind the subscription. {AFTER_A_REWIND}"),
+                "the subscription's filter changed; older messages that the previous filter excluded will not be \
+                 processed"
             ),
             Warning::ShardsChanged => tracing::warn!(
                 code = "shards_changed_early",
                 %group, partition, shard = self.index, position = checkpoint.next,
-                "messages may have moved before all shards had caught up; if one was restored, its lost messages are \
-                 processed only after a rewind to this position. {AFTER_A_REWIND}"
+                help = format!("Only if a shard was restored, rewind the subscription to `position`. {AFTER_A_REWIND}"),
+                "sharding changed before all shards had caught up; if a shard was restored, its lost messages are not \
+                 reprocessed"
             ),
             Warning::MovedForward { position, positions } => tracing::warn!(
                 code = "subscription_moved_forward",
                 %group, partition, position, positions,
-                "an operator, another program or the broker's retention has moved the subscription forward; its checkpoint \
-                 leaves out those of these positions that have no record. If the database was restored, their effects may be \
-                 missing; then rewind the subscription to this position. {AFTER_A_REWIND}"
+                help = format!(
+                    "An operator, another program or the broker's retention moved it, and the checkpoint does not \
+                     cover those messages. If the database was restored, rewind the subscription to `position`. \
+                     {AFTER_A_REWIND}"
+                ),
+                "the subscription was moved forward past messages that have no record; their effects may be missing"
             ),
             Warning::Unprocessed { position } => tracing::warn!(
                 code = "subscription_passed_unrecorded",
                 %group, partition, position,
-                "the subscription has passed messages that have no record. Either their records were purged, or the log \
-                 was truncated and its positions reused. Only if their effects are missing, rewind the subscription to \
-                 this position. {AFTER_A_REWIND}"
+                help = format!(
+                    "The broker may have truncated the topic or stream and reused its positions. Only if the effects \
+                     of these messages are missing, rewind the subscription to `position`. {AFTER_A_REWIND}"
+                ),
+                "the subscription is past messages that have no record; either their records were purged, or they were \
+                 never processed"
             ),
             Warning::OtherDatabase { position } => tracing::warn!(
                 code = "subscription_shared",
                 %group, partition, position,
-                "a consumer of another database has acknowledged messages of this subscription; the checkpoint leaves them \
-                 out, so a replay processes them here. If this database was restored, its own lost messages may be among them; then \
-                 rewind the subscription to this position. If the other is a former primary, stop it, and rewind to before the \
-                 split. {AFTER_A_REWIND}"
+                help = format!(
+                    "A replay would process them here. If this database was restored, its own lost messages may be \
+                     among them, so rewind the subscription to `position`. If the other database is a former primary, \
+                     stop it, and rewind to before the split. {AFTER_A_REWIND}"
+                ),
+                "a consumer that uses another database acknowledged messages on this subscription; their effects may \
+                 be missing from this database"
             ),
         }
     }

@@ -55,8 +55,9 @@ pub(super) fn report_missed_move(shard: &ShardContext, partition: &str) {
     tracing::error!(
         code = "shard_missed_resharding",
         group = %shard.store.group(), partition, shard = shard.index,
-        "this shard has missed the last move of messages. If it was restored to a time before that, it lacks the data that \
-         was moved to it, and a replay skips those messages; move the data and its records again"
+        help = "If so, move the data and its inbox records to this shard again. A replay does not repair this, because \
+                it skips those messages.",
+        "this shard missed the last resharding; if it was restored from an older backup, data moved to it is missing"
     );
 }
 
@@ -116,8 +117,10 @@ impl<'s> AllShards<'s> {
             tracing::warn!(
                 code = "shard_removed",
                 group = %shard.store.group(), partition,
-                "a shard is gone, and cannot confirm what it had finished; the checkpoints begin again, and cover only the \
-                 messages that still have a record"
+                help = "The removed shard cannot confirm which messages it processed. Do not rewind to messages whose \
+                        records were purged.",
+                "a shard was removed during resharding, so checkpoints start over; replayed messages with purged \
+                 records could run twice"
             );
         }
         self.report_undone_moves(partition, from)?;

@@ -150,8 +150,11 @@ impl<'s> PeerCheckpoints<'s> {
             tracing::warn!(
                 code = "shard_checkpoint_unreadable",
                 group = %self.shard.store.group(), shard,
-                "cannot ask a shard how far it has got; if messages have just moved from it to a restored shard, a replay \
-                 repeats those whose records are purged. Set `Consumer::shard_version` to let the shards agree on each move"
+                help = "Check that `shard` is reachable. The risk applies only to messages that just moved from that \
+                        shard to a restored one, and whose records were purged. Set `Consumer::shard_version` so that \
+                        the shards agree on each move.",
+                "cannot read another shard's checkpoint; continuing without it, so a replay after resharding and a \
+                 restore could repeat effects"
             );
         }
     }

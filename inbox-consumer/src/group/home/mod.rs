@@ -144,8 +144,10 @@ impl Home {
             tracing::warn!(
                 code = "schedule_shard_changed",
                 group = %self.shards[0].group(), shard = shard_index,
-                "another shard keeps schedules and rate limits now, because the former one is not in this list, or was \
-                 restored to before it was chosen; check whether a run was due before this moment and has not happened"
+                help = "The previous shard is no longer configured, or was restored from an older backup. Check \
+                        whether a run was due before now and has not happened.",
+                "schedules and rate limits moved to another shard; scheduled runs that were already due may have been \
+                 skipped"
             );
         }
         Ok(is_written)
@@ -156,8 +158,10 @@ impl Home {
             tracing::warn!(
                 code = "schedule_shard_not_stored",
                 group = %self.shards[0].group(), error = format!("{error:#}"),
-                "cannot note which shard keeps schedules and rate limits; list the same shard first in all processes, or runs \
-                 are repeated"
+                help = "List the same shard first in all instances, and fix the cause in `error`. That shard also \
+                        keeps the rate limits. Logged once.",
+                "cannot store which shard runs the schedules; scheduled jobs could run twice if instances list their \
+                 shards differently"
             );
         }
     }

@@ -38,8 +38,9 @@ impl Registry {
             tracing::warn!(
                 code = "group_has_multiple_sources",
                 %group, source, other_source = &*other,
-                "two consumers of one inbox group read different sources, so each retries the other's messages with its own \
-                 handler; unless the handlers are the same, give each a group of its own with `Inbox::for_group`"
+                help = "Unless the handlers are the same, give each consumer its own group with `Inbox::for_group`.",
+                "two consumers in one group read different sources; a failed message may be retried by the wrong \
+                 handler"
             );
         }
         let source = Arc::from(source);

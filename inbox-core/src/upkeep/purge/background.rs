@@ -135,8 +135,10 @@ impl ClockGuard {
             tracing::warn!(
                 code = "database_clock_ahead",
                 group = %self.group, minutes = lead.as_secs() / 60,
-                "the store's clock is ahead of this machine's, so this purge keeps records that much longer, unless they \
-                 expire; synchronize both clocks"
+                help = "Synchronize both clocks. Records that expire automatically, as on Redis, do not get the extra \
+                        time.",
+                "the database clock is ahead of this host's; as a precaution, this purge keeps records that much \
+                 longer"
             );
         });
         lead
@@ -181,7 +183,10 @@ impl BackgroundPurge {
                 tracing::warn!(
                     code = "retention_update_failed",
                     %group, error = format!("{error:#}"),
-                    "cannot set the retention; trying again later"
+                    help = "If this persists, fix the cause in `error`. Until then, existing records may keep their \
+                            previous expiry time.",
+                    "could not apply the retention to existing records, retrying later; records that expire early \
+                     would let duplicates through"
                 );
             }
             if should_sleep {
@@ -191,7 +196,8 @@ impl BackgroundPurge {
                 tracing::warn!(
                     code = "purge_failed",
                     %group, error = format!("{error:#}"),
-                    "cannot delete old records; trying again later"
+                    help = "If this persists, fix the cause in `error`.",
+                    "could not purge old records, retrying later; no data is at risk, but the table keeps growing"
                 );
             }
             let _ = timeout(MINUTE, self.inbox.warn_if_checkpoint_abandoned(group)).await;

@@ -190,8 +190,10 @@ async fn release_stalled(table: &mut CheckpointTable<'_>, group: &ConsumerGroup,
                 StallReason::Gap | StallReason::Survey => "checkpoint_released_unreadable",
             },
             %group, subscription = checkpoint.subscription, partition = checkpoint.partition, reason,
-            "a checkpoint has not advanced for three retentions, so purges no longer wait for it; a replay can repeat the \
-             messages that it does not cover"
+            help = "The risk applies to messages that this checkpoint does not cover, so do not rewind to them. If the \
+                    partition is still in use, fix the cause in `reason`.",
+            "purges stopped waiting for a checkpoint that stalled for three retention periods; a replay could repeat \
+             effects"
         );
     }
     Ok(())

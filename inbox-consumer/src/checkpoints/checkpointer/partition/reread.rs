@@ -77,7 +77,10 @@ impl<'s> PartitionUpdater<'_, 's> {
             tracing::warn!(
                 code = "commits_lost_deferred",
                 %group, %partition, since,
-                "the database has lost commits; the next consumer processes them again"
+                help = "Keep a consumer of this group running, and check whether the database was restored or failed \
+                        over after `since`.",
+                "the database has lost commits; their effects are missing until the next consumer of this partition \
+                 reprocesses the messages"
             );
             return Ok(Some(GapResume::OnNextPoll));
         }
@@ -94,8 +97,10 @@ impl<'s> PartitionUpdater<'_, 's> {
         tracing::warn!(
             code = "commits_lost",
             %group, %partition, position = next, messages = lost.messages.len(), since,
-            "the database has lost commits, as in a restore or a failover; processing these messages again. If there \
-             was neither, they may have records under another source of ids, and this repeats their effects"
+            help = "No action is needed after a restore or failover. If there was neither, the messages may have \
+                    records under another id source, and reprocessing repeats their database effects too.",
+            "the database appears to have lost commits (restore or failover); reprocessing the affected messages, \
+             which repeats external effects"
         );
         for fetched in &mut lost.messages {
             fetched.message.headers.push(Message::REREAD_HEADER, "true");
