@@ -182,7 +182,7 @@ pub(crate) fn from_error(error: &Error) -> Response {
     tracing::error!(
         code = "http_request_failed",
         error = error.details(),
-        help = "Fix the cause in `error`, which also says if effects may have been stored.",
+        help = "Fix the cause in `error`. Do not assume that the request had no effects.",
         "a request failed and got status 500; the client should retry only with the same idempotency key"
     );
     internal()

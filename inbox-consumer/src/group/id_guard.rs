@@ -318,8 +318,8 @@ async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> 
         group = %inbox.group(), end,
         help = "Version 0.1.4 and earlier must get no message numbered `end` or higher. If such an instance got one \
                 within the retention period, return to `switching_at` until no duplicate of it can arrive.",
-        "the group finished switching to ordered ids; effects could repeat only if version 0.1.4 or earlier handles \
-         newer messages"
+        "the group finished switching to ordered ids; effects could repeat if version 0.1.4 or earlier handles newer \
+         messages"
     );
     Ok(())
 }

@@ -60,8 +60,8 @@ async fn poll(
         (false, true) => tracing::warn!(
             code = "group_paused",
             %group,
-            help = "Run `inbox resume` for this group to continue.",
-            "an operator paused this consumer group; messages wait, and none are lost"
+            help = "Run `inbox resume` for this group before the broker's retention deletes waiting messages.",
+            "an operator paused this consumer group; messages wait until the group is resumed"
         ),
         (true, false) => tracing::info!(%group, "an operator has resumed the group"),
         _ => {}

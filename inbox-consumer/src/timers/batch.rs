@@ -151,7 +151,8 @@ impl Slots<'_> {
             tracing::warn!(
                 code = "schedule_removed_from_shard",
                 group = %self.inbox.group(), schedule = row.message.original_id,
-                help = "Another shard runs the schedules now. To make up for a missed run, use `inbox timers run`.",
+                help = "Another shard runs the schedules now. Check that a run has not happened there before you make \
+                        up for it with `inbox timers run`.",
                 "removed a leftover schedule from a shard that no longer runs schedules; runs that it missed there are \
                  dropped"
             );

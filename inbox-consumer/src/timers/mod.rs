@@ -232,7 +232,8 @@ impl Timers {
             tracing::warn!(
                 code = "timers_paused",
                 %group,
-                help = "Run `inbox timers resume` for this group to continue.",
+                help = "Run `inbox timers resume` for this group to continue. Each schedule's missed-run policy then \
+                        applies.",
                 "an operator paused this group's timers and schedules; nothing fires until they are resumed"
             );
             state.paused_gauge = Some(meter::timers_paused(group));
@@ -347,7 +348,8 @@ impl Timers {
                 tracing::warn!(
                     code = "schedules_wait_for_shard",
                     %group, shard,
-                    help = "Bring the database of `shard` back. Schedules then resume automatically.",
+                    help = "Bring the database of `shard` back. Schedules then resume automatically, but runs that \
+                            were due during a long outage count as missed.",
                     "a shard is unreachable; schedules wait until all shards respond, so that no job runs twice"
                 );
             }

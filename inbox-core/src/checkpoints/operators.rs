@@ -162,8 +162,9 @@ pub(crate) fn warn_if_denied<T>(result: Result<T>) -> Result<()> {
             tracing::warn!(
                 code = "checkpoint_change_denied",
                 error,
-                help = "To have those messages processed again, repeat the operation as a database user who can write \
-                        to the checkpoints table.",
+                help = "To let a replay process those messages, use a database user who can write to the checkpoints \
+                        table. After a `forget`, repeat it unless the message has run again. After a purge, run `inbox \
+                        checkpoints reset`, because another purge would also delete newer records.",
                 "no permission to update the checkpoints; consumers that use them will still skip the deleted records' \
                  messages in a replay"
             );

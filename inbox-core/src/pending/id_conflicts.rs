@@ -75,8 +75,8 @@ impl Enqueuing {
         tracing::warn!(
             code = "message_id_conflict",
             %group, message_id = %message.id, error = %conflict,
-            help = "The message was not stored, so you cannot retry it. Give each message a unique id, and enqueue or \
-                    send this one again.",
+            help = "The message was not stored, so you cannot retry it. If it is a different event, enqueue or send it \
+                    again with its own id. If it only repeats the earlier event, a new id would repeat the effects.",
             "dropped a new message because its id was already used; it will not be processed or sent"
         );
         Ok(Enqueued::Duplicate)

@@ -64,8 +64,7 @@ impl StallWarning {
                 "Either a slow handler holds the unacked messages, possibly on another instance, or this user may no \
                  longer publish to $JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
             ),
-            "JetStream is not responding to pull requests, and `max_ack_pending` is reached; messages are delayed, but \
-             not lost"
+            "JetStream is not responding to pull requests, and `max_ack_pending` is reached; messages are delayed"
         );
     }
 }

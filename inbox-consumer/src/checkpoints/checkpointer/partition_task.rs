@@ -385,8 +385,7 @@ impl<'s> PartitionTask<'_, 's> {
                     %group, partition, error,
                     help = "If this persists, fix the cause in `error`. Do not delete records by hand, or a replay \
                             could repeat effects.",
-                    "could not add older messages to the checkpoint; no data is lost, but purges wait until a retry \
-                     succeeds"
+                    "could not add older messages to the checkpoint, retrying; purges are delayed"
                 );
                 self.survey_due = Instant::now() + SURVEY_BACKOFF;
                 Ok(())

@@ -135,8 +135,8 @@ impl<'s> TaskContext<'s> {
                     code = "checkpoint_update_failed",
                     %group, error = format!("{error:#}"),
                     help = "If this persists, fix the cause in `error`, which comes from the database or the broker.",
-                    "could not update the checkpoints, retrying; no data is lost, but purges and some deliveries may \
-                     be delayed"
+                    "could not update the checkpoints, retrying; purges, some deliveries and the detection of lost \
+                     commits may be delayed"
                 );
             }
         };

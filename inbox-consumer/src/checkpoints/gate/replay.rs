@@ -252,10 +252,11 @@ fn report_possible_repeats(shard: &ShardContext, partition: &str, position: u64,
     tracing::warn!(
         code = "replay_in_doubt",
         %group, partition, position, until,
-        help = "To prevent that, stop the consumer now. Check your tables for the effects of the messages from \
-                `position` to `until`, and move the subscription forward past those that were processed.",
-        "processing replayed messages that have no record or checkpoint; if they were processed before, their effects \
-         are repeated"
+        help = "To prevent that, stop the consumer now, and check your tables for the effects of all messages from \
+                `position` to just before `until`. Move the subscription forward only up to the first message that you \
+                still need, because all earlier messages are skipped.",
+        "processing possibly replayed messages that have no record or checkpoint; if they were processed before, their \
+         effects are repeated"
     );
     Ok(())
 }

@@ -130,10 +130,10 @@ impl ShardContext {
                 code = "possible_loss_id_source_changed",
                 %group, partition, position = unchecked.position, messages = positions, %since,
                 reason = unchecked.reason.text(),
-                help = "Do not rewind, because that would repeat effects, unless the database was also restored or \
-                        failed over and your tables lack the effects of these messages.",
-                "cannot verify that acknowledged messages were processed, probably because the id source changed; if \
-                 so, nothing is lost"
+                help = "Do not rewind, unless the database was also restored or failed over and your tables lack the \
+                        effects of these messages.",
+                "cannot verify that acknowledged messages were processed, probably because the id source changed; a \
+                 rewind could repeat effects"
             );
             return;
         }
@@ -205,15 +205,15 @@ impl ShardContext {
                 code = "subscription_filter_changed",
                 %group, partition,
                 help = format!("If you need those messages, rewind the subscription. {AFTER_A_REWIND}"),
-                "the subscription's filter changed; older messages that the previous filter excluded will not be \
-                 processed"
+                "the subscription's filter changed; older messages that the previous filter excluded are processed \
+                 only after a rewind"
             ),
             Warning::ShardsChanged => tracing::warn!(
                 code = "shards_changed_early",
                 %group, partition, shard = self.index, position = checkpoint.next,
                 help = format!("Only if a shard was restored, rewind the subscription to `position`. {AFTER_A_REWIND}"),
-                "sharding changed before all shards had caught up; if a shard was restored, its lost messages are not \
-                 reprocessed"
+                "sharding may have changed before all shards caught up; a restored shard's lost messages are \
+                 reprocessed only after a rewind"
             ),
             Warning::MovedForward { position, positions } => tracing::warn!(
                 code = "subscription_moved_forward",
@@ -223,7 +223,8 @@ impl ShardContext {
                      cover those messages. If the database was restored, rewind the subscription to `position`. \
                      {AFTER_A_REWIND}"
                 ),
-                "the subscription was moved forward past messages that have no record; their effects may be missing"
+                "the subscription was moved forward; effects may be missing for any skipped messages that have no \
+                 record"
             ),
             Warning::Unprocessed { position } => tracing::warn!(
                 code = "subscription_passed_unrecorded",

@@ -97,10 +97,11 @@ impl<'s> PartitionUpdater<'_, 's> {
         tracing::warn!(
             code = "commits_lost",
             %group, %partition, position = next, messages = lost.messages.len(), since,
-            help = "No action is needed after a restore or failover. If there was neither, the messages may have \
-                    records under another id source, and reprocessing repeats their database effects too.",
+            help = "After a restore or failover, only effects outside the database repeat; follow \"Disaster \
+                    recovery\" in the guide. If there was neither, the messages may have records under another id \
+                    source, and their database effects repeat too.",
             "the database appears to have lost commits (restore or failover); reprocessing the affected messages, \
-             which repeats external effects"
+             which can repeat effects"
         );
         for fetched in &mut lost.messages {
             fetched.message.headers.push(Message::REREAD_HEADER, "true");
