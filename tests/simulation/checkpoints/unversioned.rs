@@ -48,7 +48,7 @@ async fn after_a_purge_the_report_says_how_a_version_repairs_the_loss() {
     for kind in KINDS {
         let mut world = restored_after_a_purge(kind).await;
         let reports = events(Level::ERROR, "code=possible_loss_*", async {
-            _ = world.surveyed().await
+            _ = world.surveyed().await;
         })
         .await;
         assert!(
