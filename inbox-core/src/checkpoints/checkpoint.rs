@@ -83,7 +83,7 @@ pub struct Checkpoint {
     /// From here on, an acked message that has no record and is not in `finished` can be added to `left_out`. An
     /// earlier message may have been processed anyway: in another shard, or before this checkpoint lost some of its
     /// `finished` positions. For example, if the first checkpoint was created at 300, a missing record at 250 says
-    /// nothing about this shard.
+    /// nothing about this shard. A rewind to 200 lowers this position to 200.
     #[serde(default)]
     pub accountable_from: u64,
     /// The shard configuration of the consumers that write this checkpoint.

@@ -53,9 +53,10 @@ impl GroupNotes {
 
 /// A marker record without a message, which consumers insert periodically to tell lost records from purged ones.
 ///
-/// A canary ages like any other record, and purges delete the oldest records first. As long as a canary exists, no
-/// newer record has been purged or has expired. For example, if Monday's canary exists and a record from Tuesday is
-/// missing, a purge is not the cause.
+/// A canary ages like any other record, and purges delete roughly the oldest records first. A surviving canary thus
+/// shows that clearly newer records have not been purged. For example, if Monday's canary exists and a record from
+/// Tuesday is missing, a purge is not the cause. A canary does not rule out expiry, because newer records expire first
+/// if the time to live was shortened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Canary {
     /// When the record was written, by the store's clock.

@@ -135,7 +135,8 @@ async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, no
 
 /// Returns whether we can rule out a purge as the reason why a message delivered after `since` has no record.
 ///
-/// That takes a [canary](Canary) from before `since` that still exists.
+/// That takes a [canary](Canary) from before `since` that still exists. If a purge has run after `since`, the canary
+/// must be older by a margin.
 pub(crate) async fn rules_out_purge(
     shard: &ShardContext,
     notes: GroupNotes,

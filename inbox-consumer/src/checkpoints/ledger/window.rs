@@ -165,7 +165,7 @@ impl ObservationWindow {
     /// Returns whether this process may have made commits that the stored checkpoint (`row`) does not account for yet.
     /// Returns `false` if a later owner of the partition has written the checkpoint in the meantime.
     ///
-    /// After a failover, this tells us whether we must still write the checkpoint before giving up the partition.
+    /// After a failover, such commits are one reason to write the checkpoint before giving up the partition.
     pub(crate) fn has_commits_after(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         self.next < observation.admitted_until && (self.tenure == row.tenure || row.written_at <= self.started_at)
     }
@@ -292,8 +292,8 @@ impl ObservationWindow {
 
     /// Returns a range of acked positions that provably were not delivered to a consumer that uses another database.
     ///
-    /// If the [survey](crate::checkpoints::scan::Survey) finds no record for such a message, we can rule out that
-    /// another database processed it.
+    /// The [survey](crate::checkpoints::scan::Survey) rereads such positions after a possible truncation. If it then
+    /// finds no record, we report a purge or a reused position instead of blaming another database.
     pub(crate) fn exclusive_positions(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> Range<u64> {
         let Some(first_number) = self.baseline.kind.last_number() else {
             return self.own_acks(observation);
