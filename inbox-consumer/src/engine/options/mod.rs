@@ -24,6 +24,8 @@ use crate::engine::options::rate::Rate;
 pub(crate) struct Policies {
     /// Finds the policy for a message. `None` if no route has settings of its own.
     pub(crate) selector: Option<Selector<Option<Arc<Policy>>>>,
+    /// The policy of each route that is not ignored, or `None` for a route without settings of its own.
+    pub(crate) routes: Vec<Option<Arc<Policy>>>,
     /// The routes' rate limits. Each string is the name under which the store tracks that limit.
     pub(crate) rate_limits: Vec<(String, Rate)>,
     pub(crate) concurrency_limits: Vec<ConcurrencyLimit>,

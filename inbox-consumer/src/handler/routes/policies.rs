@@ -12,12 +12,17 @@ use crate::engine::options::rate::Rate;
 use crate::engine::options::{Policies, Selector};
 use crate::stored_texts::shared_scope;
 
-/// Collects the routes' policies. Fails if two routes share a rate limit but specify different rates.
-pub(super) fn of<'r>(routes: impl Iterator<Item = &'r Route>) -> Result<Policies, String> {
+/// Collects the routes' policies. Each route comes with whether it is ignored. Fails if two routes share a rate limit
+/// but specify different rates.
+pub(super) fn of<'r>(routes: impl Iterator<Item = (&'r Route, bool)>) -> Result<Policies, String> {
     let mut policies = Policies::default();
     let mut table = Vec::new();
-    for route in routes {
-        table.push((route.clone(), add(&mut policies, route)?));
+    for (route, is_ignored) in routes {
+        let policy = add(&mut policies, route)?;
+        if !is_ignored {
+            policies.routes.push(policy.clone());
+        }
+        table.push((route.clone(), policy));
     }
     if table.iter().any(|(_, policy)| policy.is_some()) {
         policies.selector = Some(Selector(Arc::new(move |message: &Message| {
