@@ -46,6 +46,7 @@ mod pause;
 #[cfg(feature = "json")]
 mod payloads;
 mod rate_limits;
+mod read_ahead;
 mod requests;
 mod retention;
 mod reused_ids;

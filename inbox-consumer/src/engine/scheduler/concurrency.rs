@@ -104,6 +104,12 @@ impl ConcurrencyLimiter {
             .is_some_and(|limit_index| self.routes[limit_index].running() >= self.routes[limit_index].max_running)
     }
 
+    /// Returns how many more jobs may start under a concurrency limit.
+    pub(crate) fn free_permits(&self, limit_index: usize) -> usize {
+        let route = &self.routes[limit_index];
+        route.max_running.saturating_sub(route.running())
+    }
+
     pub(crate) fn is_any_full(&self) -> bool {
         self.routes.iter().any(|route| route.running() >= route.max_running)
     }

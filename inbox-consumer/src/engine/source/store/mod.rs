@@ -8,6 +8,7 @@ mod key_fairness;
 mod notification_backoff;
 mod polling;
 mod postpone_batcher;
+mod read_ahead;
 mod refill;
 mod requests;
 mod take_size;
@@ -30,6 +31,7 @@ use self::key_fairness::KeyFairness;
 use self::notification_backoff::WorkerState;
 use self::polling::{Polling, TakeResult, TakeTrigger};
 use self::postpone_batcher::PostponeBatcher;
+use self::read_ahead::ReadAhead;
 use self::refill::Refill;
 use self::requests::Taken;
 pub(crate) use self::requests::{listen_loop, release};
@@ -62,6 +64,7 @@ pub(crate) struct StoreSource<'p> {
     take_size: TakeSize,
     intake: Intake<'p>,
     postponements: PostponeBatcher,
+    read_ahead: ReadAhead<'p>,
     /// When to release the unstarted messages of a dequeue that exceeded the scheduler's capacity.
     oversized_take_deadline: Option<Instant>,
     key_fairness: KeyFairness,
@@ -118,6 +121,7 @@ impl<'p> StoreSource<'p> {
             take_size: TakeSize::new(&parts.options),
             intake: Intake::new(parts),
             postponements: PostponeBatcher::new(parts.shards.len()),
+            read_ahead: ReadAhead::new(&parts.options),
             oversized_take_deadline: None,
             key_fairness: KeyFairness::new(parts.options.concurrency),
             releasing: vec![0; parts.shards.len()],
@@ -134,6 +138,11 @@ impl<'p> StoreSource<'p> {
     /// Returns whether the store had no due message, and none is known to have become due since.
     pub(crate) fn is_drained(&self, now: Instant) -> bool {
         self.requests.is_empty() && self.polling.is_idle(now)
+    }
+
+    /// Returns whether we are dequeuing extra messages to get past a flood for a limited route.
+    pub(crate) fn is_reading_ahead(&self) -> bool {
+        self.read_ahead.take_size() > 0 && self.skip_size() > 0
     }
 
     /// Starts a dequeue if there is capacity. If it is too early to poll, returns when to try again.
@@ -245,6 +254,7 @@ impl<'p> StoreSource<'p> {
             postponed,
             follow_up,
         } = output;
+        self.read_ahead.record_requeued(&finished.requeued);
         if finished.reservation.source == Source::Store {
             // Dequeue again right away if more messages may be due. Finishing a message unblocks the next one with the
             // same ordering key. Also, unless the last dequeue showed that notifications work, new messages may have
@@ -327,16 +337,21 @@ impl<'p> StoreSource<'p> {
         // separate dequeue for each worker, most workers would sit waiting.
         let for_idle_workers = scheduler.idle_workers().saturating_mul(options.store_batch());
         let to_run = capacity.messages.min(size.max(for_idle_workers));
-        let to_postpone = if options.has_single_attempt_leases() {
-            0
-        } else {
-            self.postponements.take_size()
-        };
-        let take = Take::new(count(to_run.max(to_postpone)), options.lease)
+        let take = Take::new(count(to_run.max(self.skip_size())), options.lease)
             .per_key(count(options.store_batch()))
             .bytes(capacity.bytes.min(options.prefetch_bytes / TAKES_PER_BYTE_LIMIT))
             .isolates_interrupted(options.counts_crashes);
         (capacity.messages >= min_take && capacity.bytes > 0).then_some(take)
+    }
+
+    /// Returns how many messages to dequeue in order to skip past those that cannot run yet.
+    fn skip_size(&self) -> usize {
+        if self.parts.options.has_single_attempt_leases() {
+            // A crash would dead-letter every message that we have dequeued.
+            0
+        } else {
+            self.postponements.take_size().max(self.read_ahead.take_size())
+        }
     }
 
     fn send_take(&mut self, take: Take, trigger: TakeTrigger, draining: DrainingKeys) {
@@ -374,10 +389,11 @@ impl<'p> StoreSource<'p> {
     /// Turns dequeued messages into jobs and schedules them. `is_full` is whether the dequeue returned as many messages
     /// as requested.
     fn add(&mut self, Taken { shard, messages, .. }: Taken, is_full: bool, scheduler: &mut Scheduler) {
-        if self.postponements.take_size() > 0 && messages.len() > self.capacity(scheduler).messages {
+        if self.skip_size() > 0 && messages.len() > self.capacity(scheduler).messages {
             self.oversized_take_deadline = Some(Instant::now() + OVERSIZED_TAKE_TIMEOUT);
         }
         let checks_fairness = is_full && self.parts.options.step != StepMode::None;
+        let mut jobs = Vec::with_capacity(messages.len());
         for pending in messages {
             let job = match self.intake.receive(shard, pending) {
                 IntakeResult::Job(job) => job,
@@ -397,6 +413,10 @@ impl<'p> StoreSource<'p> {
                 self.suspect = Some((shard, job.message().lease()));
             }
             changed_key::warn_if_changed(&self.parts.options, &job);
+            jobs.push(job);
+        }
+        self.read_ahead.record_take(&jobs, is_full, scheduler, Instant::now());
+        for job in jobs {
             scheduler.add(job);
         }
         self.postpone_next_batch(shard);

@@ -14,7 +14,7 @@ use crate::engine::worker::{NextConsumer, Postponed};
 
 /// The most messages that we dequeue at once to skip past throttled ones. The number is limited because, if the process
 /// crashes, every message that it has leased loses one of its attempts.
-const MAX_TAKE_SIZE: usize = 256;
+pub(super) const MAX_TAKE_SIZE: usize = 256;
 
 /// We dequeue more at once while most messages only get postponed. Each postponed message raises that dequeue size by
 /// one, and each batch that runs lowers it by this much.
