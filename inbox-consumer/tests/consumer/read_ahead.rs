@@ -319,7 +319,7 @@ async fn flood_keeps_its_limit_and_key_order_and_needs_linear_requests() {
             ..TYPICAL
         };
         let mut requests = Vec::new();
-        for jobs in [200, 600] {
+        for jobs in [200, 400, 600] {
             let mut observed = case.drain(&case.flood(jobs).await).await;
             case.assert_limit_held(&observed);
             for key in 0..keys {
@@ -331,7 +331,8 @@ async fn flood_keeps_its_limit_and_key_order_and_needs_linear_requests() {
             requests.push(observed.requests);
         }
         println!("{keys} keys: {requests:?} requests");
-        assert!(10 * requests[1] <= 11 * 3 * requests[0], "{keys} keys: {requests:?}");
+        let (second_200, third_200) = (requests[1] - requests[0], requests[2] - requests[1]);
+        assert!(10 * third_200 <= 11 * second_200, "{case:?}: {requests:?}");
     }
 }
 
