@@ -110,7 +110,7 @@ impl<'p> Dispatcher<'p> {
         }
 
         let is_active = activity == Status::Working;
-        let mut next_take = self.store.start_take(&mut self.scheduler, is_active, now);
+        let next_take = self.store.start_take(&mut self.scheduler, is_active, now);
         // An operator can pause the group. During a pause:
         // - Broker deliveries stay in memory, because a nack would raise their delivery count and could reorder them.
         // - Messages that came from the store go back to it, where operators can change them.
@@ -126,11 +126,6 @@ impl<'p> Dispatcher<'p> {
             } else {
                 start(batch);
             }
-        }
-        // Jobs that have just begun to wait for a concurrency limit make room for another dequeue. They occupy no
-        // worker, so no event would wake this loop to send that dequeue.
-        if self.store.is_reading_ahead() {
-            next_take = self.store.start_take(&mut self.scheduler, is_active, now);
         }
         if is_active {
             self.store.refill(&mut self.scheduler.limiter, now);

@@ -140,11 +140,6 @@ impl<'p> StoreSource<'p> {
         self.requests.is_empty() && self.polling.is_idle(now)
     }
 
-    /// Returns whether we are dequeuing extra messages to get past a flood for a limited route.
-    pub(crate) fn is_reading_ahead(&self) -> bool {
-        self.read_ahead.take_size() > 0 && self.skip_size() > 0
-    }
-
     /// Starts a dequeue if there is capacity. If it is too early to poll, returns when to try again.
     pub(crate) fn start_take(&mut self, scheduler: &mut Scheduler, is_active: bool, now: Instant) -> Option<Instant> {
         if self.is_taking {
