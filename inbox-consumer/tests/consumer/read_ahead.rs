@@ -5,12 +5,12 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, Route, Routes};
 use inbox_core::store::internal::{Call, CallKind, Hook, Hooked};
-use inbox_core::{BoxError, Inbox, Pending, PendingState, Result};
+use inbox_core::{BoxError, Inbox, Pending, PendingState, Result, Transactions};
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::route_policies::{WAIT, enqueue, message};
-use crate::store::Tx;
+use crate::store::{Store, Tx};
 use crate::timers::{Billing, MINUTE, SECOND, billing};
 
 const FLOOD: usize = 1_000;
@@ -137,6 +137,11 @@ impl Case {
     /// Returns a store with `jobs` limited jobs, followed by one job for the other route if that route has a handler.
     async fn flood(self, jobs: usize) -> Billing {
         let inbox = billing();
+        self.fill(&inbox, jobs).await;
+        inbox
+    }
+
+    async fn fill(self, inbox: &Billing, jobs: usize) {
         let job = |number: usize| {
             let job = message("limited", &number.to_string());
             match number.checked_rem(self.keys) {
@@ -144,11 +149,10 @@ impl Case {
                 None => job,
             }
         };
-        enqueue(&inbox, (0..jobs).map(job)).await;
+        enqueue(inbox, (0..jobs).map(job)).await;
         if !matches!(self.other, Other::Absent | Other::Ignored) {
-            enqueue(&inbox, [message("other", "last")]).await;
+            enqueue(inbox, [message("other", "last")]).await;
         }
-        inbox
     }
 
     fn routes(self, instance: Instance) -> Routes<Tx, Instance> {
@@ -173,12 +177,19 @@ impl Case {
 
     /// Runs a consumer, and crashes it when `end` completes.
     async fn run(self, inbox: &Billing, end: impl AsyncFnOnce(&Mutex<Observed>)) -> Observed {
+        self.run_on(inbox.store().clone(), end).await
+    }
+
+    async fn run_on<S>(self, store: S, end: impl AsyncFnOnce(&Mutex<Observed>)) -> Observed
+    where
+        S: Transactions<Tx = Tx> + Pending,
+    {
         let observed = Arc::<Mutex<Observed>>::default();
         let instance = Instance {
             case: self,
             observed: Arc::clone(&observed),
         };
-        let (store, hook) = (inbox.store().clone(), instance.clone());
+        let hook = instance.clone();
         let consumer = Consumer::from_store(Inbox::new(Hooked { store, hook }, "billing").unwrap());
         let consumer = consumer.concurrency(self.workers).batch(self.batch);
         tokio::select! {
@@ -268,10 +279,9 @@ async fn job_overtakes_a_flood_under_a_rate_limit() {
 
 #[tokio::test(start_paused = true)]
 async fn job_overtakes_a_flood_in_other_configurations() {
-    let (work, other) = (Work::LeasedStep { attempts: 2 }, Other::Limited);
+    let other = Other::Limited;
     let cases = [
         Case { keys: 500, ..TYPICAL },
-        Case { work, ..TYPICAL },
         Case { other, ..TYPICAL },
         Case {
             batch: 10,
@@ -377,14 +387,52 @@ async fn most_unstarted_dead_letters(work: Work, failures: u32) -> usize {
             .run(&inbox, async |_| sleep(crash_millis * MILLISECOND).await)
             .await;
         let after = case.drain(&inbox).await;
-        let dead = inbox.list_pending(PendingState::Dead, None, JOBS).await.unwrap();
-        let has_started = |id: &str| {
-            let mut started = before.started.iter().chain(&after.started);
-            started.any(|number| id == format!("limited {number}"))
-        };
-        most = most.max(dead.iter().filter(|job| !has_started(&job.message.original_id)).count());
+        most = most.max(unstarted_dead_letters(&inbox, [before, after]).await);
     }
     most
+}
+
+async fn unstarted_dead_letters(inbox: &Billing, runs: [Observed; 2]) -> usize {
+    let dead = inbox.list_pending(PendingState::Dead, None, 1_000).await.unwrap();
+    let has_started = |id: &str| {
+        let mut started = runs.iter().flat_map(|run| &run.started);
+        started.any(|number| id == format!("limited {number}"))
+    };
+    dead.iter().filter(|job| !has_started(&job.message.original_id)).count()
+}
+
+#[tokio::test(start_paused = true)]
+async fn crash_spares_last_attempts_that_wait_behind_a_flood() {
+    const RETRIES: usize = 200;
+    let mut excessive = Vec::new();
+    for fresh in [100, 170] {
+        let case = Case {
+            work: Work::LeasedStep { attempts: 2 },
+            ..TYPICAL
+        };
+        let inbox = billing();
+        let (store, job) = (inbox.store(), |number: usize| message("limited", &number.to_string()));
+        enqueue(&inbox, (fresh..fresh + RETRIES).map(job)).await;
+        let retries = store.take(inbox.group(), u32::MAX, MINUTE).await.unwrap();
+        enqueue(&inbox, (0..fresh).map(job)).await;
+        sleep(MILLISECOND).await;
+        for retry in &retries {
+            let (key, token) = (retry.key(), retry.message.token);
+            assert!(store.fail(&key, token, "500", Some(Duration::ZERO)).await.unwrap());
+        }
+        let first_retry_is_leased = async |_: &Mutex<Observed>| loop {
+            let leased = inbox.list_pending(PendingState::Running, None, 1_000).await.unwrap();
+            if leased.iter().any(|job| job.message.attempt == 2) {
+                break;
+            }
+            sleep(5 * MILLISECOND).await;
+        };
+        let runs = [case.run(&inbox, first_retry_is_leased).await, case.drain(&inbox).await];
+        let dead = unstarted_dead_letters(&inbox, runs).await;
+        println!("behind {fresh} fresh jobs: {dead} dead letters");
+        excessive.extend((dead > case.workers).then_some((fresh, dead)));
+    }
+    assert!(excessive.is_empty(), "{excessive:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -455,4 +503,31 @@ async fn consumer_does_not_read_ahead_while_its_own_rate_limit_stops_every_route
     tokio::join!(run.run_parallel(TYPICAL.routes(instance)), watch)
         .0
         .unwrap();
+}
+
+/// Returns how long it takes to start every job of a flood.
+async fn flood_duration(other: Other, has_checkpoints: bool) -> Duration {
+    const JOBS: usize = 600;
+    let (case, store, start) = (Case { other, ..TYPICAL }, Store::new(), Instant::now());
+    let inbox = Inbox::new(store.memory.clone(), "billing").unwrap();
+    case.fill(&inbox, JOBS).await;
+    let all_started = async |observed: &Mutex<Observed>| {
+        WAIT.until("the flood", || observed.lock().started.len() == JOBS).await;
+    };
+    if has_checkpoints {
+        case.run(&inbox, all_started).await;
+    } else {
+        case.run_on(store, all_started).await;
+    }
+    start.elapsed()
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_route_slows_a_flood_by_at_most_a_fifth() {
+    for has_checkpoints in [true, false] {
+        let alone = flood_duration(Other::Absent, has_checkpoints).await;
+        let beside_other = flood_duration(Other::Unlimited, has_checkpoints).await;
+        println!("checkpoints: {has_checkpoints}, {alone:?} alone, {beside_other:?} beside another route");
+        assert!(5 * beside_other <= 6 * alone);
+    }
 }

@@ -121,7 +121,7 @@ impl<'p> StoreSource<'p> {
             take_size: TakeSize::new(&parts.options),
             intake: Intake::new(parts),
             postponements: PostponeBatcher::new(parts.shards.len()),
-            read_ahead: ReadAhead::new(&parts.options),
+            read_ahead: ReadAhead::new(parts),
             oversized_take_deadline: None,
             key_fairness: KeyFairness::new(parts.options.concurrency),
             releasing: vec![0; parts.shards.len()],

@@ -10,12 +10,14 @@
 
 use std::collections::BTreeSet;
 
+use inbox_core::InboxStore;
 use tokio::time::Instant;
 
 use super::postpone_batcher::MAX_TAKE_SIZE;
-use crate::engine::job::{Job, WaitLocation, WaitingFor};
+use crate::engine::job::{Job, WaitingFor};
 use crate::engine::options::Options;
 use crate::engine::options::policy::Policy;
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::Scheduler;
 
 /// Fewer limited messages in a row than this are ordinary mixed traffic. Reading ahead there would lease other routes'
@@ -24,6 +26,7 @@ const MIN_FLOOD: usize = 16;
 
 pub(super) struct ReadAhead<'p> {
     options: &'p Options,
+    is_enabled: bool,
     /// How many limited messages the latest dequeues have returned, without finding enough work for the idle workers.
     streak: usize,
     /// For each route rate limit, the latest start time that the limit has assigned to a waiting job.
@@ -31,9 +34,16 @@ pub(super) struct ReadAhead<'p> {
 }
 
 impl<'p> ReadAhead<'p> {
-    pub(super) fn new(options: &'p Options) -> Self {
+    pub(super) fn new(Parts { options, shards, .. }: &'p Parts) -> Self {
+        // With leased steps, a crash dead-letters every dequeued job that is on its last attempt, even if the job has
+        // not started. We cannot know before a dequeue whether it will return such jobs.
+        let is_crash_safe = !options.is_leased();
+        // Reading ahead moves the flood to the route's backlog. A store without checkpoints cannot bring those messages
+        // forward, so the route would be idle for most of the time.
+        let can_refill = |shard: &Shard| shard.inbox.store().checkpoints().is_some();
         Self {
             options,
+            is_enabled: is_crash_safe && shards.iter().all(can_refill),
             streak: 0,
             throttled_until: vec![None; options.policies.rate_limits.len()],
         }
@@ -48,8 +58,10 @@ impl<'p> ReadAhead<'p> {
     /// Records a dequeue's jobs, before the scheduler gets them. `is_full` is whether the dequeue returned as many
     /// messages as requested. If not, there is nothing further to read.
     pub(super) fn record_take(&mut self, jobs: &[Job], is_full: bool, scheduler: &Scheduler, now: Instant) {
-        let flood = is_full.then(|| self.flood_size(jobs, scheduler, now)).flatten();
-        self.streak = flood.map_or(0, |limited| MAX_TAKE_SIZE.min(self.streak + limited));
+        let flood = (self.is_enabled && is_full).then(|| self.flood_size(jobs, scheduler, now));
+        self.streak = flood
+            .flatten()
+            .map_or(0, |limited| MAX_TAKE_SIZE.min(self.streak + limited));
     }
 
     /// Learns from the jobs that a worker has handed back which rate limits are currently throttling.
@@ -72,11 +84,6 @@ impl<'p> ReadAhead<'p> {
     /// Returns how many of `jobs` are limited, or `None` if we should not read ahead. We should if a worker stays idle
     /// after all that can start of `jobs` has started, and another route could use that worker.
     fn flood_size(&self, jobs: &[Job], scheduler: &Scheduler, now: Instant) -> Option<usize> {
-        // A crash dead-letters a leased job that is on its last attempt, even if the job has not started. More such
-        // jobs probably follow.
-        if jobs.iter().any(|job| job.wait_location == WaitLocation::Store) {
-            return None;
-        }
         let is_throttled = |policy: &Policy| {
             let until = policy.rate_limit.and_then(|index| self.throttled_until[index]);
             until.is_some_and(|until| now < until)
