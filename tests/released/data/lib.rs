@@ -37,6 +37,7 @@ macro_rules! tests {
         $crate::tests!($loader, of_45e2041, "45e2041": data, checkpoints, timers, states, notes);
         $crate::tests!($loader, of_6deadf7, "6deadf7": data, checkpoints, timers, states, notes, fingerprints);
         $crate::tests!($loader, of_d99447e, "d99447e": data, checkpoints, timers, states, notes, fingerprints, missing_ids);
+        $crate::tests!($loader, of_5dfd46c8, "5dfd46c8": missing_ids);
     };
     ($loader:ident, $module:ident, $commit:literal: $($test:ident),+) => {
         mod $module {$(

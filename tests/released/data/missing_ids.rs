@@ -51,6 +51,7 @@ pub(crate) const FAILED_DUPLICATE: Case = Case {
 };
 
 /// In this case and the next two, d99447e recorded the late id and replaced the missing-id marker with the wait reason.
+/// 5dfd46c8 records nothing yet, and stores the marker in front of the wait reason.
 pub(crate) const RATE_LIMITED: Case = Case {
     group: "no-id-rate-limit",
     state: PendingState::Waiting,
