@@ -9,6 +9,7 @@ mod claim;
 #[cfg(feature = "opentelemetry")]
 mod cloud_event_traces;
 mod deprecated;
+mod error_patterns;
 mod errors;
 mod group;
 mod input;

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use crate::error::truncate;
+use crate::reading::invalid_value::InvalidValue;
 use crate::store::types::PendingMessage;
 
 /// The length in bytes after which a pattern is truncated, so that it fits in a URL.
@@ -26,20 +27,32 @@ impl PendingMessage {
     /// preceding word shows that it identifies the cause, as in `HTTP 503` or `column "amount"`. Long patterns are
     /// truncated after about 300 bytes.
     pub fn error_pattern(&self) -> String {
-        let line = without_quoted(&head_and_tail(self.error_line()));
-        let is_value = |before: &str, word: &str| word.len() > 3 || !ends_with_one_of(before, &CODE_KEYWORDS);
-        without_lists(&without_numbers(&without_addresses(&line), is_value))
+        let line = head_and_tail(self.error_line());
+        // JSON decode errors are stored without their invalid value since version 0.1.9. Put a placeholder back, so
+        // that they form one group with the errors that were stored earlier.
+        match InvalidValue::find(&line) {
+            Some(value) if value.is_removed => pattern_of(&value.masked()),
+            _ => pattern_of(&line),
+        }
     }
 
     /// Returns every pattern by which a filter can match this error: the current [pattern](Self::error_pattern), then
-    /// the patterns that earlier versions of this library computed. The old patterns replaced fewer values with `*`,
-    /// and operators' scripts may still use them.
+    /// the patterns that earlier versions of this library computed, because operators' scripts may still use them.
+    /// Version 0.1.9 had no placeholder for the invalid value in a JSON decode error, and older patterns replaced fewer
+    /// values with `*`.
     pub(super) fn error_patterns(&self) -> impl Iterator<Item = String> {
         let line = head_and_tail(self.error_line());
+        let without_placeholder = InvalidValue::find(&line).map(|value| pattern_of(&value.removed()));
         let earlier = [without_addresses(&line).into_owned(), line.into_owned()].into_iter();
         std::iter::once(self.error_pattern())
+            .chain(without_placeholder)
             .chain(earlier.map(|line| without_numbers(&line, |_, word| word.len() > 3)))
     }
+}
+
+fn pattern_of(line: &str) -> String {
+    let is_value = |before: &str, word: &str| word.len() > 3 || !ends_with_one_of(before, &CODE_KEYWORDS);
+    without_lists(&without_numbers(&without_addresses(&without_quoted(line)), is_value))
 }
 
 /// Shortens a long error line by removing its middle. We keep the end because it often states the cause. The end may

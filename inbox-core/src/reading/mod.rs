@@ -5,6 +5,7 @@
 
 mod cloud_event;
 pub(crate) mod encoding;
+pub(crate) mod invalid_value;
 mod outline;
 mod payload;
 

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use super::encoding::{UTF_8_MARK, is_narrow_text, marked_utf_16, wide_encoding};
+use super::invalid_value::InvalidValue;
 
 /// Strips a payload's byte order mark. A UTF-16 payload with a byte order mark is also converted to UTF-8.
 pub fn unmarked(payload: &[u8]) -> Cow<'_, [u8]> {
@@ -58,38 +59,9 @@ pub fn json_problem(payload: &[u8], error: &serde_json::Error, field: Option<&st
     }
 }
 
-/// Removes the value from serde's "invalid type" and "invalid value" errors, because decode errors are logged. serde
-/// exposes these errors only as text, such as `invalid type: string "secret", expected u64 at line 1 column 8`.
+/// Removes the value from serde's "invalid type" and "invalid value" errors, because decode errors are logged.
 fn without_value(error: &str) -> String {
-    for prefix in ["invalid type: ", "invalid value: "] {
-        for kind in ["string", "integer", "floating point", "boolean", "character"] {
-            if let Some(rest) = error.strip_prefix(&format!("{prefix}{kind} ")).and_then(after_value) {
-                return format!("{prefix}{kind}{rest}");
-            }
-        }
-    }
-    error.into()
-}
-
-/// Returns the rest of a serde error message after the value with which `text` starts. serde prints a string value
-/// escaped and in double quotes, and any other value in backticks.
-fn after_value(text: &str) -> Option<&str> {
-    let mut chars = text.chars();
-    match chars.next()? {
-        '"' => {
-            while let Some(next) = chars.next() {
-                match next {
-                    '\\' => _ = chars.next(),
-                    '"' => break,
-                    _ => {}
-                }
-            }
-        }
-        // The value's first character can itself be a backtick.
-        '`' => _ = chars.by_ref().skip(1).find(|next| *next == '`'),
-        _ => return None,
-    }
-    Some(chars.as_str())
+    InvalidValue::at_start(error).map_or_else(|| error.into(), |value| value.removed())
 }
 
 /// Recognizes text that producers commonly send by mistake instead of JSON, and returns a description with advice.
