@@ -7,8 +7,8 @@ use inbox_core::for_consumers::meter;
 use inbox_core::store::internal::cut_text;
 use inbox_core::{ConsumerGroup, Error, InFlight, Outcome, Processed};
 
-use crate::engine::job::Job;
 use crate::engine::job::log::{self, LogContext};
+use crate::engine::job::{Job, Task};
 
 /// The messages that a [`Consumer`](crate::Consumer) has handled so far, by result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -64,7 +64,13 @@ impl LiveCounts {
     pub(crate) fn postponed(&self, job: &Job, delay: Duration) {
         self.add(|counts| counts.postponed += 1);
         meter::postponed(&job.pending.group);
-        tracing::info!(parent: &job.span, reason = job.pending.error, ?delay, "the handler has postponed the message");
+        let reason = &job.pending.error;
+        if matches!(job.task, Task::HandOff(_)) {
+            // This is normal during a rolling deployment, and repeats every few seconds for each message.
+            tracing::debug!(parent: &job.span, reason, ?delay, "leaving the message to a consumer that has its route");
+        } else {
+            tracing::info!(parent: &job.span, reason, ?delay, "the handler has postponed the message");
+        }
     }
 
     pub(crate) fn duplicate(&self, job: &Job) {

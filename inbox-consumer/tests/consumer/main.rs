@@ -25,6 +25,7 @@ mod fleets;
 mod floods;
 mod full_disk;
 mod growth;
+mod handoff_logs;
 mod head_start;
 mod idle_caps;
 mod ids;
