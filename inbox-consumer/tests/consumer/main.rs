@@ -43,6 +43,7 @@ mod ordered_ids;
 mod outages;
 mod outbox;
 mod own_faults;
+mod panics;
 mod pause;
 #[cfg(feature = "json")]
 mod payloads;

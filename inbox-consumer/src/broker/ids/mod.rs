@@ -18,7 +18,7 @@ use self::header::{IdError, header, invalid};
 use crate::broker::Fetched;
 use crate::broker::aliases::Aliases;
 use crate::json_field::Field;
-use crate::panics::catch_panic;
+use crate::panics::{Callback, catch_panic};
 
 /// Tells a broker how to derive message ids. A message without a usable id becomes a dead letter whose error explains
 /// the problem.
@@ -257,7 +257,7 @@ impl IdSource {
             Method::Ordered { ids, .. } => ids.read(message),
             Method::Function(derive) | Method::TextFunction(derive) => {
                 let failed = |error| invalid("cannot derive the id of the message".into()).with_source(error);
-                let derived = catch_panic(|| derive(message)).and_then(|derived| derived.map_err(failed));
+                let derived = catch_panic(Callback::Id, || derive(message)).and_then(|derived| derived.map_err(failed));
                 derived.map(ExtractedId::from).map_err(IdError::Malformed)
             }
             Method::Either { sources, .. } => {

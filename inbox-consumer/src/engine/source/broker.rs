@@ -20,7 +20,7 @@ use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Scheduler, Source};
 use crate::engine::source::sharding::{check_switch, shard_of};
-use crate::panics::catch_panic;
+use crate::panics::{Callback, catch_panic};
 use crate::stored_texts::StoredError;
 
 /// A message that was delivered more often than this is suspected of crashing the process.
@@ -225,7 +225,7 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     let key = options
         .ordering_key
         .as_ref()
-        .map(|key| catch_panic(|| key.0(&message)))
+        .map(|key| catch_panic(Callback::OrderingKey, || key.0(&message)))
         .transpose();
     let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
     let invalid = match (key.as_ref().err().or(shard.as_ref().err()), fetched.invalid) {

@@ -4,14 +4,14 @@ use inbox_core::{Error, ErrorKind, Message, Result};
 
 use crate::broker::Fetched;
 use crate::engine::options::Selector;
-use crate::panics::catch_panic;
+use crate::panics::{Callback, catch_panic};
 
 /// Returns the index of a message's shard. Fails if the selector panics or returns an index out of range.
 pub(crate) fn shard_of(select: Option<&Selector<usize>>, shard_count: usize, message: &Message) -> Result<usize> {
     let Some(select) = select else {
         return Ok(0);
     };
-    let shard = catch_panic(|| select.0(message))?;
+    let shard = catch_panic(Callback::Shard, || select.0(message))?;
     if shard >= shard_count {
         let text = format!(
             "its shard is {shard}, but the last inbox has the position {}",

@@ -9,7 +9,7 @@ use inbox_core::stored_ordering_key;
 use super::unknown_type::is_enqueued;
 use crate::engine::job::{BatchLimit, Job, Task};
 use crate::engine::options::Options;
-use crate::panics::catch_panic;
+use crate::panics::{Callback, catch_panic};
 
 pub(super) fn warn_if_changed(options: &Options, job: &Job) {
     let Some(ordering_key) = new_key(options, job) else {
@@ -35,7 +35,11 @@ fn new_key(options: &Options, job: &Job) -> Option<String> {
     if !will_run || is_suspect || is_enqueued(options, job.message()) {
         return None;
     }
-    let derive = || catch_panic(|| select.0(job.message())).ok().flatten();
+    let derive = || {
+        catch_panic(Callback::OrderingKey, || select.0(job.message()))
+            .ok()
+            .flatten()
+    };
     // Keys that contain NUL cannot be compared, because each store replaces NUL differently.
     let key = derive().filter(|key| !key.contains('\0'))?;
     if job.key().map(stored_ordering_key) == Some(stored_ordering_key(&key)) {
