@@ -30,9 +30,9 @@ const WHAT: &str = "sync the write-ahead log";
 /// sync again.
 const MARKER: &str = "SELECT 'the inbox has synced the log'";
 
-/// The database paths for which we have already warned that the WAL cannot be synced. The set is global, because an
-/// application that opens a connection per request would otherwise get a warning per request.
-static WARNED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+/// The database paths about which we have already warned, or `None` for the warning about non-UTF-8 paths. The set is
+/// global, because an application that opens a connection per request would otherwise get a warning per request.
+static WARNED: Mutex<BTreeSet<Option<String>>> = Mutex::new(BTreeSet::new());
 const MAX_WARNINGS: usize = 100;
 
 /// Fsyncs the WAL once per connection, so that all commits visible to `connection` are durable.
@@ -52,9 +52,15 @@ fn sync_log(connection: &Connection) -> Result<()> {
     let database = match connection.path() {
         // An in-memory or temporary database has nothing to sync.
         Some("") => return Ok(()),
-        Some(database) if !is_non_wal(connection) => database,
-        path => {
-            warn_once(path.unwrap_or_default());
+        // In other journal modes, SQLite commits by deleting or resetting the journal. We cannot sync that step.
+        path if is_non_wal(connection) => {
+            warn_about_journal_mode(path.unwrap_or_default());
+            return Ok(());
+        }
+        Some(database) => database,
+        // rusqlite returns no path if the path is not UTF-8.
+        None => {
+            warn_about_path();
             return Ok(());
         }
     };
@@ -73,18 +79,31 @@ fn sync_log(connection: &Connection) -> Result<()> {
     }
 }
 
-fn warn_once(path: &str) {
-    let is_first = {
-        let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
-        warned.len() < MAX_WARNINGS && warned.insert(path.to_owned())
-    };
-    if is_first {
+fn warn_about_journal_mode(path: &str) {
+    if is_first_warning(Some(path)) {
         tracing::warn!(
+            code = "sqlite_not_in_wal_mode",
             path,
-            "cannot sync this connection's write-ahead log, so a power failure can undo the effects of a message that \
-             was acknowledged; set `PRAGMA journal_mode = wal`, and use a path that is UTF-8"
+            help = "Run `PRAGMA journal_mode = wal` on the database. This is a precaution, logged once per file.",
+            "the SQLite database is not in WAL mode, so a power failure can undo an acknowledged message's effects"
         );
     }
+}
+
+fn warn_about_path() {
+    if is_first_warning(None) {
+        tracing::warn!(
+            code = "sqlite_path_not_utf8",
+            help = "Move the database to a path that is valid UTF-8. This is a precaution, logged once.",
+            "cannot sync this connection's write-ahead log because its path is not UTF-8; a power failure can undo \
+             effects"
+        );
+    }
+}
+
+fn is_first_warning(path: Option<&str>) -> bool {
+    let mut warned = WARNED.lock().unwrap_or_else(PoisonError::into_inner);
+    warned.len() < MAX_WARNINGS && warned.insert(path.map(str::to_owned))
 }
 
 /// Returns whether the journal mode is known not to be WAL. Ignores errors, because the application's authorizer

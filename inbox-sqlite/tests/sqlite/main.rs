@@ -10,6 +10,7 @@ mod faults;
 mod fixture;
 mod growth;
 mod heads;
+mod journal_warnings;
 mod locks;
 mod pending;
 mod permissions;
