@@ -14,6 +14,7 @@ mod confirm;
 mod failure;
 mod file;
 mod interrupts;
+mod job_names;
 mod progress;
 mod session;
 mod shell;

@@ -11,7 +11,8 @@ use serde::Serialize;
 
 use crate::args::Id;
 use crate::failure::{Failure, Result};
-use crate::shell::is_shell_safe;
+use crate::job_names;
+use crate::shell::{is_shell_safe, quote};
 use crate::suggest::Suggester;
 use crate::text::{clean, clean_lines, echo};
 
@@ -91,16 +92,13 @@ impl<S: Store> Session<S> {
     /// the stored id is a hash of both `source` and `id`.
     pub(crate) async fn resolve_or_search(&self, typed: &Id) -> Result<Id> {
         const MAX_MATCHES: u32 = 10;
-        /// Groups with more pending messages than this are not searched. The original id is not indexed, and a
-        /// misspelled id must not cause a scan that takes minutes.
-        const MAX_GROUP_SIZE: u64 = 10_000;
         if let known @ Some(_) = self.first_known(typed).await? {
             return Ok(typed.resolved_to(known));
         }
         let (filter, mut ids) = (PendingFilter::new().original_id(typed.text.trim()), BTreeSet::new());
         for inbox in self.inboxes().await? {
             let counts = inbox.count_pending().await?;
-            if counts.waiting + counts.dead + counts.discarded <= MAX_GROUP_SIZE {
+            if counts.waiting + counts.dead + counts.discarded <= job_names::MAX_SCANNED {
                 let found = inbox.search(&filter, None, MAX_MATCHES).await?;
                 ids.extend(found.iter().map(|pending| pending.message.id));
             }
@@ -160,6 +158,8 @@ impl<S: Store> Session<S> {
                     "{name} is a consumer group, and not the id of a message; `{}` lists its messages",
                     self.suggest.in_group(group, "pending list")
                 )
+            } else if let Some(commands) = self.commands_for_job(&id.text).await? {
+                format!("{name} is the name of a job, timer or schedule, and not the id of a message; {commands}")
             } else {
                 format!(
                     "the message {name} is unknown; check the spelling, also upper and lower case; otherwise, no group has \
@@ -171,6 +171,27 @@ impl<S: Store> Session<S> {
                 )
             },
         ))
+    }
+
+    /// Suggests the commands that show the job, timer or schedule `name` and its pending messages. Returns `None` if no
+    /// group has any.
+    async fn commands_for_job(&self, name: &str) -> Result<Option<String>> {
+        let mut commands = Vec::new();
+        for inbox in self.inboxes().await? {
+            let command = |arguments: String| self.suggest.in_group(inbox.group(), &arguments);
+            for pending in job_names::enqueued_by(&inbox, name).await? {
+                let show = command(format!("show {}", display_id(&pending)));
+                commands.push(format!(
+                    "`{show}` shows a {} message that it enqueued",
+                    pending.state.as_str()
+                ));
+            }
+            if job_names::is_planned(&inbox, name).await? {
+                let show = command(format!("timers show {}", quote(name)));
+                commands.push(format!("`{show}` shows when it is due"));
+            }
+        }
+        Ok((!commands.is_empty()).then(|| commands.join("; ")))
     }
 
     /// Prints `json` if `--json` is set, and `text` otherwise.

@@ -11,6 +11,7 @@ mod errors;
 mod exec;
 mod frozen;
 mod input;
+mod job_names;
 mod options;
 mod ordered_ids;
 mod overdue;
