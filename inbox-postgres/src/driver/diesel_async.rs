@@ -28,7 +28,16 @@ impl Pool for DieselPool<AsyncPgConnection> {
     const KEEPS_BUFFERS: bool = true;
 
     async fn acquire(&self) -> Result<Self::Connection, BoxError> {
-        Ok(self.get().await?)
+        let mut conn = self.get().await?;
+        // Check here and not in `begin`, because the store closes a connection on which `begin` fails. That would roll
+        // back the test's fixtures, and the pool's next connection might really commit.
+        if is_in_test_transaction(&mut conn) {
+            let message = "the pool's connection is in a Diesel test transaction, so the inbox cannot begin and commit \
+                           its own; use a pool without `begin_test_transaction`, and give each test its own database \
+                           or schema";
+            return Err(Error::new(ErrorKind::InvalidInput, message).into());
+        }
+        Ok(conn)
     }
 
     fn connection_limit(&self) -> Option<usize> {
@@ -155,6 +164,13 @@ impl Listener for Unpooled {
         let notification = pin!(self.0.notifications_stream()).try_next().await?;
         Ok(notification.map(|notification| notification.payload))
     }
+}
+
+/// Returns whether `conn` is in a transaction from `begin_test_transaction`. Diesel's flag for that is not part of its
+/// stable API, but Diesel reports a connection with any other open transaction as broken.
+fn is_in_test_transaction(conn: &mut AsyncPgConnection) -> bool {
+    let depth = AnsiTransactionManager::transaction_manager_status_mut(conn).transaction_depth();
+    matches!(depth, Ok(Some(_))) && !AnsiTransactionManager::is_broken_transaction_manager(conn)
 }
 
 /// Fails unless `conn` is in a transaction. The compiler can't check this, because Diesel uses the same type inside and

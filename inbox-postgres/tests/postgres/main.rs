@@ -13,6 +13,8 @@ mod conformance;
 mod connections;
 mod consumer;
 mod database;
+#[cfg(feature = "diesel-async")]
+mod diesel_test_transactions;
 mod drivers;
 mod enqueue;
 mod foreign_tables;
