@@ -56,6 +56,7 @@ pages! {
     Migrating: "migrating.md",
     Stores: "stores.md",
     StoresPostgresDrivers: "stores/postgres-drivers.md",
+    StoresPostgresTenants: "stores/postgres-tenants.md",
     StoresMongodbTransactions: "stores/mongodb-transactions.md",
     StoresMongodbSharding: "stores/mongodb-sharding.md",
     BrokersKafka: "brokers/kafka.md",

@@ -47,6 +47,7 @@ mod sql;
 mod stale;
 mod strict;
 mod support;
+mod tenants;
 mod transactions;
 mod two_phase;
 mod upkeep;
