@@ -146,6 +146,12 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// The handler still receives one message at a time, unless you call [`run_batches`](Self::run_batches). If it
     /// fails for one message, the rest of the batch is processed without that message.
+    ///
+    /// **The messages in a batch share everything that lasts for a transaction:** the role, `SET LOCAL` settings,
+    /// `now()`, temporary tables, advisory locks and deferred constraints. A handler that sets no role runs with the
+    /// previous message's role, so row-level security can silently skip its writes. If any handler changes the role or
+    /// a setting, set them for every message in [`Routes::around`](crate::Routes::around). The guide's page
+    /// "PostgreSQL: roles and tenants in a batch" has a recipe. [`TestKit`](crate::TestKit) does not batch.
     pub fn batch(mut self, size: usize) -> Self {
         self.options.batch = size.max(1);
         self

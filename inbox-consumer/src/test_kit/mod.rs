@@ -62,6 +62,10 @@ type Configure<S> = dyn Fn(Consumer<MemoryBroker, S>) -> Consumer<MemoryBroker, 
 ///   commit would. The exception is a [leased](crate::Routes::leased) step that is limited to one attempt, because that
 ///   never runs twice in production either.
 ///
+/// **The kit runs each message in its own transaction**, whatever the [batch size](Consumer::batch). It cannot show
+/// that a role or a `SET LOCAL` setting leaks to later messages in a batch. Test that with a [`Consumer`] on a
+/// [`MemoryBroker`].
+///
 /// Give each test its own group or database, because the kit processes all pending messages of the group and its
 /// outbox.
 #[must_use = "a kit does nothing until it delivers"]
