@@ -25,6 +25,7 @@ mod fleets;
 mod floods;
 mod full_disk;
 mod growth;
+mod handoff_logs;
 mod head_start;
 mod idle_caps;
 mod ids;
@@ -42,6 +43,7 @@ mod ordered_ids;
 mod outages;
 mod outbox;
 mod own_faults;
+mod panics;
 mod pause;
 #[cfg(feature = "json")]
 mod payloads;

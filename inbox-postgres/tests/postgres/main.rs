@@ -13,6 +13,8 @@ mod conformance;
 mod connections;
 mod consumer;
 mod database;
+#[cfg(feature = "diesel-async")]
+mod diesel_test_transactions;
 mod drivers;
 mod enqueue;
 mod foreign_tables;
@@ -45,6 +47,7 @@ mod sql;
 mod stale;
 mod strict;
 mod support;
+mod tenants;
 mod transactions;
 mod two_phase;
 mod upkeep;
