@@ -16,17 +16,12 @@ use crate::error::{subscribe_error, with_timeout};
 use crate::fetch::order::{IdleLockDetector, QueueAccess, try_acquire_queue};
 use crate::fetch::subscription::{Standby, Subscription};
 use crate::message::properties::MESSAGE_ID_HEADER;
+use crate::settings::prefetch;
 use crate::settings::queue::Queue;
 
 /// With ordering keys, only one instance consumes from a queue at a time. This is how often the other instances check
 /// whether they can take over.
 const STANDBY_POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-/// The default prefetch of a consumer that uses ordering keys. **Never lower this value.**
-///
-/// If a consumer with a lower prefetch takes over from one with a higher prefetch, a quorum queue can redeliver
-/// messages out of order. The default therefore doesn't depend on the batch size, which users may lower.
-const ORDERED_PREFETCH: u16 = 500;
 
 /// Connects a RabbitMQ queue to a [`Consumer`](inbox_consumer::Consumer), and reconnects when necessary.
 ///
@@ -44,6 +39,9 @@ pub struct RabbitMq {
     ids: Option<IdSource>,
     prefetch: Option<u16>,
     is_ordered: AtomicBool,
+    /// Whether we have ever declared the queue. Until then, a missing queue or exchange is a configuration error, and
+    /// afterward an outage.
+    is_declared: AtomicBool,
     state: Mutex<State>,
     idle_lock: Mutex<IdleLockDetector>,
     /// A separate connection that `ping` opens to check the server while the main connection in `state` is down.
@@ -64,11 +62,29 @@ enum State {
 impl RabbitMq {
     /// Declares the queue and creates a broker for it. By default, message ids come from the `message_id` property.
     ///
+    /// This fails at once if RabbitMQ is down. To wait for RabbitMQ instead, use [`connect_lazy`](Self::connect_lazy).
+    ///
     /// # Errors
     ///
     /// Returns the same errors as [`Queue::declare`].
     pub async fn connect(endpoint: Endpoint, queue: Queue) -> Result<Self> {
         queue.declare(&endpoint).await?;
+        Ok(Self {
+            is_declared: AtomicBool::new(true),
+            ..Self::connect_lazy(endpoint, queue)
+        })
+    }
+
+    /// Creates a broker without connecting, so that a service can start while RabbitMQ is down. By default, message ids
+    /// come from the `message_id` property.
+    ///
+    /// The consumer waits for RabbitMQ, and is not [ready](inbox_consumer::Status::is_ready) in the meantime. Any other
+    /// error of [`Queue::declare`], such as a wrong password, ends [`run`](inbox_consumer::Consumer::run).
+    ///
+    /// **The first fetch declares the queue and its bindings**, and a consumer fetches only once its store responds and
+    /// its group is not paused. If a new queue must exist before then, call [`Queue::declare`].
+    pub fn connect_lazy(endpoint: Endpoint, queue: Queue) -> Self {
+        queue.warn_about_arguments();
         if queue.is_existing {
             tracing::warn!(
                 queue = queue.name,
@@ -77,16 +93,17 @@ impl RabbitMq {
                  after 21 deliveries"
             );
         }
-        Ok(Self {
+        Self {
             endpoint,
             queue,
             ids: None,
             prefetch: None,
             is_ordered: AtomicBool::new(false),
+            is_declared: AtomicBool::new(false),
             state: Mutex::default(),
             idle_lock: Mutex::default(),
             ping_connection: parking_lot::Mutex::default(),
-        })
+        }
     }
 
     /// Sets where message ids come from. A message without a usable id becomes a dead letter.
@@ -102,9 +119,21 @@ impl RabbitMq {
     /// Sets the maximum number of unacknowledged messages that the server sends to this process. The minimum is 1. All
     /// of these messages are held in memory, regardless of their size.
     ///
-    /// The default is four times the [`Consumer`](inbox_consumer::Consumer)'s batch size or its own `prefetch` setting,
-    /// whichever is greater, and at least 100. The value should exceed the batch size times the concurrency. Lower it
-    /// for large messages or slow handlers.
+    /// Other instances cannot process these messages, so the default depends on the
+    /// [`Consumer`](inbox_consumer::Consumer)'s batch size, concurrency and own `prefetch` setting:
+    ///
+    /// | consumer | default |
+    /// | --- | --- |
+    /// | up to 8 workers, without batches | 16 |
+    /// | more workers | 6 more for each, up to 100 |
+    /// | a batch size or `prefetch` of up to 25 | at least 16 times that number, up to 100 |
+    /// | a larger batch size or `prefetch` | 4 times that number |
+    ///
+    /// The default is at least the batch size times the concurrency, plus the consumer's `prefetch`. With a route's
+    /// concurrency or rate limit, or on a store without [`Pending`](inbox_core::Pending), messages wait in memory and
+    /// occupy the prefetch. The default is then always 4 times the batch size or `prefetch`, and at least 100.
+    ///
+    /// Raise the value for fast handlers and a distant server, and lower it for large messages or slow handlers.
     ///
     /// With ordering keys, the default is 500. **On a quorum queue, give all ordered consumers the same prefetch, and
     /// lower it only while the queue is empty.** Otherwise, redeliveries can arrive [out of
@@ -129,6 +158,7 @@ impl RabbitMq {
             State::StandingBy(standby) if standby.channel.status().connected() => standby,
             _ => Box::new(Standby::connect(&self.endpoint, &self.queue).await?),
         };
+        self.is_declared.store(true, Ordering::Relaxed);
         let is_ordered = self.is_ordered.load(Ordering::Relaxed);
         let verify_holder = !was_standing_by || standby.should_verify_consumer(&self.queue);
         let access = if is_ordered {
@@ -144,9 +174,9 @@ impl RabbitMq {
             return Ok(State::StandingBy(standby));
         }
         let default = if is_ordered {
-            ORDERED_PREFETCH
+            prefetch::ORDERED
         } else {
-            u16::try_from(limit.messages.saturating_mul(4).max(100)).unwrap_or(u16::MAX)
+            prefetch::unordered(limit)
         };
         let prefetch = self.prefetch.unwrap_or(default);
         let subscription = standby.subscribe(&self.queue, prefetch, is_ordered).await?;
@@ -168,9 +198,10 @@ impl Broker for RabbitMq {
         if !matches!(*state, State::Subscribed(_)) {
             let node = self.endpoint.preferred();
             let subscribed = with_timeout(Box::pin(self.subscribe(mem::take(&mut state), limit))).await;
-            *state = subscribed
-                .inspect_err(|_| self.endpoint.skip_node(node))
-                .map_err(subscribe_error)?;
+            *state = match subscribed.inspect_err(|_| self.endpoint.skip_node(node)) {
+                Err(error) if self.is_declared.load(Ordering::Relaxed) => return Err(subscribe_error(error)),
+                subscribed => subscribed?,
+            };
         }
         let State::Subscribed(subscription) = &mut *state else {
             sleep(STANDBY_POLL_INTERVAL).await;

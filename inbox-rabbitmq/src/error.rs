@@ -47,7 +47,7 @@ pub(crate) fn cannot(action: &str, error: lapin::Error) -> Error {
     Error::new(kind, format!("cannot {action}; {advice}")).with_source(error)
 }
 
-/// Reclassifies an error from subscribing to a queue that we already declared successfully at startup.
+/// Reclassifies an error from subscribing to a queue that we already declared successfully.
 ///
 /// [`ErrorKind::Broker`] stops a running consumer, whereas the consumer retries other errors. We therefore return
 /// `Broker` only for `PRECONDITION_FAILED`, which means, for example, that the queue now has different arguments.

@@ -97,11 +97,27 @@ pub struct FetchLimit {
     /// The maximum total size of payloads and headers. The first message of a fetch may exceed this limit, so that an
     /// oversized message does not block those behind it.
     pub bytes: usize,
+    /// How many deliveries the consumer works on at once: a [batch](crate::Consumer::batch) for each
+    /// [worker](crate::Consumer::concurrency), plus its [prefetch](crate::Consumer::prefetch). The value is the same in
+    /// every fetch of a run.
+    ///
+    /// A broker that pushes messages can derive its limit on unacknowledged deliveries from this number, and leave the
+    /// other messages to other instances. Add a margin for acks in transit, and for deliveries that wait after a nack
+    /// or a conflict.
+    ///
+    /// `None` if the number is unknown, or if the consumer routinely keeps more deliveries unacknowledged while it
+    /// fetches others. That happens with ordering keys, with a route's concurrency or rate limit, and on a store
+    /// without [`Pending`](inbox_core::Pending).
+    pub capacity: Option<usize>,
 }
 
 impl FetchLimit {
-    /// Creates a limit.
+    /// Creates a limit with an unknown [`capacity`](Self::capacity).
     pub const fn new(messages: usize, bytes: usize) -> Self {
-        Self { messages, bytes }
+        Self {
+            messages,
+            bytes,
+            capacity: None,
+        }
     }
 }

@@ -117,8 +117,7 @@ impl Queue {
     /// - [`ErrorKind::Denied`] if the password is wrong, or the virtual host or a permission is missing.
     /// - [`ErrorKind::Unavailable`] if the server does not respond.
     pub async fn declare(&self, endpoint: &Endpoint) -> Result<u32> {
-        self.warnings
-            .call_once(|| warn_about_arguments(&self.name, &self.arguments));
+        self.warn_about_arguments();
         let mut nodes_left = endpoint.node_count();
         loop {
             let conn = endpoint.connect("inbox setup").await?;
@@ -133,6 +132,12 @@ impl Queue {
                 result => return result,
             }
         }
+    }
+
+    /// Warns once about arguments that make RabbitMQ delete messages.
+    pub(crate) fn warn_about_arguments(&self) {
+        self.warnings
+            .call_once(|| warn_about_arguments(&self.name, &self.arguments));
     }
 
     pub(crate) async fn declare_on(&self, channel: &Channel) -> Result<lapin::Queue> {

@@ -5,13 +5,16 @@
 mod conformance;
 mod connections;
 mod deliveries;
+mod lazy;
 mod losses;
 mod messages;
 mod order;
 mod outbox;
 mod permissions;
+mod prefetch;
 mod publishing;
 mod queues;
+mod scaling;
 mod server;
 mod support;
 #[cfg(feature = "tls")]

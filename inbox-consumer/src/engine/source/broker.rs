@@ -191,8 +191,25 @@ impl<'p> BrokerSource<'p> {
         let available = || (0..shards.len()).filter(|shard| shards[*shard].health.is_available());
         let has_store = || available().next().is_some() && available().all(|shard| self.gate.is_ready(shard));
         let is_wanted = messages > 0 && capacity.bytes > options.prefetch_bytes / 8;
-        (is_wanted && has_store() && acks.has_capacity()).then(|| FetchLimit::new(messages, capacity.bytes))
+        (is_wanted && has_store() && acks.has_capacity()).then(|| FetchLimit {
+            messages,
+            bytes: capacity.bytes,
+            capacity: total_capacity(self.parts),
+        })
     }
+}
+
+/// Returns the value of [`FetchLimit::capacity`].
+///
+/// The consumer-wide rate limit and an unavailable shard also make deliveries wait in memory. Those deliveries count
+/// toward the capacity, so the consumer stops fetching before they exceed it.
+fn total_capacity(parts: &Parts) -> Option<usize> {
+    let options = &parts.options;
+    let has_route_limits = !options.policies.concurrency_limits.is_empty() || !options.policies.rate_limits.is_empty();
+    // Without `Pending`, a failing message stays unacknowledged until it succeeds, which may be never.
+    let fetches_past_waiting = has_route_limits || options.ordering_key.is_some() || !parts.supports_pending();
+    let running = options.batch.saturating_mul(options.concurrency);
+    (!fetches_past_waiting).then(|| running.saturating_add(options.prefetch()))
 }
 
 /// Fetches once. Sleeps after an empty or failed fetch, so that the caller does not poll in a tight loop.

@@ -2,10 +2,12 @@
 //!
 //! ```text
 //! cargo bench --features rabbitmq,postgres --bench rabbitmq          # everything
-//! cargo bench --features rabbitmq,postgres --bench rabbitmq -- order # or: pipeline, memory
+//! cargo bench --features rabbitmq,postgres --bench rabbitmq -- order # or: pipeline, memory, prefetch
 //! ```
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
+
+mod prefetch;
 
 use std::time::{Duration, Instant};
 
@@ -17,6 +19,7 @@ use inbox::rabbitmq::lapin::types::FieldTable;
 use inbox::rabbitmq::lapin::{Connection, ConnectionProperties};
 use inbox::rabbitmq::{Endpoint, Queue, RabbitMq, RabbitMqPublisher};
 use inbox_benches::broker::{self, BATCH, Bench, CONCURRENCY, Database, order};
+use inbox_benches::measure::is_wanted;
 use inbox_test_servers::unique_name;
 
 /// How many unacknowledged messages the server sends to each program.
@@ -24,6 +27,9 @@ const WINDOW: u16 = 2_000;
 
 #[tokio::main]
 async fn main() {
+    if is_wanted("prefetch") {
+        prefetch::compare().await;
+    }
     broker::main::<QuorumQueues, _>(|| {
         let server = inbox_test_servers::RabbitMq::start();
         let url = server.url();
