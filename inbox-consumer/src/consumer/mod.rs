@@ -153,8 +153,11 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Runs up to this many transactions concurrently. The default is 1.
     ///
-    /// New messages and retries share the workers evenly. Make the connection pool one larger than this number, so that
-    /// the consumer can poll for due retries or open its next transaction while all workers are busy.
+    /// Messages from the broker and messages from the store share the workers evenly. Retries and enqueued messages
+    /// both come from the store, so a retry can wait behind a backlog of enqueued messages.
+    ///
+    /// Make the connection pool one larger than this number, so that the consumer can poll for due retries or open its
+    /// next transaction while all workers are busy.
     ///
     /// The consumer lowers its concurrency while many transactions conflict.
     ///

@@ -44,6 +44,8 @@ pub struct ConsumerCounts {
     pub unchecked: u64,
     /// Times that a handler [postponed](Error::postpone) a message.
     pub postponed: u64,
+    /// Messages that a [failure handler](crate::Routes::or_else) completed. They also count as `processed`.
+    pub handled_failures: u64,
 }
 
 /// Reads the counts of a [`Consumer`](crate::Consumer) while it runs.
@@ -102,7 +104,25 @@ impl LiveCounts {
     pub(crate) fn dead(&self, job: &Job) {
         self.add(|counts| counts.dead += 1);
         meter::dead_letter(&job.pending.group);
-        log::error!(job, error = job.pending.error, "the message became a dead letter");
+        log::error!(
+            job,
+            code = "dead_letter",
+            error = job.pending.error,
+            "the message became a dead letter"
+        );
+    }
+
+    /// `error` is the error of the message's last attempt.
+    pub(crate) fn handled_failure(&self, job: &Job, error: &Error) {
+        self.add(|counts| counts.handled_failures += 1);
+        meter::handled_failure(&job.pending.group);
+        log::warn!(
+            job,
+            code = "failure_handled",
+            error = error.details(),
+            help = "Check `error`. If a bug or an outage caused it, pause the group and repair the affected data.",
+            "the message failed and its failure handler committed; there is no dead letter to retry"
+        );
     }
 
     pub(crate) fn lost_lease(&self, job: &Job) {

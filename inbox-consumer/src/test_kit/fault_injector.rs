@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use inbox_core::{BoxError, Error, ErrorKind, Message, MessageId, NewMessage};
 use parking_lot::Mutex;
 
+use super::timeline::Ages;
 use crate::engine::job::Stepped;
 use crate::engine::parts::Parts;
 use crate::engine::store::AnyTx;
@@ -63,6 +64,7 @@ pub(super) struct FaultInjector {
     pub(super) handler: Arc<dyn AnyHandler>,
     pub(super) runs: Arc<RunTracker>,
     pub(super) parts: Arc<Parts>,
+    pub(super) ages: Ages,
 }
 
 impl FaultInjector {
@@ -86,7 +88,7 @@ impl FaultInjector {
 impl AnyHandler for FaultInjector {
     async fn step(&self, message: &Message) -> Result<Stepped, BoxError> {
         self.runs.messages.lock().entry(message.id).or_default().steps += 1;
-        let stepped = self.handler.step(message).await?;
+        let stepped = self.handler.step(&self.ages.apply(message)).await?;
         let has_step = stepped.0.is_some();
         if has_step && self.needs_second_step(message) && self.runs.should_repeat_step(message.id) {
             return Err(conflict_error("the test kit repeats this step on purpose"));
@@ -96,7 +98,8 @@ impl AnyHandler for FaultInjector {
 
     async fn call(&self, tx: &mut AnyTx, messages: &[&Message], stepped: &Stepped) -> Result<(), BoxError> {
         self.runs.messages.lock().entry(messages[0].id).or_default().calls += 1;
-        self.handler.call(tx, messages, stepped).await?;
+        // The kit never runs batch handlers, so each call has one message.
+        self.handler.call(tx, &[&self.ages.apply(messages[0])], stepped).await?;
         if self.runs.should_roll_back(messages[0].id) {
             return Err(conflict_error("the test kit rolls this transaction back on purpose"));
         }

@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use self::fault_injector::{FaultInjector, MAX_ITERATIONS, RunTracker};
-use self::timeline::{Horizon, Timeline, scan};
+use self::timeline::{Ages, Horizon, Timeline, scan};
 use crate::broker::memory::MemoryBroker;
 use crate::broker::publisher::Publisher;
 use crate::consumer::Consumer;
@@ -82,6 +82,9 @@ pub struct Delivered {
     pub processed: u64,
     /// How many attempts failed, excluding the kit's injected rollbacks and duplicate deliveries.
     pub failed: u64,
+    /// How many messages a [failure handler](crate::Routes::or_else) completed. They also count as `processed`, and
+    /// leave no dead letter.
+    pub handled_failures: u64,
     /// All of the group's dead letters with their errors, in the order in which they entered the store.
     pub dead_letters: Vec<PendingMessage>,
     /// What the inbox's [`Outbox`] has published, in order.
@@ -121,7 +124,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
 
     /// Sets the start time of the kit's virtual clock, which drives schedules and [absolute
     /// timers](inbox_core::Timer::at). The default is the current time. Handlers see this clock only through a
-    /// message's [due time](Message::due_at).
+    /// message's [due time](Message::due_at) and [age](Message::age).
     pub fn starting_at(mut self, time: SystemTime) -> Self {
         self.timeline.get_mut().start = Some(time);
         self
@@ -204,9 +207,10 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
         let horizon = time.map_or(Horizon::UntilIdle, |time| Horizon::Until(started + time));
         let (mut arriving, mut skips) = (&messages[..], 0);
         loop {
-            let counts = self.consume(arriving, &runs).await?;
+            let counts = self.consume(arriving, &runs, timeline.ages(inbox.group())).await?;
             delivered.processed += counts.processed;
             delivered.failed += counts.failed;
+            delivered.handled_failures += counts.handled_failures;
             delivered.sent.extend(relay(&outbox).await?);
             arriving = &[];
             let before = timeline.now();
@@ -225,7 +229,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
             }
         }
         if self.is_hostile && !messages.is_empty() {
-            self.consume(&messages, &runs).await?;
+            self.consume(&messages, &runs, timeline.ages(inbox.group())).await?;
         }
         delivered.skipped = timeline.now().saturating_sub(started);
         for dead in scan(&inbox, inbox.group(), PendingState::Dead).await? {
@@ -244,7 +248,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     }
 
     /// Runs a consumer until nothing is due.
-    async fn consume(&self, messages: &[NewMessage], runs: &Arc<RunTracker>) -> Result<ConsumerCounts> {
+    async fn consume(&self, messages: &[NewMessage], runs: &Arc<RunTracker>, ages: Ages) -> Result<ConsumerCounts> {
         let broker = MemoryBroker::new();
         for NewMessage {
             message, ordering_key, ..
@@ -270,6 +274,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
             handler: erased::single(Arc::clone(&self.handler)),
             runs: Arc::clone(runs),
             parts: Arc::clone(&run.parts),
+            ages,
         };
         let counts = erased::run(run, Arc::new(injector), Workers::Spawned).await?;
         if pause.is_on() {

@@ -2,11 +2,13 @@
 //! message due or firing the next timer.
 
 use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::BoxFuture;
+use inbox_core::for_consumers::AgeHint;
 use inbox_core::for_consumers::timers::{Content, Slot};
-use inbox_core::{ConsumerGroup, Key, PendingMessage, PendingState, Result, ScanPage, Scanned, Transactions};
+use inbox_core::{ConsumerGroup, Key, Message, PendingMessage, PendingState, Result, ScanPage, Scanned, Transactions};
 
 use crate::engine::store::AnyInbox;
 use crate::timers::schedule::Schedule;
@@ -34,6 +36,32 @@ pub(super) struct Timeline {
     /// The virtual due time of each waiting message or timer, by its row's key and fencing token. The token changes
     /// whenever the message runs or the timer is set again, so each new wait gets a new due time.
     due: HashMap<(Key, i64), Duration>,
+    /// The virtual time at which each stored message was first seen. The store's own timestamps are real time.
+    arrivals: Arc<HashMap<Key, Duration>>,
+}
+
+/// The state of a [`Timeline`] while a consumer runs, which gives messages their virtual [age](Message::age).
+pub(super) struct Ages {
+    group: ConsumerGroup,
+    time: SystemTime,
+    now: Duration,
+    arrivals: Arc<HashMap<Key, Duration>>,
+}
+
+impl Ages {
+    /// Returns a clone of `message` that reports its age on the virtual clock.
+    pub(super) fn apply(&self, message: &Message) -> Message {
+        let age = if let Some(due) = message.due_at() {
+            between(due, self.time)
+        } else {
+            // The timeline looks at the store before each skip, so an unknown message has arrived since the last skip.
+            let arrival = self.arrivals.get(&Key::new(self.group.clone(), message.id));
+            arrival.map_or(Duration::ZERO, |arrival| self.now.saturating_sub(*arrival))
+        };
+        let mut message = message.clone();
+        AgeHint::Virtual(age).attach(&mut message);
+        message
+    }
 }
 
 /// A message, timer or schedule that is waiting for its due time.
@@ -59,6 +87,15 @@ impl Waiting {
 impl Timeline {
     pub(super) const fn now(&self) -> Duration {
         self.now
+    }
+
+    pub(super) fn ages(&self, group: &ConsumerGroup) -> Ages {
+        Ages {
+            group: group.clone(),
+            time: self.time(),
+            now: self.now,
+            arrivals: Arc::clone(&self.arrivals),
+        }
     }
 
     /// Advances the clock to the next delayed message, timer or schedule, and triggers it. Returns `false` if nothing
@@ -168,6 +205,10 @@ impl Timeline {
     async fn messages(&mut self, inbox: &AnyInbox) -> Result<Vec<(Duration, Waiting)>> {
         let mut queued = scan(inbox, inbox.group(), PendingState::Waiting).await?;
         let dead = scan(inbox, inbox.group(), PendingState::Dead).await?;
+        let arrivals = Arc::make_mut(&mut self.arrivals);
+        for stored in queued.iter().chain(&dead) {
+            arrivals.entry(stored.pending.key()).or_insert(self.now);
+        }
         queued.extend(dead.into_iter().filter(|dead| dead.pending.blocks_key));
         queued.sort_by_key(|queued| (queued.position, queued.pending.created_at));
         let (mut heads, mut keys) = (Vec::new(), HashSet::new());

@@ -3,6 +3,7 @@
 
 mod acks;
 mod advice;
+mod age;
 mod batches;
 mod brokers;
 mod changed_keys;
@@ -17,6 +18,7 @@ mod destinations;
 mod differing_duplicates;
 mod early_ends;
 mod enqueued;
+mod failure_handlers;
 mod failures;
 #[cfg(feature = "json")]
 mod field_ids;

@@ -204,6 +204,23 @@ fn broken_order_lost_lease_and_refused_message_are_counted() {
     }
 }
 
+#[test]
+fn handled_failure_is_counted_as_processed_and_not_as_a_dead_letter() {
+    let (counts, text) = record(async {
+        let setup = Setup::new();
+        setup.publish(["good", "bad"]);
+        let routes = inbox_consumer::Routes::new(())
+            .on("orders", async |tx: &mut Tx, message: Message| {
+                handle(tx, &message).await
+            })
+            .or_else(async |_: &mut Tx, _: inbox_consumer::Failed<()>| Ok::<(), BoxError>(()));
+        setup.consumer().routes(routes).run().await.unwrap()
+    });
+    assert_eq!((counts.processed, counts.handled_failures), (2, 1));
+    assert_eq!(sum(&text, "inbox_handled_failures_total", ""), 1, "{text}");
+    assert_eq!(sum(&text, "inbox_dead_letters_total", ""), 0, "{text}");
+}
+
 /// Probes still work, so only the refused transaction can show the outage.
 #[test]
 fn privilege_that_only_retries_need_is_an_outage_until_the_repair() {

@@ -23,6 +23,8 @@ use crate::inbox::deadline::Deadline;
 pub use crate::inbox::erase::{erase, erase_upkeep};
 pub use crate::inbox::registry::Reading;
 pub use crate::inbox::registry::wakeups::Wakeup;
+#[doc(hidden)]
+pub use crate::message::age::AgeHint;
 use crate::message::{Delivery, Lease};
 pub use crate::pending::id_conflicts::{Enqueuing, OnConflict};
 #[doc(hidden)]

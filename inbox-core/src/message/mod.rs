@@ -1,5 +1,6 @@
 //! [`Message`], a broker-independent message, and the types that identify messages.
 
+pub(crate) mod age;
 mod delivery;
 pub(crate) mod headers;
 mod id;
@@ -10,6 +11,7 @@ use std::cmp::Reverse;
 use std::fmt;
 use std::time::SystemTime;
 
+use self::age::AgeHint;
 pub use self::delivery::{Delivery, Fingerprint};
 pub use self::headers::Headers;
 pub use self::id::MessageId;
@@ -45,6 +47,7 @@ pub struct Message {
     pub attempt: u32,
     /// The fencing token if the message is processed under a lease, otherwise 0. See [`Lease::token`].
     pub token: i64,
+    age_hint: AgeHint,
 }
 
 impl Message {
@@ -72,6 +75,7 @@ impl Message {
             published_at: None,
             attempt: 0,
             token: 0,
+            age_hint: AgeHint::None,
         }
     }
 

@@ -122,6 +122,8 @@ pub(crate) enum Decision {
     QueueBehindKey,
     /// The attempt failed, and the message becomes a dead letter.
     Dead(Error),
+    /// The last attempt failed. Run the route's failure handler in another transaction.
+    HandleFailure(Error),
     /// Another consumer is processing the message. Ask the broker to redeliver it after this delay.
     Nack(Duration),
     /// We tried to save the message in the store for later, but that write failed. The message must not be acked.
@@ -254,11 +256,21 @@ fn fail(job: &Job, error: &Error, default_retry: RetryPolicy) -> Decision {
         _ if matches!(job.task, Task::Park(_)) || matches!(job.progress, Progress::Parked(_)) => {
             Decision::NotStored(error)
         }
-        _ if error.kind() == ErrorKind::Poison || error.may_have_effects() => Decision::Dead(error),
+        // A failure handler gets neither retries nor postponements.
+        _ if error.may_have_effects() || matches!(job.task, Task::HandleFailure(_)) => Decision::Dead(error),
+        _ if error.kind() == ErrorKind::Poison => fail_finally(job, error),
         Some(Delay::Postpone(delay) | Delay::HoldBack(delay)) => Decision::Postpone(error, delay),
-        _ if attempt >= retry.attempts() => Decision::Dead(error),
+        _ if attempt >= retry.attempts() => fail_finally(job, error),
         Some(Delay::Retry(delay)) => Decision::Retry(error, delay),
         _ => Decision::Retry(error, retry.pause_after(attempt)),
+    }
+}
+
+fn fail_finally(job: &Job, error: Error) -> Decision {
+    if job.may_handle_failure() {
+        Decision::HandleFailure(error)
+    } else {
+        Decision::Dead(error)
     }
 }
 
@@ -307,6 +319,7 @@ mod tests {
             }
             Decision::AwaitSpace { .. } => "space".into(),
             Decision::Dead(_) => "dead".into(),
+            Decision::HandleFailure(_) => "handle-failure".into(),
             Decision::Nack(_) => "nack".into(),
             Decision::NotStored(_) => "not-stored".into(),
             Decision::Rescue(_) => "rescue".into(),

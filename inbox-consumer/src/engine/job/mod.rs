@@ -2,14 +2,15 @@
 
 pub(crate) mod conflicts;
 pub(crate) mod decision;
+pub(crate) mod failure;
 pub(crate) mod late_id;
 pub(crate) mod log;
 
 use std::any::Any;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::HandlerProgress;
+use inbox_core::for_consumers::{AgeHint, HandlerProgress};
 use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessage, Processed, RetryPolicy};
 use tokio::time::Instant;
 use tracing::Span;
@@ -141,6 +142,8 @@ pub(crate) struct DeliveryNumber {
 pub(crate) enum Task {
     /// Run the handler, unless an earlier pending message with the same ordering key blocks this message.
     Handle,
+    /// Like `Handle`, but run the route's [failure handler](failure). Holds the error of the last attempt.
+    HandleFailure(Error),
     /// Fail the attempt without running the handler.
     Fail(Error),
     /// This consumer has no route for the message's type. Postpone the message, so that a consumer that has one can run
@@ -249,7 +252,13 @@ impl PayloadMatch {
 }
 
 impl JobState {
-    pub(crate) fn new(pending: PendingMessage, origin: Origin, batch: usize) -> Job {
+    pub(crate) fn new(mut pending: PendingMessage, origin: Origin, batch: usize) -> Job {
+        match origin {
+            Origin::Store => AgeHint::ArrivedAt(pending.created_at).attach(&mut pending.message),
+            // The age counts from the broker's time, so skip reading the clock.
+            Origin::Broker(_) if pending.message.published_at.is_some() => {}
+            Origin::Broker(_) => AgeHint::ArrivedAt(SystemTime::now()).attach(&mut pending.message),
+        }
         Box::new(Self {
             span: pending.message.span(&pending.group),
             bytes: pending.message.size(),

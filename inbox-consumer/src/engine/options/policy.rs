@@ -26,6 +26,7 @@ pub(crate) struct Policy {
     /// If so, the route's rate limit is checked before the step, and not again before the handler. The limit therefore
     /// never makes us discard a finished step's result.
     pub(crate) has_step: bool,
+    pub(crate) has_failure_handler: bool,
 }
 
 /// The maximum number of a route's messages that run concurrently in one process.

@@ -12,6 +12,7 @@ use super::{early_end, rescue};
 use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Decision, Done, Requeue};
+use crate::engine::job::failure::FinalFailure;
 use crate::engine::job::late_id::{error_to_store, id_marker_to_keep};
 use crate::engine::job::log::{self, LogContext};
 use crate::engine::job::{BatchLimit, DeliveryNumber, Job, Origin, ParkReason, Prefetch, Progress, Task, WaitingFor};
@@ -142,6 +143,7 @@ impl<'p> ResultCollector<'p> {
             }
             Decision::QueueBehindKey => self.park(job, ParkReason::Unattempted),
             Decision::Dead(error) => Box::pin(self.fail(job, &error, None)).await?,
+            Decision::HandleFailure(error) => self.queue_failure_handler(job, error),
             Decision::Rescue(error) => Box::pin(self.rescue(job, error)).await?,
             Decision::NotStored(error) => self.not_stored(job, &error),
             Decision::Nack(delay) => {
@@ -173,7 +175,12 @@ impl<'p> ResultCollector<'p> {
 
     fn done(&mut self, job: Job, done: Done) {
         match done {
-            Done::Processed => self.processed += 1,
+            Done::Processed => {
+                self.processed += 1;
+                if let Task::HandleFailure(error) = &job.task {
+                    self.parts.counts.handled_failure(&job, error);
+                }
+            }
             Done::Duplicate => {
                 self.shard.reused_ids.check_skipped(&job);
                 self.parts.counts.duplicate(&job);
@@ -231,11 +238,48 @@ impl<'p> ResultCollector<'p> {
         own_transactions::record_conflict(job, waited_before);
     }
 
+    /// Ends the last attempt, but keeps the message's lease or delivery for the failure handler.
+    fn queue_failure_handler(&mut self, mut job: Job, error: Error) {
+        self.parts.counts.failed(&job, &error);
+        if self.parts.options.is_leased() {
+            // If a shutdown released the lease, the attempt would not count, and the step would start once too often.
+            self.shard.leases.mark_spent(job.message().lease());
+        }
+        job.switch_to_failure_handler(FinalFailure {
+            error,
+            was_interrupted: false,
+        });
+        self.requeue(job, Requeue::Unchanged);
+    }
+
+    /// Reports `error`, and returns the error to store with the message.
+    ///
+    /// If a failure handler fails, operators need the handler's error, which is already counted. The exception is a new
+    /// error that tells them that a retry is unsafe.
+    fn report_failure<'e>(&self, job: &'e Job, error: &'e Error) -> &'e Error {
+        let is_retry_unsafe = error.may_have_effects() || matches!(job.progress, Progress::Mismatch(_));
+        match &job.task {
+            Task::HandleFailure(original) if !is_retry_unsafe => {
+                log::warn!(
+                    job,
+                    code = "failure_not_handled",
+                    error = error.details(),
+                    help = "Fix the cause and retry the dead letter. The handler then runs again first.",
+                    "the failure handler failed or the payload cannot be decoded; the message keeps its original error"
+                );
+                original
+            }
+            _ => {
+                self.parts.counts.failed(job, error);
+                error
+            }
+        }
+    }
+
     /// Ends a failed attempt. Without `retry_after`, the message becomes a dead letter.
     async fn fail(&mut self, mut job: Job, error: &Error, retry_after: Option<Duration>) -> Result<()> {
         let inbox = &self.shard.inbox;
-        self.parts.counts.failed(&job, error);
-        job.pending.error = error_to_store(&job.pending, error);
+        job.pending.error = error_to_store(&job.pending, self.report_failure(&job, error));
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
                 let backoff = || job.retry(self.parts.options.retry).pause_after(job.message().attempt);

@@ -144,7 +144,9 @@ fn deliveries(reused_ids: &ReusedIds, jobs: &[Job]) -> Vec<Delivery> {
 
 /// Returns the longest timeout of the handlers that may run in the transaction.
 fn max_handler_timeout(options: &Options, jobs: &[Job]) -> Duration {
-    let to_handle = jobs.iter().filter(|job| matches!(job.task, Task::Handle));
+    let to_handle = jobs
+        .iter()
+        .filter(|job| matches!(job.task, Task::Handle | Task::HandleFailure(_)));
     to_handle
         .map(|job| job.timeout(options.handler_timeout))
         .max()
@@ -193,11 +195,17 @@ pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> 
 }
 
 /// Returns the ordering keys of messages from the broker that are about to run.
+///
+/// A failure handler needs this check too. A step fails before any transaction, so its key has not been checked yet.
 fn keys_to_check(jobs: &[Job]) -> Vec<String> {
     let is_new = |job: &&Job| {
         matches!(
             (job.origin, &job.task, &job.progress),
-            (Origin::Broker(_), Task::Handle, Progress::Claimed)
+            (
+                Origin::Broker(_),
+                Task::Handle | Task::HandleFailure(_),
+                Progress::Claimed
+            )
         )
     };
     let keys: HashSet<&str> = jobs.iter().filter(is_new).filter_map(|job| job.key()).collect();

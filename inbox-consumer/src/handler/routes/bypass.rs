@@ -79,6 +79,7 @@ fn ignored_settings(route: &Route) -> impl Iterator<Item = &'static str> {
     let settings = [
         (matches!(route.ordering, Ordering::By(_)), ORDER),
         (route.has_step, "steps before the transaction"),
+        (route.has_failure_handler, "failure handlers"),
         (route.rate.is_some(), "rate limits"),
         (route.concurrency.is_some(), "caps"),
         (attempts.is_some(), "attempts"),

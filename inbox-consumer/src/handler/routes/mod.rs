@@ -4,6 +4,7 @@ mod bypass;
 mod candidate;
 mod effects;
 mod endpoint;
+mod failure;
 mod functions;
 mod keys;
 mod payload;
@@ -21,8 +22,10 @@ use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 
 use self::bypass::{BypassWarning, SharedSettings};
 use self::candidate::Candidate;
-use self::endpoint::{Direct, Endpoint, StatefulWrapperFn, Stateless, WithState, WithStep, Wrapper};
+use self::endpoint::{Direct, StatefulWrapperFn, Stateless, WithState, WithStep, Wrapper};
 pub use self::endpoint::{Next, WrapperFn};
+pub use self::failure::Failed;
+use self::failure::{Handlers, OnFailure};
 pub use self::functions::{RouteFn, StepFn};
 use self::keys::Keys;
 #[cfg(feature = "json")]
@@ -37,12 +40,12 @@ use crate::handler::Handler;
 use crate::handler::plan::{GroupName, Plan};
 use crate::timers::schedule::Schedule;
 
-/// A route without an endpoint ignores its messages.
-type Entry<Tx> = (Route, Option<Box<dyn Endpoint<Tx>>>);
+/// A route without handlers ignores its messages.
+type Entry<Tx> = (Route, Option<Handlers<Tx>>);
 
-/// The handler of the matching route, and the message to pass to it. For a CloudEvent route, that message has the
+/// The handlers of the matching route, and the message to pass to them. For a CloudEvent route, that message has the
 /// event's data as its payload.
-type SelectedEndpoint<'a, Tx> = (&'a dyn Endpoint<Tx>, Cow<'a, Message>);
+type Selected<'a, Tx> = (&'a Handlers<Tx>, Cow<'a, Message>);
 
 /// One `async fn` for each type of message. Run them with [`Consumer::run_parallel`](crate::Consumer::run_parallel), or in
 /// one task with [`Consumer::routes`](crate::Consumer::routes).
@@ -101,6 +104,8 @@ pub struct Routes<Tx, State = ()> {
     has_steps: bool,
     lease: Option<Duration>,
     schedules: Vec<Schedule>,
+    /// The first wrong call of `or_else`. A builder method cannot fail, so the consumer reports this at startup.
+    misuse: Option<String>,
 }
 
 impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
@@ -118,6 +123,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             has_steps: false,
             lease: None,
             schedules: Vec::new(),
+            misuse: None,
         }
     }
 
@@ -128,7 +134,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         handler: impl for<'a> RouteFn<'a, Tx, P, State, Shape>,
     ) -> Self {
         let endpoint = Direct::new(handler, Arc::clone(&self.state));
-        self.table.push((route.into(), Some(Box::new(endpoint))));
+        self.table
+            .push((route.into(), Some(Handlers::new::<P>(Box::new(endpoint)))));
         self
     }
 
@@ -163,7 +170,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         let endpoint = WithStep::new(step, handler, Arc::clone(&self.state));
         let mut route = route.into();
         route.has_step = true;
-        self.table.push((route, Some(Box::new(endpoint))));
+        self.table.push((route, Some(Handlers::new::<P>(Box::new(endpoint)))));
         self.has_steps = true;
         self
     }
@@ -222,6 +229,62 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         let route = Route::exactly(schedule.name());
         self.schedules.push(schedule);
         self.on(route, handler)
+    }
+
+    /// Gives the preceding route a *failure handler*, which runs when a message has used up its attempts or returned a
+    /// [poison](Error::poison) error. **Either the handler's effects commit or the failure handler's do, never both.**
+    ///
+    /// A failure handler has the arguments of a handler, with [`Failed`] around the payload. It runs in a new
+    /// transaction. If it succeeds, the message is processed and **leaves no dead letter to retry**. A bug or an outage
+    /// can make every message fail, so accept only the errors that you recognize:
+    ///
+    /// ```
+    /// # use inbox_consumer::{Failed, Routes};
+    /// # use inbox_core::{BoxError, MemoryTx};
+    /// # type Tx = MemoryTx<Vec<String>>;
+    /// # #[derive(Debug, thiserror::Error)]
+    /// # #[error("the card was declined")]
+    /// # struct Declined;
+    /// # async fn bill(_: &mut Tx, _: String) -> Result<(), BoxError> { Err(Declined.into()) }
+    /// async fn cancel(tx: &mut Tx, failed: Failed<String>) -> Result<(), BoxError> {
+    ///     if failed.error.downcast_ref::<Declined>().is_none() {
+    ///         return Err(failed.error.into());
+    ///     }
+    ///     tx.apply(|canceled| canceled.push(failed.payload));
+    ///     Ok(())
+    /// }
+    ///
+    /// let routes = Routes::new(()).on("orders.placed", bill).or_else(cancel);
+    /// ```
+    ///
+    /// If the failure handler fails, panics, times out or postpones, the message becomes a dead letter with the
+    /// handler's error. After a conflict or a store outage, the failure handler reruns as a handler would. It keeps the
+    /// order of its key, runs inside the [wrappers](Self::around), and bypasses rate and concurrency limits.
+    ///
+    /// The failure handler does not run if the route cannot decode the payload, if the message [may have had
+    /// effects](Error::may_have_effects) or [was reread](Message::is_reread), if its id is missing or reused, or if it
+    /// is stored in the wrong shard.
+    ///
+    /// The consumer fails to start with [`ErrorKind::InvalidInput`] if no route precedes this call, or if that route is
+    /// [ignored](Self::ignore) or already has a failure handler.
+    pub fn or_else<P: Payload, Shape: 'static>(
+        mut self,
+        handler: impl for<'a> RouteFn<'a, Tx, Failed<P>, State, Shape>,
+    ) -> Self {
+        let problem = match self.table.last_mut() {
+            Some((route, Some(handlers))) if !route.has_failure_handler => {
+                route.has_failure_handler = true;
+                handlers.on_failure = Some(Box::new(OnFailure::new(handler, Arc::clone(&self.state))));
+                return self;
+            }
+            Some((route, Some(_))) => format!("the route {route} has two failure handlers; call `or_else` only once"),
+            Some((route, None)) => {
+                format!("`or_else` follows the ignored route {route}; move it directly after the route that it is for")
+            }
+            None => "`or_else` comes before any route; move it directly after the route that it is for".into(),
+        };
+        self.misuse.get_or_insert(problem);
+        self
     }
 
     /// Makes the consumer take a lease on each message before it runs the message's step (the function that runs before
@@ -336,17 +399,18 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         self
     }
 
-    /// Finds the first route that matches `message`, and returns its handler. Returns `None` if the message is ignored.
-    fn endpoint<'a>(&'a self, message: &'a Message) -> Result<Option<SelectedEndpoint<'a, Tx>>> {
+    /// Finds the first route that matches `message`, and returns its handlers. Returns `None` if the message is
+    /// ignored.
+    fn handlers<'a>(&'a self, message: &'a Message) -> Result<Option<Selected<'a, Tx>>> {
         let candidate = Candidate::new(message);
         let mut entries = self.table.iter();
-        let Some((route, endpoint)) = entries.find(|(route, _)| route.matches(&candidate)) else {
+        let Some((route, handlers)) = entries.find(|(route, _)| route.matches(&candidate)) else {
             return self.unknown(&candidate).map(|()| None);
         };
-        let mut later = entries.filter_map(|(route, endpoint)| endpoint.is_some().then_some(route));
+        let mut later = entries.filter_map(|(route, handlers)| handlers.is_some().then_some(route));
         route.warn_if_shadowing(&mut later, &candidate, &self.group);
-        match endpoint {
-            Some(endpoint) => Ok(Some((&**endpoint, route.read(&candidate, &self.group)?))),
+        match handlers {
+            Some(handlers) => Ok(Some((handlers, route.read(&candidate, &self.group)?))),
             None => Ok(None),
         }
     }
@@ -389,7 +453,10 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     }
 
     fn config_error(&self) -> Option<String> {
-        if self.table.iter().all(|(_, endpoint)| endpoint.is_none()) {
+        if self.misuse.is_some() {
+            return self.misuse.clone();
+        }
+        if self.table.iter().all(|(_, handlers)| handlers.is_none()) {
             return Some("there is no route with a handler; add one with `on`".into());
         }
         self.table.iter().enumerate().find_map(|(index, (route, _))| {
@@ -409,7 +476,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
     /// before the transaction, runs while `tx` is open.
     ///
     /// **Do not call this from your own handler.** The consumer would not see the routes' ordering keys, steps, lease,
-    /// limits, attempts or schedules. An error is logged once if the routes use any of these. Use
+    /// limits, attempts, failure handlers or schedules. An error is logged once if the routes use any of these. Use
     /// [`Routes::around_with`] instead.
     async fn handle(&self, tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
         self.check_bypass(message);
@@ -425,7 +492,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
         let routes = self.table.iter();
         let keys = Keys {
             routes: routes
-                .map(|(route, endpoint)| (route.clone(), endpoint.is_none()))
+                .map(|(route, handlers)| (route.clone(), handlers.is_none()))
                 .collect(),
             shared: self.key.clone(),
             ignores_unknown: self.ignores_unknown,
@@ -449,8 +516,10 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
         // This runs before the transaction, so we do not know yet whether the message is a duplicate. Ignore routing
         // errors here, because a duplicate should be skipped instead of failing. For a new message, `route_handle`
         // reports them.
-        let endpoint = self.has_steps.then(|| self.endpoint(message).ok()).flatten().flatten();
-        let step = endpoint.as_ref().and_then(|(endpoint, message)| endpoint.step(message));
+        let selected = self.has_steps.then(|| self.handlers(message).ok()).flatten().flatten();
+        let step = selected
+            .as_ref()
+            .and_then(|(handlers, message)| handlers.main.step(message));
         match step {
             Some(step) => step.await,
             None => Ok(Stepped::default()),
@@ -458,12 +527,12 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
     }
 
     async fn route_handle(&self, tx: &mut Tx, message: &Message, stepped: &Stepped) -> Result<(), BoxError> {
-        let Some((endpoint, message)) = self.endpoint(message)? else {
+        let Some((handlers, message)) = self.handlers(message)? else {
             return Ok(());
         };
         let next = Next {
             wrappers: &self.wrappers,
-            endpoint,
+            endpoint: handlers.select(&message, stepped)?,
             message: &message,
             stepped,
         };

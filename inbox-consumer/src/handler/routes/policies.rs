@@ -35,6 +35,7 @@ fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, St
         concurrency_limit: None,
         rate_limit: None,
         has_step: route.has_step,
+        has_failure_handler: route.has_failure_handler,
     };
     if let Some(max_running) = route.concurrency {
         policy.concurrency_limit = Some(policies.concurrency_limits.len());
@@ -52,8 +53,10 @@ fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, St
     }
     policies.max_timeout = policies.max_timeout.max(route.overrides.handler_timeout);
     policies.has_single_attempt_route |= route.overrides.attempts == Some(NonZeroU32::MIN);
-    let is_default =
-        policy.overrides == Overrides::default() && policy.concurrency_limit.is_none() && policy.rate_limit.is_none();
+    let is_default = policy.overrides == Overrides::default()
+        && policy.concurrency_limit.is_none()
+        && policy.rate_limit.is_none()
+        && !policy.has_failure_handler;
     Ok((!is_default).then(|| Arc::new(policy)))
 }
 

@@ -51,6 +51,7 @@ pub struct Route {
     pub(super) limit_name: Option<String>,
     pub(super) has_step: bool,
     pub(super) is_step_only: bool,
+    pub(super) has_failure_handler: bool,
     /// Whether we have warned that this route receives whole CloudEvent envelopes.
     has_warned: Arc<AtomicBool>,
     /// Whether we have warned that an earlier route intercepts messages with this route's subject.
@@ -232,6 +233,7 @@ impl Route {
             limit_name: None,
             has_step: false,
             is_step_only: false,
+            has_failure_handler: false,
             has_warned: Arc::default(),
             has_warned_shadowed: Arc::default(),
         }

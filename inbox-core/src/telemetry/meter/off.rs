@@ -18,6 +18,8 @@ pub fn start(_: &ConsumerGroup) {}
 pub fn message<T>(_: &ConsumerGroup, _: Result<&Outcome<T>, &Error>) {}
 pub fn processed(_: &ConsumerGroup, _: u64) {}
 pub fn dead_letter(_: &ConsumerGroup) {}
+#[doc(hidden)]
+pub fn handled_failure(_: &ConsumerGroup) {}
 pub fn retry(_: &ConsumerGroup, _: ErrorKind) {}
 pub fn out_of_order(_: &ConsumerGroup) {}
 pub fn not_stored(_: &ConsumerGroup) {}

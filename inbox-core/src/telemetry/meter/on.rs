@@ -18,6 +18,7 @@ const RETRIES: &str = "inbox.transaction.retries";
 const PENDING: &str = "inbox.pending.messages";
 const PENDING_AGE: &str = "inbox.pending.age";
 const DEAD_LETTERS: &str = "inbox.dead_letters";
+const HANDLED_FAILURES: &str = "inbox.handled_failures";
 const LOST_LEASES: &str = "inbox.lost_leases";
 const OUT_OF_ORDER: &str = "inbox.out_of_order";
 const NOT_STORED: &str = "inbox.not_stored";
@@ -76,6 +77,7 @@ fn describe() {
         describe_gauge!(PENDING, Count, "Pending messages of the group, by state");
         describe_gauge!(PENDING_AGE, Seconds, "Age of the group's oldest pending message, by state");
         describe_counter!(DEAD_LETTERS, Count, "Messages that became dead letters");
+        describe_counter!(HANDLED_FAILURES, Count, "Messages that a failure handler completed after their last attempt failed");
         describe_counter!(LOST_LEASES, Count, "Leases that ended while a consumer still worked on the message");
         describe_counter!(PURGED, Count, "Old records that were deleted");
         describe_counter!(OUT_OF_ORDER, Count, "Times that the order of messages could not be kept");
@@ -123,6 +125,7 @@ pub fn start(group: &ConsumerGroup) {
     }
     for rare in [
         DEAD_LETTERS,
+        HANDLED_FAILURES,
         LOST_LEASES,
         OUT_OF_ORDER,
         NOT_STORED,
@@ -167,6 +170,12 @@ fn failures(group: &ConsumerGroup, kind: ErrorKind) -> Counter {
 /// Counts a message that became a dead letter.
 pub fn dead_letter(group: &ConsumerGroup) {
     counter!(DEAD_LETTERS, GROUP => name(group)).increment(1);
+}
+
+/// Counts a message that its route's failure handler completed.
+#[doc(hidden)]
+pub fn handled_failure(group: &ConsumerGroup) {
+    counter!(HANDLED_FAILURES, GROUP => name(group)).increment(1);
 }
 
 /// Counts a transaction that is retried after an error of this `kind`.

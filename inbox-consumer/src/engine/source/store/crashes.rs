@@ -33,7 +33,19 @@ pub(super) enum Verdict {
 
 /// Decides how to run a dequeued message. `attempts` is the attempt limit of the message's route.
 pub(super) fn crash_verdict(pending: &PendingMessage, attempts: u32, is_leased: bool) -> Verdict {
-    let attempt = pending.message.attempt;
+    verdict_for_attempt(pending.message.attempt, pending, attempts, is_leased)
+}
+
+/// Returns whether the previous dequeue already had the verdict [`Verdict::Dead`]. If that dequeue started a failure
+/// handler, the failure handler was interrupted too.
+///
+/// Comparing the attempt with `attempts + 1` would be wrong, because we grant extra attempts after crashes.
+pub(super) fn was_already_dead(pending: &PendingMessage, attempts: u32, is_leased: bool) -> bool {
+    let previous = pending.message.attempt.saturating_sub(1);
+    verdict_for_attempt(previous, pending, attempts, is_leased) == Verdict::Dead
+}
+
+fn verdict_for_attempt(attempt: u32, pending: &PendingMessage, attempts: u32, is_leased: bool) -> Verdict {
     let error = StoredError::new(&pending.error);
     let was_interrupted = error.was_interrupted();
     if is_leased && attempt > attempts {

@@ -5,8 +5,9 @@ use std::time::Duration;
 use inbox_core::for_consumers::timers::Slot;
 use inbox_core::{Error, ErrorKind, PendingMessage};
 
-use super::crashes::{Verdict, crash_verdict};
+use super::crashes::{Verdict, crash_verdict, was_already_dead};
 use super::unknown_type::UnknownTypes;
+use crate::engine::job::failure::FinalFailure;
 use crate::engine::job::log::WarningBudget;
 use crate::engine::job::{Job, JobState, Origin, Task, WaitLocation};
 use crate::engine::options::Sources;
@@ -87,7 +88,19 @@ impl<'p> Intake<'p> {
             Verdict::Dead => {
                 let previous_error = job.stored_error().without_interruption();
                 let text = format!("the last attempt did not finish; the process may have crashed. {previous_error}");
-                job.task = Task::Fail(Error::new(ErrorKind::Handler, text));
+                let error = Error::new(ErrorKind::Handler, text);
+                if job.may_handle_failure() && !was_already_dead(&job.pending, attempts, options.is_leased()) {
+                    self.parts.counts.failed(&job, &error);
+                    job.switch_to_failure_handler(FinalFailure {
+                        error,
+                        was_interrupted: true,
+                    });
+                    // The failure handler decodes the same payload, so it may crash the process too.
+                    job.wait_location = WaitLocation::Process;
+                    job.isolate();
+                } else {
+                    job.task = Task::Fail(error);
+                }
             }
         }
         IntakeResult::Job(job)

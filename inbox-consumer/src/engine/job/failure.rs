@@ -1,0 +1,48 @@
+//! Switches a job to its route's *failure handler*, which runs instead of the handler when the message is about to
+//! become a dead letter.
+//!
+//! The failure handler's transaction claims the message just as the handler's does, so at most one of them commits.
+
+use inbox_core::Error;
+
+use crate::engine::job::conflicts::Conflicts;
+use crate::engine::job::late_id::id_marker_to_keep;
+use crate::engine::job::{BatchLimit, JobState, Stepped, Task};
+
+/// How a message's last attempt ended. The routes receive this in place of a step's result.
+#[derive(Debug)]
+pub(crate) struct FinalFailure {
+    pub(crate) error: Error,
+    pub(crate) was_interrupted: bool,
+}
+
+impl Stepped {
+    /// Returns the failure to handle, or `None` if the route's ordinary handler must run.
+    pub(crate) fn final_failure(&self) -> Option<&FinalFailure> {
+        self.0.as_ref()?.downcast_ref()
+    }
+}
+
+impl JobState {
+    /// Returns whether a failure handler may run if the job's last attempt fails.
+    pub(crate) fn may_handle_failure(&self) -> bool {
+        // Any other task means that the failure is not the handler's, or that the failure handler has already run.
+        matches!(self.task, Task::Handle)
+            && self.policy.as_ref().is_some_and(|policy| policy.has_failure_handler)
+            // A message that arrived without an id may be a duplicate of one that succeeded.
+            && id_marker_to_keep(&self.pending).is_none()
+            // The handler has probably succeeded before the database lost the commit.
+            && !self.message().is_reread()
+    }
+
+    /// Makes the job run the failure handler next, in a transaction of its own.
+    pub(crate) fn switch_to_failure_handler(&mut self, failure: FinalFailure) {
+        self.task = Task::HandleFailure(failure.error.clone());
+        // A job that has a step's result never repeats the step: it can rerun after a conflict, and it waits for disk
+        // space in memory. The failure handler needs the same treatment.
+        self.prepared = Some(Stepped(Some(Box::new(failure))));
+        self.batch_limit = self.batch_limit.min(BatchLimit::AtMost(1));
+        // The handler may have failed because it used up one of these budgets.
+        (self.conflicts, self.interruptions, self.stale_reruns) = (Conflicts::default(), 0, 0);
+    }
+}
