@@ -11,7 +11,7 @@ use inbox_core::{Error, Result};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::engine::job::{Job, WaitLocation};
+use crate::engine::job::{Job, Task, WaitLocation};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Batch, Scheduler};
@@ -119,8 +119,11 @@ impl<'p> Dispatcher<'p> {
         while let Some(batch) = self.scheduler.next_batch(now) {
             // Even during a pause, finish a job that is on its last attempt and has already run its step (the hook that
             // runs before the transaction). Releasing the job would discard the step's result. The step would then run
-            // again later, and exceed the attempt limit.
-            let must_finish = |job: &Job| job.wait_location == WaitLocation::Store && job.has_step_result();
+            // again later, and exceed the attempt limit. The same holds for a leased step whose failure handler is due.
+            let must_finish = |job: &Job| match job.task {
+                Task::HandleFailure(_) => parts.options.is_leased() && job.has_started,
+                _ => job.wait_location == WaitLocation::Store && job.has_step_result(),
+            };
             if is_paused && !batch.jobs.iter().any(must_finish) {
                 self.store.release_batch(batch, &mut self.scheduler);
             } else {
