@@ -40,6 +40,7 @@ pages! {
     Consumer: "consumer.md",
     Throughput: "throughput.md",
     SlowWork: "slow-work.md",
+    HandlingFailures: "handling-failures.md",
     Producers: "producers.md",
     OrderedIds: "ordered-ids.md",
     Payloads: "payloads.md",

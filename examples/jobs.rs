@@ -1,17 +1,18 @@
-//! A shop with a slow route beside a fast one, a job that runs once more, and two tenants. It needs no server, and ends after
-//! about two seconds.
+//! A shop with a slow route beside a fast one, a failure handler, a job that runs once more, and two tenants. It needs
+//! no server, and ends after about two seconds.
 //!
 //! ```text
 //! cargo run --example jobs
 //! ```
 
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use inbox::sqlite::{SqliteInbox, SqliteTx};
-use inbox::{BoxError, Consumer, Inbox, NewMessage, Route, Routes, Timer, Transactions};
+use inbox::{BoxError, Consumer, Error, Failed, Inbox, NewMessage, Route, Routes, Timer, Transactions};
 use tokio::time::sleep;
 
 const VIDEOS: u32 = 6;
@@ -29,8 +30,23 @@ struct Shop {
 /// Only a step, because it writes nothing to the database. It runs at least once.
 async fn convert(video: String, shop: &Arc<Shop>) -> Result<(), BoxError> {
     sleep(Duration::from_millis(500)).await;
+    if video == "video-3" {
+        return Err(Error::poison(io::Error::new(io::ErrorKind::InvalidData, "the file is corrupt")).into());
+    }
     shop.videos.fetch_add(1, Relaxed);
     println!("{video} is converted");
+    Ok(())
+}
+
+/// Runs after `convert` has failed for good. Any error other than a corrupt file stays a dead letter for an operator.
+async fn reject(tx: &mut SqliteTx, failed: Failed<String>, shop: &Arc<Shop>) -> Result<(), BoxError> {
+    let cause = failed.error.downcast_ref::<io::Error>();
+    if cause.is_none_or(|cause| cause.kind() != io::ErrorKind::InvalidData) {
+        return Err(failed.error.into());
+    }
+    tx.execute("INSERT INTO rejected_videos VALUES (?1)", [&failed.payload])?;
+    shop.videos.fetch_add(1, Relaxed);
+    println!("{} is rejected", failed.payload);
     Ok(())
 }
 
@@ -86,6 +102,7 @@ async fn main() -> Result<(), BoxError> {
     let path = folder.path().join("shop.db");
     inbox::sqlite::rusqlite::Connection::open(&path)?.execute_batch(
         "CREATE TABLE invoices (tenant TEXT);
+         CREATE TABLE rejected_videos (id TEXT);
          CREATE TABLE products (id TEXT, version INTEGER);
          INSERT INTO products VALUES ('17', 0)",
     )?;
@@ -102,6 +119,7 @@ async fn main() -> Result<(), BoxError> {
     let videos = Route::subject("videos.convert").concurrency(2).attempts(3);
     let routes = Routes::new(Arc::clone(&shop))
         .on_step(videos.handler_timeout(Duration::from_secs(600)), convert)
+        .or_else(reject)
         .on_step("products.reindex", reindex)
         .on("orders.placed", bill);
 

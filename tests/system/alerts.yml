@@ -98,6 +98,27 @@ tests:
         eval_time: 90m
         exp_samples: []
 
+  - name: handled failures before the first scrape, and again later
+    interval: 1m
+    input_series:
+      - series: inbox_handled_failures_total{messaging_consumer_group_name="billing"}
+        values: 3+0x30 4+1x9 13+0x30
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 1m
+        exp_samples:
+          - { labels: '{alertname="InboxHandledFailures"}', value: 1 }
+      - expr: *firing
+        eval_time: 25m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 35m
+        exp_samples:
+          - { labels: '{alertname="InboxHandledFailures"}', value: 1 }
+      - expr: *firing
+        eval_time: 60m
+        exp_samples: []
+
   - name: rare events
     interval: 1m
     input_series:

@@ -15,6 +15,7 @@ fn example_ends_by_itself_with_the_last_version_in_the_index() {
         stdout.contains("has version 20 of product 17") && stdout.contains("video-6 is"),
         "{stdout}"
     );
+    assert_eq!(stdout.matches("video-3 is rejected").count(), 1, "{stdout}");
     let (_, rest) = stdout.split_once("has waited for ").unwrap();
     assert!(
         rest.split(' ').next().unwrap().parse::<u32>().unwrap() < 100,

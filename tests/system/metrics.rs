@@ -216,6 +216,8 @@ fn released_metrics_stay() {
         inbox_pending_age_seconds{GROUP,inbox_state="dead"}
         # TYPE inbox_dead_letters_total counter
         inbox_dead_letters_total{GROUP}
+        # TYPE inbox_handled_failures_total counter
+        inbox_handled_failures_total{GROUP}
         # TYPE inbox_paused gauge
         inbox_paused{GROUP}
         # TYPE inbox_timers_lateness_seconds gauge

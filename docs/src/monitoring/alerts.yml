@@ -57,6 +57,23 @@ groups:
             No message was processed for ten minutes, although there were attempts. First, check whether a new version
             was deployed, and roll it back. Otherwise, read the consumer's warnings "the message failed".
 
+      - alert: InboxHandledFailures
+        # These messages count as processed and leave no dead letter, so no other rule fires for them. Raise the
+        # threshold if some are normal for your service.
+        expr: >-
+          sum by (messaging_consumer_group_name) (
+            (inbox_handled_failures_total unless inbox_handled_failures_total offset 15m)
+            or increase(inbox_handled_failures_total[15m])
+          ) > 0
+        labels:
+          severity: warning
+        annotations:
+          runbook: runbooks/handled-failures.md
+          summary: "{{ $labels.messaging_consumer_group_name }}: failure handlers completed failed messages"
+          description: >-
+            These messages failed for good, and there is no dead letter to retry. First, read the errors in the
+            consumer's warnings with the code failure_handled. If a bug or an outage causes them, pause the group.
+
       - alert: InboxLeasesLost
         expr: >-
           sum by (messaging_consumer_group_name) (
