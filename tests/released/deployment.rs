@@ -52,6 +52,11 @@ pub(crate) fn released_has_holds() -> bool {
     released_has_timers() && released_commit() != "84f0403"
 }
 
+/// Returns whether the example `jobs` of [`Version::Released`] is built from `flaky_orders.rs`.
+pub(crate) fn released_has_flaky_orders() -> bool {
+    released_has_holds() && !["83baed9", "45e2041", "6deadf7", "d99447e"].contains(&released_commit().as_str())
+}
+
 /// Returns the 400 events of the sample. A second copy would be processed again after a purge.
 pub(crate) fn distinct_events() -> Vec<String> {
     let (sample, mut ids) = (std::fs::read_to_string(capture()).unwrap(), HashSet::new());

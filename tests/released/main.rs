@@ -8,6 +8,7 @@
 mod blockers;
 mod coverage;
 mod deployment;
+mod failure_handlers;
 mod interface;
 mod rollback;
 mod schedules_and_limits;

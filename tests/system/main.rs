@@ -15,6 +15,7 @@ mod billing;
 mod brokers;
 #[cfg(all(feature = "mysql", feature = "postgres", feature = "redis", target_os = "linux"))]
 mod clocks;
+mod failure_handlers;
 mod full_disk;
 #[cfg(feature = "nats")]
 mod jetstream;

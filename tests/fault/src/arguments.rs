@@ -22,6 +22,9 @@ pub(crate) struct Arguments {
     /// Runs two services with a database each. The first sends its messages to the second through the outbox.
     #[arg(long)]
     pub(crate) chain: bool,
+    /// Makes more handlers fail, and gives the groups a failure handler.
+    #[arg(long, conflicts_with = "chain")]
+    pub(crate) failure_handlers: bool,
     /// How long to inject faults. Even with 0, each fault has one turn.
     #[arg(long, default_value_t = 1)]
     minutes: u32,

@@ -1,5 +1,6 @@
 //! A consumer process. It runs one consumer per group of its service, through the library's public API.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -16,7 +17,7 @@ use crate::ledger::{Ledger, Settings, inboxes, outboxes};
 use crate::process::CRASH;
 use crate::wait::insist;
 use crate::workload::{BATCHES, Group, PROCESSES};
-use crate::{journal, timers};
+use crate::{failure_handler, journal, timers};
 
 /// Shorter than the longest freeze, so that two relays publish the same message.
 const RELAY_LEASE: Duration = Duration::from_secs(3);
@@ -41,17 +42,18 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
     for group in arguments.groups() {
         if group.service() == process / PROCESSES {
             let member = Member {
-                handler: Handler {
+                handler: Arc::new(Handler {
                     group,
                     process: settings.process,
                     tolerance: S::tolerance(settings),
                     outboxes: outboxes(&shards, group)?,
                     crash: crash.clone(),
                     freeze: FreezeRequest::beside(journal),
-                },
+                }),
                 inboxes: inboxes(&shards, group)?,
                 retention: settings.retention,
                 has_checkpoints: !arguments.no_checkpoints,
+                has_failure_handler: arguments.failure_handlers,
                 shutdown: shutdown.clone(),
             };
             let span = tracing::info_span!("consumer", process, group = group.name());
@@ -86,16 +88,17 @@ fn watch_input() -> [CancellationToken; 2] {
 
 /// What one process does for one group.
 struct Member<S> {
-    handler: Handler<S>,
+    handler: Arc<Handler<S>>,
     inboxes: Vec<Inbox<S>>,
     retention: Option<Duration>,
     has_checkpoints: bool,
+    has_failure_handler: bool,
     shutdown: CancellationToken,
 }
 
 impl<S: Ledger> Member<S> {
     async fn run(self, client: &dyn Client) -> Result<(), BoxError> {
-        let Handler { group, process, .. } = self.handler;
+        let Handler { group, process, .. } = *self.handler;
         let subscriptions = group.subscriptions();
         let name = subscriptions[process % subscriptions.len()];
         let mut tasks = vec![
@@ -142,6 +145,10 @@ impl<S: Ledger> Member<S> {
             consumer = consumer
                 .in_order_of(|message| key_of(message).to_string())
                 .dead_letters_block_keys();
+        }
+        if self.has_failure_handler {
+            let routes = failure_handler::routes(Arc::clone(&self.handler));
+            return consumer.run_parallel(routes).await;
         }
         consumer
             .run(async |tx, message| self.handler.handle(tx, message).await)

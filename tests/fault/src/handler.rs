@@ -13,7 +13,7 @@ use crate::lasting::FreezeRequest;
 use crate::ledger::Ledger;
 use crate::workload::{Behaviour, Event, Group, KEYS, Topic, id_of};
 
-fn event_of(message: &Message) -> Result<Event, BoxError> {
+pub(crate) fn event_of(message: &Message) -> Result<Event, BoxError> {
     std::str::from_utf8(&message.payload)?.parse()
 }
 

@@ -11,6 +11,7 @@ mod clock;
 mod consumer;
 mod database;
 mod early_end;
+mod failure_handler;
 mod faults;
 mod handler;
 mod journal;

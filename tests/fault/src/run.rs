@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 use crate::arguments::{Arguments, Fault, name};
 use crate::check::{Violation, check, check_chain};
 use crate::database::Database;
+use crate::failure_handler::CANCELED;
 use crate::faults::System;
 use crate::lasting::{FreezeRequest, LastingFaults, ReadFinished};
 use crate::ledger::{Ledger, Settings, inboxes};
@@ -185,6 +186,14 @@ async fn test<S: Ledger>(
         let arrived_in_order = |number: &i64| arguments.broker.keeps_order() && !passed_over.contains(number);
         found.retain(|number, violation| arrived_in_order(number) || !matches!(violation, Violation::OvertakenBy(_)));
         dead_letters += observed.dead_letters.len();
+        if arguments.failure_handlers {
+            let canceled = observed.effects.iter().filter(|effect| effect.1 == CANCELED).count();
+            println!(
+                "in the group {}, the failure handler committed {canceled} effects",
+                group.name()
+            );
+            violations += usize::from(canceled == 0);
+        }
         if let Some(billing) = &billing {
             found.extend(check_chain(billing, &observed.effects));
         }

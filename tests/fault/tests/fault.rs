@@ -12,6 +12,13 @@ fn each_effect_is_committed_once_and_in_order_on_postgresql() {
 }
 
 #[test]
+fn either_the_handler_or_the_failure_handler_commits_on_postgresql() {
+    assert_no_violation([
+        "--store postgres --failure-handlers --seconds 20 --only kill,restart-store,drop-commit-answer",
+    ]);
+}
+
+#[test]
 fn each_effect_is_committed_once_and_in_order_on_the_other_single_stores() {
     assert_no_violation(["--store sqlite", "--store mysql", "--store redis"]);
 }

@@ -31,10 +31,10 @@ pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
     async fn create_tables(&self) -> Result<(), BoxError>;
 
     /// Increments a counter. Transactions that do this conflict, so the counter shows the order of their commits.
-    async fn increment(tx: &mut Self::Tx, counter: u16) -> Result<(), BoxError>;
+    fn increment(tx: &mut Self::Tx, counter: u16) -> impl Future<Output = Result<(), BoxError>> + Send;
 
     /// Appends an effect. Nothing here prevents a second one for the same event.
-    async fn append(tx: &mut Self::Tx, group: Group, event: Event) -> Result<(), BoxError>;
+    fn append(tx: &mut Self::Tx, group: Group, event: Event) -> impl Future<Output = Result<(), BoxError>> + Send;
 
     /// Returns the committed effects. In an ordered group, those of one key are in the order of their commits.
     async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError>;
@@ -46,7 +46,7 @@ pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
     fn tolerance(settings: Settings) -> Option<Tolerance>;
 
     /// Ends the transaction behind the store's back.
-    async fn end_early(tx: &mut Self::Tx, statement: Statement) -> Result<(), BoxError>;
+    fn end_early(tx: &mut Self::Tx, statement: Statement) -> impl Future<Output = Result<(), BoxError>> + Send;
 
     /// Holds a snapshot, and a new one after each broken connection. Returns only if the store has no snapshots.
     async fn hold_snapshot(&self) -> BoxError {

@@ -16,6 +16,12 @@ async fn run(executor: impl Executor<'_>, statements: String) -> Result<(), BoxE
     Ok(())
 }
 
+/// Like [`run`], but without its generic executor, with which the compiler cannot prove that the future is `Send`.
+async fn run_in(tx: &mut PostgresTx<PgPool>, statements: String) -> Result<(), BoxError> {
+    (**tx).execute(statements.as_str()).await?;
+    Ok(())
+}
+
 impl Ledger for PostgresInbox<PgPool> {
     async fn open_shards(url: &str, settings: Option<Settings>) -> Result<Vec<Self>, BoxError> {
         let Some(settings) = settings else {
@@ -35,11 +41,11 @@ impl Ledger for PostgresInbox<PgPool> {
     }
 
     async fn increment(tx: &mut PostgresTx<PgPool>, counter: u16) -> Result<(), BoxError> {
-        run(&mut **tx, increment(counter)).await
+        run_in(tx, increment(counter)).await
     }
 
     async fn append(tx: &mut PostgresTx<PgPool>, group: Group, event: Event) -> Result<(), BoxError> {
-        run(&mut **tx, append(group, event)).await
+        run_in(tx, append(group, event)).await
     }
 
     async fn effects(&self, group: Group) -> Result<Vec<Effect>, BoxError> {
@@ -55,6 +61,6 @@ impl Ledger for PostgresInbox<PgPool> {
     }
 
     async fn end_early(tx: &mut PostgresTx<PgPool>, statement: Statement) -> Result<(), BoxError> {
-        run(&mut **tx, format!("{SET_ROLE}; {}", statement.sql())).await
+        run_in(tx, format!("{SET_ROLE}; {}", statement.sql())).await
     }
 }
