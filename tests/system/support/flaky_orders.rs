@@ -4,6 +4,7 @@
 //! newer APIs. The program's argument is the store's URL.
 
 #![allow(clippy::missing_errors_doc, reason = "the errors are random on purpose")]
+#![allow(missing_docs, missing_debug_implementations, reason = "also built as an example")]
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::AtomicU64;
