@@ -1,7 +1,25 @@
 //! Decides which laws (conformance tests) apply to a store.
 
-use crate::Law;
-use crate::context::Context;
+use inbox_key_value::KeyValue;
+
+use crate::context::{Check, Context};
+use crate::{Capability, Law};
+
+/// The reason for skipping the tests of pending messages, which are more than half of the suite.
+pub(crate) const NO_PENDING: &str = "`Transactions::pending` returns `None`";
+
+/// Returns whether every store must pass `law`, which is the case unless it tests an optional capability.
+pub(crate) fn is_required(law: Law) -> bool {
+    !Capability::ALL
+        .iter()
+        .any(|capability| capability.laws().contains(&law))
+}
+
+/// Returns whether the store is built on a `KeyValue` database that declares itself embedded, and so has no server.
+pub(crate) async fn is_embedded(cx: &Context) -> Check<bool> {
+    let store = cx.fixture().key_value().await.transpose()?;
+    Ok(store.is_some_and(|store| store.database().is_embedded()))
+}
 
 /// Returns why the conformance test `law` is skipped, or `None` if it should run. A test is skipped if the store's
 /// author has opted out of it (with `Fixture::cannot`), or out of a test that it depends on.
@@ -34,6 +52,8 @@ pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
             | Law::Upgrade
             | Law::EarlyEnd
             | Law::Network
+            | Law::BadInput
+            | Law::FailedStatement
     ) && cx.fixture().promises(law)
 }
 

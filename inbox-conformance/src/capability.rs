@@ -54,7 +54,7 @@ capabilities! {
         Enqueue, BusyKeys, LongPurge, RandomTakes, EnqueueBatch, Replace, Timers, Limits, Races, Model, Tokens,
         Durations, Sizes, Backlogs
     ]
-        "failed messages return to the broker forever, and there are no dead letters, leases, ordering keys or outbox";
+        "the broker redelivers failed messages forever, and there are no dead letters, leases, ordering keys or outbox";
     /// An enqueue writes both a deduplication record and the message. If the enqueue fails and the caller commits
     /// anyway, the record is never stored without the message.
     WholeEnqueues "whole enqueues" [EnqueueFailed]
@@ -70,10 +70,10 @@ capabilities! {
         "lost commits go unnoticed, records must outlive every replay, and operators cannot pause a group";
     /// The store can list its consumer groups and count their records.
     Statistics "statistics" [Statistics]
-        "operators see no groups or numbers, and the web page does not work";
+        "operators cannot list groups or count records, and the web UI does not work";
     /// The store can report the ages of a group's oldest and newest records.
     RecordAges "record ages" [RecordAges]
-        "a consumer does not purge from its start, or report the age of the oldest record";
+        "consumers cannot purge right after startup, or report the age of the oldest record";
     /// The store can count the records that a purge would delete.
     PurgePreview "purge preview" [CountOld]
         "operators cannot see what a purge would delete";
@@ -82,14 +82,14 @@ capabilities! {
         "operators cannot correct the payload of a dead letter";
     /// Operators can undo a discard.
     Restore "restore" [Restore]
-        "operators can undo a discard only by a retry";
+        "operators can undo a discard only by retrying the message";
     /// A dequeue (`take`) stops once the payloads reach the requested byte limit.
     SmallTakes "small takes" [TakeBytes]
-        "a take of large messages needs much memory";
+        "dequeuing large messages can use a lot of memory";
     /// After a crash, the interrupted messages can be dequeued in one batch if the caller allows it. Without this
     /// capability, they are always dequeued one at a time, in case one of them caused the crash.
     JointTakes "joint takes" [TakeTogether]
-        "after a crash, a relay takes its messages one by one";
+        "after a crash, an outbox relay dequeues its messages one at a time";
     /// Enqueuing the id of a running message does not wait for that message's handler.
     PromptEnqueues "prompt enqueues" [EnqueueRunning]
         "enqueuing a running message waits for its handler, and can deadlock with it";
@@ -98,7 +98,7 @@ capabilities! {
         "batches that enqueue the same ids can deadlock";
     /// A commit notifies consumers in other processes, so they need not wait for their next poll.
     WakeUps "wake-ups" [Listen]
-        "a consumer finds the messages of other processes only at its next poll";
+        "consumers find messages that other processes enqueue only at their next poll";
 }
 
 impl fmt::Display for Capability {

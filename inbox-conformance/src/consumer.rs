@@ -163,7 +163,7 @@ impl Consumer {
         let (reader, id) = (self.of_group("now"), self.cx.new_id());
         let _new = reader.process(id).await?;
         let time = reader.find(id).await?.and_then(|record| record.processed_at);
-        time.ok_or_else(|| Problem::new("a record with a time", "none").because(UNKNOWN_CAUSE))
+        time.ok_or_else(|| Problem::new("a record with a timestamp", "none").because(UNKNOWN_CAUSE))
     }
 
     /// Checks that exactly `count` of these messages have a record.
@@ -172,7 +172,7 @@ impl Consumer {
         for &id in ids {
             found += usize::from(self.find(id).await?.is_some());
         }
-        let expected = format!("{count} of {} records of group {}", ids.len(), self.group);
+        let expected = format!("{count} of {} records to exist in group {}", ids.len(), self.group);
         expect(found == count, expected, found)
     }
 
@@ -199,10 +199,14 @@ impl Consumer {
 
     /// Calls `forget` for a message and checks that it returns `expected`.
     pub(crate) async fn forget(&self, id: MessageId, expected: bool) -> Check {
-        self.cx.step(format!("called forget for message {id}"));
+        self.cx.step(format!("called `forget` for message {id}"));
         let key = self.key(id);
         let forgotten = self.cx.retry(|| self.store.forget(&key)).await?;
-        expect(forgotten == expected, expected.to_string(), forgotten)
+        expect(
+            forgotten == expected,
+            format!("`forget` to return {expected}"),
+            forgotten,
+        )
     }
 
     /// Processes a message as an application would: claims it, writes its effect and commits. Retries after `InFlight`
@@ -217,7 +221,7 @@ impl Consumer {
                 Ok(claim) => return Ok(claim),
                 Err(error) if error.is_retryable() => self.cx.backoff_after(describe(&error)).await,
                 Err(error) => {
-                    let expected = "an answer, or a retryable error after a conflict with another transaction";
+                    let expected = "a claim result, or a retryable error after a conflict with another transaction";
                     return Err(Problem::new(expected, describe(&error)));
                 }
             }
@@ -307,7 +311,11 @@ pub(crate) async fn race(consumers: Vec<Consumer>, id: MessageId) -> Check {
         .map(|consumer| async move { consumer.process(id).await });
     let claims = Tasks::start(tasks).join().await?;
     let new = claims.iter().filter(|claim| claim.is_new()).count();
-    expect(new == 1, "one of them commits after New", format!("{new} did"))?;
+    expect(
+        new == 1,
+        "exactly one consumer to get New and commit",
+        format!("{new} consumers committed"),
+    )?;
     cx.expect_effects(id, 1).await
 }
 

@@ -9,7 +9,8 @@ use crate::context::{Check, Context};
 use crate::laws::key_value::rules;
 use crate::laws::required::time;
 
-const STALE_READS: &str = "reads or scans miss the latest commits, as they do on a stale replica or in a cache";
+const STALE_READS: &str =
+    "reads or scans miss the latest commits, for example because they use a stale replica or a cache";
 
 /// Probes the store for a general defect that would explain why `law` failed. Returns `None` if there is no evidence of
 /// one.

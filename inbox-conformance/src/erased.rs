@@ -57,7 +57,7 @@ impl Store {
             return Ok(claims);
         }
         let (returned, requested) = (claims.len(), deliveries.len());
-        let message = format!("try_claim_batch returned {returned} answers for {requested} deliveries");
+        let message = format!("try_claim_batch returned {returned} results for {requested} deliveries");
         Err(Error::new(ErrorKind::Store, message))
     }
 }
@@ -75,6 +75,7 @@ impl Deref for Store {
 pub(crate) trait StoreFixture: Send + Sync {
     async fn begin_at(&self, level: &str) -> Result<Tx>;
     async fn write_effect(&self, tx: &mut Tx, name: &str) -> Result<()>;
+    async fn fail_statement(&self, tx: &mut Tx) -> Result<bool>;
     async fn end_in_handler(&self, tx: &mut Tx) -> Result<bool>;
     async fn sever(&self, tx: Tx) -> Result<()>;
     async fn advance_clock(&self, by: Duration) -> Result<()>;
@@ -170,6 +171,10 @@ impl<F: Fixture> StoreFixture for WithStore<F> {
                 None => error,
             }
         })
+    }
+
+    async fn fail_statement(&self, tx: &mut Tx) -> Result<bool> {
+        self.fixture.fail_statement(&self.store, tx.get()).await
     }
 
     async fn end_in_handler(&self, tx: &mut Tx) -> Result<bool> {

@@ -1,5 +1,6 @@
 //! [`KeyValueFixture`], a ready-made fixture for any store built on the [`KeyValue`] trait.
 
+use std::any::type_name;
 use std::fmt;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{Result, async_trait};
+use inbox_core::{Error, ErrorKind, Result, async_trait};
 use inbox_key_value::{KeyValue, KeyValueInbox, KeyValueTx, Scan};
 use tokio::sync::Mutex;
 
@@ -17,14 +18,24 @@ use crate::{Fixture, Law};
 /// The first byte of the keys that stand in for a handler's writes. The inbox's own keys begin with 0 or 1.
 pub(crate) const SUITE_KEY_PREFIX: u8 = 2;
 
-pub(crate) const NOT_REALLY_EMBEDDED: &str = "`is_embedded` returns true, but other processes can open the database; they do not \
-                                     see its renewals, and take messages that are still running";
+pub(crate) const NOT_REALLY_EMBEDDED: &str = "`is_embedded` returns true, but other processes can open the database; \
+                                              they would miss its lease renewals, and dequeue messages that \
+                                              are still running";
 
 type OpenFuture = Pin<Box<dyn Future<Output = Result<AnyDatabase>> + Send>>;
+
+type StatementFuture<'t> = Pin<Box<dyn Future<Output = ()> + Send + 't>>;
+
+/// Starts a handler's statement in a type-erased transaction.
+type Statement = Box<dyn for<'t> Fn(&'t mut AnyTx) -> Result<StatementFuture<'t>> + Send + Sync>;
 
 /// A ready-made [`Fixture`] that connects the test suite to a [`KeyValue`] database.
 ///
 /// It simulates a handler's writes with extra keys in that database. It also simulates advancing the database's clock.
+///
+/// The fixture cannot know which statements your handlers can run. To [verify](crate#the-verdict) every required rule,
+/// call [`fail_statement_with`](Self::fail_statement_with) and [`end_in_handler_with`](Self::end_in_handler_with), or
+/// declare their tests [not applicable](Self::not_applicable).
 ///
 /// ```no_run
 /// # use inbox_conformance::KeyValueFixture;
@@ -40,6 +51,9 @@ pub struct KeyValueFixture {
     /// A separate store through which `count_effects` reads committed effects.
     observer: tokio::sync::OnceCell<KeyValueInbox<AnyDatabase>>,
     server: Option<SocketAddr>,
+    failing_statement: Option<Statement>,
+    ending_statement: Option<Statement>,
+    not_applicable: Vec<(Law, String)>,
     /// Opens the database, through the given proxy address if there is one. Declared last so that it is dropped last,
     /// because the closure may own the database's directory.
     open: Box<dyn Fn(Option<SocketAddr>) -> OpenFuture + Send + Sync>,
@@ -75,6 +89,35 @@ impl KeyValueFixture {
         Self::with(Some(address), move |proxy| open(proxy.unwrap_or(address)))
     }
 
+    /// Sets how a handler runs a statement that fails, for [`Law::FailedStatement`]. `statement` receives your
+    /// [`KeyValue::Tx`], and must ignore the statement's error. If `T` is any other type, the test fails.
+    #[must_use]
+    pub fn fail_statement_with<T: 'static>(
+        mut self,
+        statement: for<'t> fn(&'t mut T) -> Pin<Box<dyn Future<Output = ()> + Send + 't>>,
+    ) -> Self {
+        self.failing_statement = Some(erase_statement(statement));
+        self
+    }
+
+    /// Sets how a handler ends its own transaction, for example with `COMMIT`, for [`Law::EarlyEnd`]. `statement`
+    /// receives your [`KeyValue::Tx`]. If `T` is any other type, the test fails.
+    #[must_use]
+    pub fn end_in_handler_with<T: 'static>(
+        mut self,
+        statement: for<'t> fn(&'t mut T) -> Pin<Box<dyn Future<Output = ()> + Send + 't>>,
+    ) -> Self {
+        self.ending_statement = Some(erase_statement(statement));
+        self
+    }
+
+    /// Declares that `law` cannot apply to this database, as [`Fixture::cannot`] does. The report shows `reason`.
+    #[must_use]
+    pub fn not_applicable(mut self, law: Law, reason: impl Into<String>) -> Self {
+        self.not_applicable.push((law, reason.into()));
+        self
+    }
+
     fn with<K: KeyValue, F>(
         server: Option<SocketAddr>,
         open: impl Fn(Option<SocketAddr>) -> F + Send + Sync + 'static,
@@ -91,6 +134,9 @@ impl KeyValueFixture {
             embedded: Mutex::default(),
             observer: tokio::sync::OnceCell::new(),
             server,
+            failing_statement: None,
+            ending_statement: None,
+            not_applicable: Vec::new(),
             open: Box::new(open),
         }
     }
@@ -100,6 +146,27 @@ impl fmt::Debug for KeyValueFixture {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KeyValueFixture").finish_non_exhaustive()
     }
+}
+
+fn erase_statement<T: 'static>(statement: for<'t> fn(&'t mut T) -> StatementFuture<'t>) -> Statement {
+    Box::new(move |tx| {
+        let wrong_type = || {
+            let text = format!(
+                "the fixture's statement takes `{}`, which is not the database's `Tx`",
+                type_name::<T>()
+            );
+            Error::new(ErrorKind::Store, text)
+        };
+        tx.downcast_mut().map(statement).ok_or_else(wrong_type)
+    })
+}
+
+/// Runs `statement` in `tx`. Returns `false` if the fixture has no such statement.
+async fn run_statement(statement: Option<&Statement>, tx: &mut AnyTx) -> Result<bool> {
+    let Some(statement) = statement else { return Ok(false) };
+    let running = statement(tx)?;
+    running.await;
+    Ok(true)
 }
 
 fn effect_key(name: &str, rest: &[u8]) -> Vec<u8> {
@@ -137,6 +204,27 @@ impl Fixture for KeyValueFixture {
         let store = self.observer.get_or_try_init(|| self.connect()).await?;
         let scan = Scan::new(effect_key(name, &[0])..effect_key(name, &[1]), 10_000);
         Ok(store.database().scan(scan).await?.len() as u64)
+    }
+
+    async fn fail_statement(&self, _: &Self::Store, tx: &mut KeyValueTx<AnyTx>) -> Result<bool> {
+        run_statement(self.failing_statement.as_ref(), tx).await
+    }
+
+    async fn end_in_handler(&self, _: &Self::Store, tx: &mut KeyValueTx<AnyTx>) -> Result<bool> {
+        run_statement(self.ending_statement.as_ref(), tx).await
+    }
+
+    fn isolation_levels(&self) -> Vec<String> {
+        vec!["set by `KeyValue::begin`".into()]
+    }
+
+    fn cannot(&self, law: Law) -> Option<String> {
+        let reason = match law {
+            Law::Upgrade => "`inbox-key-value` defines the data format, and tests its upgrades itself",
+            Law::BadInput => "`KeyValueInbox` has no table name or key prefix to configure",
+            _ => &self.not_applicable.iter().find(|(declared, _)| *declared == law)?.1,
+        };
+        Some(reason.into())
     }
 
     /// Declares that the store must have every optional feature except two:

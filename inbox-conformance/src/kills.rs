@@ -4,15 +4,16 @@ use std::env;
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{MessageId, PendingState, Result};
-use inbox_key_value::KeyValue;
 
 use crate::Fixture;
+use crate::applicability::is_embedded;
 use crate::consumer::Consumer;
-use crate::context::{Check, Context, effect_of, nth_id};
+use crate::context::{Check, Context, Problem, effect_of, nth_id};
 use crate::erased::erase;
 use crate::key_value::NOT_REALLY_EMBEDDED;
 use crate::run::block_on;
@@ -21,6 +22,8 @@ use crate::run::block_on;
 /// worker's first message.
 const WORKER_ENV: &str = "INBOX_KILL_TEST_WORKER";
 const ACKNOWLEDGED: &str = "acknowledged ";
+/// Starts the line in which a worker tells the parent process why it gave up.
+const FAILED: &str = "worker failed: ";
 const LEASE: Duration = Duration::from_millis(300);
 
 /// Kills processes while they use a store, and then checks that no effect (a handler's write) was lost or repeated.
@@ -41,8 +44,8 @@ const LEASE: Duration = Duration::from_millis(300);
 /// # Panics
 ///
 /// Panics if an effect is lost or repeated, if a child process exits on its own, or if the current thread is not named
-/// after the test. Also panics if a database claims to be [embedded](KeyValue::is_embedded) but a second process can
-/// use it.
+/// after the test. Also panics if a database claims to be [embedded](inbox_key_value::KeyValue::is_embedded)
+/// but a second process can use it.
 pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
     let consumer = async move |namespace: &str| {
         Context::new(erase(open(namespace).await), false)
@@ -57,8 +60,11 @@ pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
     {
         // Exit when stdin closes. That happens when the parent test process ends, even if it is killed.
         std::thread::spawn(|| std::process::exit(std::io::stdin().read(&mut [0]).map_or(1, |_| 0)));
-        let problem = block_on(async { work(&consumer(namespace).await?, first.parse().unwrap_or(1)).await });
-        panic!("{problem:?}");
+        let result = block_on(async { work(&consumer(namespace).await?, first.parse().unwrap_or(1)).await });
+        if let Err(problem) = result {
+            println!("{FAILED}{}", problem.got.replace('\n', " "));
+        }
+        std::process::exit(1);
     }
     let (namespace, acknowledged) = (format!("inbox_{}", Uuid::new_v4().simple()), AtomicU64::new(0));
     let seconds = env::var("INBOX_KILL_TEST_SECONDS").map_or(5, |text| text.parse().unwrap_or(5));
@@ -67,20 +73,24 @@ pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
         .name()
         .filter(|name| *name != "main")
         .unwrap_or_else(|| panic!("call `kill_test` in a #[test]"));
-    std::thread::scope(|scope| {
-        for _ in 0..processes {
-            scope.spawn(|| {
-                for round in (0..u64::MAX).take_while(|round| *round < 3 || Instant::now() < end) {
-                    run_and_kill(test, &namespace, &acknowledged, round);
-                }
-            });
-        }
+    let run_workers = || {
+        let mut rounds = (0..u64::MAX).take_while(|round| *round < 3 || Instant::now() < end);
+        rounds.try_for_each(|round| run_and_kill(test, &namespace, &acknowledged, round))
+    };
+    let results: Vec<Check> = std::thread::scope(|scope| {
+        let threads: Vec<_> = (0..processes).map(|_| scope.spawn(run_workers)).collect();
+        let results = threads.into_iter().map(ScopedJoinHandle::join);
+        results
+            .map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .collect()
     });
+    if let Some(problem) = results.into_iter().find_map(Check::err) {
+        fail(&problem);
+    }
     let last = acknowledged.into_inner();
     let result = block_on(async {
         let consumer = consumer(&namespace).await?;
-        let store = consumer.cx.fixture().key_value().await.transpose()?;
-        let is_embedded = store.is_some_and(|store| store.database().is_embedded());
+        let is_embedded = is_embedded(&consumer.cx).await?;
         assert!(
             !(is_embedded && admits_second_process(test, &namespace)),
             "{NOT_REALLY_EMBEDDED}"
@@ -88,12 +98,39 @@ pub fn kill_test<F: Fixture>(processes: usize, open: impl AsyncFn(&str) -> F) {
         verify(&consumer, last).await
     });
     if let Err(problem) = result {
-        panic!("after kills, expected {}, but got {}", problem.expected, problem.got);
+        fail(&problem);
     }
 }
 
-/// Spawns a worker process. Returns the child and an iterator over the message numbers that it acknowledges.
-fn start(test: &str, namespace: &str, first: u64, errors: Stdio) -> (Child, impl Iterator<Item = u64> + use<>) {
+fn fail(problem: &Problem) -> ! {
+    let Problem { expected, got, .. } = problem;
+    let likely_cause = problem.likely_cause.as_deref().unwrap_or(
+        "`commit` returns before the transaction is stored, the record and the effect are committed separately, or \
+         `open` does not return the same namespace for the same name",
+    );
+    panic!(
+        "`kill_test` failed\n  case:         worker processes that are killed while they process messages\n  \
+         expected:     {expected}\n  got:          {got}\n  likely cause: {likely_cause}"
+    );
+}
+
+/// What a worker process reports on its standard output.
+enum Event {
+    Acknowledged(u64),
+    Failed(String),
+}
+
+impl Event {
+    fn parse(line: &str) -> Option<Self> {
+        match line.split_once(FAILED) {
+            Some((_, error)) => Some(Self::Failed(error.into())),
+            None => line.split_once(ACKNOWLEDGED)?.1.parse().ok().map(Self::Acknowledged),
+        }
+    }
+}
+
+/// Spawns a worker process. Returns the child and an iterator over what it reports.
+fn start(test: &str, namespace: &str, first: u64, errors: Stdio) -> (Child, impl Iterator<Item = Event> + use<>) {
     let spawn = || -> std::io::Result<Child> {
         let mut command = Command::new(env::current_exe()?);
         command
@@ -111,35 +148,54 @@ fn start(test: &str, namespace: &str, first: u64, errors: Stdio) -> (Child, impl
         .take()
         .into_iter()
         .flat_map(|output| BufReader::new(output).lines().map_while(std::io::Result::ok));
-    let numbers = lines.filter_map(|line| line.split_once(ACKNOWLEDGED)?.1.parse().ok());
-    (child, numbers)
+    (child, lines.filter_map(|line| Event::parse(&line)))
 }
 
 /// Returns whether a worker process can process a message while this process has the database open.
 fn admits_second_process(test: &str, namespace: &str) -> bool {
-    let (mut child, mut numbers) = start(test, namespace, 1, Stdio::null());
+    let (mut child, mut events) = start(test, namespace, 1, Stdio::null());
     let (sender, receiver) = std::sync::mpsc::channel();
-    std::thread::spawn(move || sender.send(numbers.next()));
+    std::thread::spawn(move || sender.send(events.next()));
     // Use a timeout, because some databases make a second process wait for their lock instead of failing.
     let acknowledged = receiver.recv_timeout(Duration::from_secs(30));
     let _ = (child.kill(), child.wait());
-    matches!(acknowledged, Ok(Some(_)))
+    matches!(acknowledged, Ok(Some(Event::Acknowledged(_))))
 }
 
-fn run_and_kill(test: &str, namespace: &str, acknowledged: &AtomicU64, round: u64) {
+fn run_and_kill(test: &str, namespace: &str, acknowledged: &AtomicU64, round: u64) -> Check {
     // Start a few messages before the last acknowledged one, to simulate a broker's redeliveries.
     let first = acknowledged.load(Ordering::Relaxed).saturating_sub(3).max(1);
-    let (mut child, numbers) = start(test, namespace, first, Stdio::inherit());
+    let (mut child, events) = start(test, namespace, first, Stdio::inherit());
     let mut is_killed = false;
-    for (count, number) in (0..).zip(numbers) {
-        acknowledged.fetch_max(number, Ordering::Relaxed);
+    let mut failure = None;
+    for (count, event) in (0..).zip(events) {
+        match event {
+            Event::Acknowledged(number) => _ = acknowledged.fetch_max(number, Ordering::Relaxed),
+            Event::Failed(error) => failure = Some(error),
+        }
         if count == 6 + round % 20 {
             std::thread::sleep(Duration::from_micros(round * 397 % 5_000));
             is_killed = child.kill().is_ok();
         }
     }
     let status = child.wait();
-    assert!(is_killed, "a process has ended by itself: {status:?}");
+    let expected = "each worker to keep processing messages until it is killed";
+    match failure {
+        Some(error) => Err(
+            Problem::new(expected, format!("a worker that stopped after {error}")).because(
+                "the store reports a conflict or a leftover lock with an error kind that is not retryable, or several \
+             processes cannot open or set up the database at once. For an embedded database, use 1 process",
+            ),
+        ),
+        None if is_killed => Ok(()),
+        None => {
+            let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+            Err(
+                Problem::new(expected, format!("a worker that exited on its own ({status})"))
+                    .because("the store or the fixture panicked; see the worker's output above"),
+            )
+        }
+    }
 }
 
 fn ids(number: u64) -> [MessageId; 2] {
@@ -205,6 +261,6 @@ async fn verify(consumer: &Consumer, last: u64) -> Check {
     for id in (1..=last).flat_map(|number| ids(number).into_iter().take(effects)) {
         consumer.cx.expect_effects(id, 1).await?;
     }
-    println!("{last} messages have their effects once");
+    println!("each of {last} messages had its effects applied exactly once");
     Ok(())
 }

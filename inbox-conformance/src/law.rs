@@ -11,84 +11,100 @@ macro_rules! __each_law {
     ($then:ident! { $($given:tt)* }) => {
         $crate::$then! {
             $($given)*
-            First first "The first claim of a message is New. Once that claim is committed, every later claim is \
-                         Duplicate.";
+            First first "The first claim of a message returns `New`. After it commits, every later claim returns \
+                         `Duplicate`.";
             Rollback rollback "If a transaction ends without a commit, its claims are undone.";
-            Together together "A record and the effects in its transaction are committed together or not at all.";
-            Once once "If many consumers process the same message at once, exactly one of them commits.";
-            Handover handover "While a claim may still roll back, no other claim of the message is answered with \
-                               Duplicate.";
-            Usable usable "After any answer except an error, the transaction can still be used.";
-            SameTransaction same_transaction "A second claim of a message in the same transaction is Duplicate.";
-            Groups groups "Groups and ids are compared byte for byte.";
-            Batches batches "The answers to a batch are in the right order. Large and overlapping batches work.";
-            Purge purge "A purge deletes all records that are old enough and no others, in steps of limited size.";
-            Clock clock "A record contains the time of its claim, by the store's clock.";
-            Isolation isolation "At every isolation level, a claim returns the right answer or a retryable error.";
-            Setup setup "Setup can run repeatedly and concurrently. Without setup, errors say to call it.";
-            Upgrade upgrade "Setup keeps the records of an existing table.";
-            BadInput bad_input "An invalid name is rejected before any statement runs, with an error that contains it.";
-            Fingerprint fingerprint "A claim's fingerprint is stored, and every Duplicate reports it.";
-            Statistics statistics "The groups of the store and the numbers of their records are right.";
-            Answers answers "An answer is part of its record: they are committed together and deleted together.";
-            Park park "A parked message is committed with its claim and returned unchanged.";
-            Take take "A due message is leased to one consumer at a time. After an interrupted run, it is returned \
-                       alone.";
-            Settle settle "Only the holder of a message can settle it, in the transaction of its effects.";
-            DeadLetters dead_letters "A failed message waits for its next run or becomes a dead letter. Both can be \
-                                      retried or discarded.";
-            OrderingKeys ordering_keys "Of the messages with the same ordering key, only the first is returned.";
-            Leases leases "A message that the broker still has is leased to one consumer at a time.";
-            Retention retention "The record of a pending message is neither purged nor forgotten, unless the \
-                                 message was discarded.";
-            TakeBatch take_batch "Messages of one ordering key are taken from its first one, in order and \
-                                  without a gap.";
-            PendingBatches pending_batches "Parking, settling, renewing and releasing a batch does the same as \
+            Together together "A message's record and its handler's writes are committed together or not at all.";
+            Once once "If many consumers process one message at the same time, exactly one of them commits.";
+            Handover handover "While a claim can still roll back, no other claim of that message returns `Duplicate`.";
+            Usable usable "The transaction stays usable after a claim returns `New`, `Duplicate` or `InFlight`.";
+            SameTransaction same_transaction "Claiming a message twice in one transaction returns `Duplicate` the \
+                                              second time.";
+            Groups groups "Consumer groups and message ids are compared byte for byte.";
+            Batches batches "A batch claim returns its results in input order, and large or overlapping batches work.";
+            Purge purge "A purge deletes exactly the records that are old enough, in steps of limited size.";
+            Clock clock "A record's timestamp is the time of its claim, taken from the database's clock.";
+            Isolation isolation "At every isolation level, a claim returns the correct result or a retryable error.";
+            Setup setup "`setup` can run repeatedly and concurrently. Before it has run, errors tell the user to call \
+                         it.";
+            Upgrade upgrade "`setup` keeps the records in a table that an older version created.";
+            BadInput bad_input "An invalid table name or key prefix is never executed, and the error message contains \
+                                it.";
+            Fingerprint fingerprint "A claim stores the payload's fingerprint, and every `Duplicate` result returns \
+                                     it.";
+            Statistics statistics "The store lists its consumer groups and counts their records correctly.";
+            Answers answers "A handler's stored answer is committed and deleted together with the message's record.";
+            Park park "A parked (persisted) message is committed together with its claim, and is read back unchanged.";
+            Take take "`take` leases each due message to one consumer at a time, and returns an interrupted message \
+                       on its own.";
+            Settle settle "Only the lease holder can settle (complete) a message, and does so in the handler's \
+                           transaction.";
+            DeadLetters dead_letters "A failed message waits for its next attempt or becomes a dead letter. Operators \
+                                      can retry or discard either.";
+            OrderingKeys ordering_keys "`take` returns only the first of the messages that share an ordering key.";
+            Leases leases "`acquire` leases a message that is still at the broker to one consumer at a time.";
+            Retention retention "`purge` and `forget` keep the record of a pending message, unless the message was \
+                                 discarded.";
+            TakeBatch take_batch "`take_batch` returns the messages of an ordering key in order, from the first and \
+                                  without gaps.";
+            PendingBatches pending_batches "Parking, settling, renewing or releasing a batch has the same result as \
                                             one call per message.";
-            Scan scan "A scan returns each pending message once, and a queue names the message that blocks its key.";
-            Changes changes "An operator changes only messages that are still as they were shown.";
-            Repair repair "A repair replaces the content of a message that nobody holds, and keeps its record.";
-            Enqueue enqueue "An id is enqueued once, together with its transaction, and is never dropped silently.";
-            BusyKeys busy_keys "A message that gets in front of a running one with its ordering key waits for it.";
-            EarlyEnd early_end "What a store reports of a transaction that its handler has ended is what is stored.";
-            LongPurge long_purge "A purge gets past any number of records that it must keep, and skips none that it \
-                                  must delete.";
-            RecordAges record_ages "The ages of a group's oldest and newest record are right, by the store's clock.";
-            Checkpoints checkpoints "A row of checkpoints changes only if it is as expected, and nothing else deletes it.";
-            RandomTakes random_takes "In any sequence of calls, a key has one holder, nothing overtakes, and every \
-                                      due message is returned.";
-            EnqueueBatch enqueue_batch "Enqueuing a batch does the same as one call per message. Large and \
+            Scan scan "A scan returns each pending message once, and the queue of an ordering key names the message \
+                       that blocks it.";
+            Changes changes "An operator's change applies only to messages that have not changed since they were \
+                             listed.";
+            Repair repair "`repair` replaces the content of a message that is not running, and keeps its record.";
+            Enqueue enqueue "An enqueue commits with its transaction, stores each id only once, and never drops a \
+                             message silently.";
+            BusyKeys busy_keys "A message waits while another with its ordering key is running, even if it is earlier \
+                                in the queue.";
+            EarlyEnd early_end "If a handler runs its own `COMMIT` or `ROLLBACK`, the store returns an error that \
+                                matches what was stored.";
+            LongPurge long_purge "A purge deletes every expired record, however many records it has to keep.";
+            RecordAges record_ages "The store reports the ages of a group's oldest and newest records, by the \
+                                    database's clock.";
+            Checkpoints checkpoints "A checkpoint changes only through an atomic compare-and-swap, and survives \
+                                     purges and `setup`.";
+            RandomTakes random_takes "In random call sequences, each ordering key has one consumer at a time and \
+                                      keeps its order, and every due message is dequeued.";
+            EnqueueBatch enqueue_batch "Enqueuing a batch has the same result as one call per message, and large or \
                                         overlapping batches work.";
-            Blocking blocking "A dead letter that blocks its key holds later messages back until it is retried or \
-                               discarded.";
-            Postpone postpone "A postponed message waits, and holds its key. Its attempt should not count.";
-            TakeBytes take_bytes "A take should end when its payloads have enough bytes, and leases only what it \
-                                  returns.";
-            TakeTogether take_together "Interrupted messages should be returned together if the caller needs no \
-                                        isolation.";
-            EnqueueRunning enqueue_running "The id of a running message is not enqueued again. The answer should not \
+            Blocking blocking "A dead letter that blocks its ordering key delays later messages until it is retried \
+                               or discarded.";
+            Postpone postpone "A postponed message waits for its delay and blocks its ordering key. The run should \
+                               not count as an attempt.";
+            TakeBytes take_bytes "`take_batch` should stop at the byte limit, and must lease only the messages that \
+                                  it returns.";
+            TakeTogether take_together "`take_batch` should return interrupted messages in one batch if the caller \
+                                        does not need them isolated.";
+            EnqueueRunning enqueue_running "Enqueuing the id of a running message returns `Duplicate`, and should not \
                                             wait for its handler.";
             EnqueueLocks enqueue_locks "Batches that enqueue the same ids in different orders should not deadlock.";
-            Listen listen "A listener should be woken when another process has enqueued a message.";
-            Restore restore "A discarded message that is restored is a dead letter as before.";
-            CountOld count_old "A store counts the records that a purge would delete, and deletes none.";
-            EnqueueFailed enqueue_failed "A commit after a failed enqueue should fail, or store no record without \
-                                          its message.";
-            Replace replace "A replace deletes or overwrites a pending message with its transaction, and keeps its \
-                             record.";
-            Timers timers "Whatever races with a cancel or a move, a timer fires once, or not at all after a \
-                           committed cancel.";
-            Limits limits "Long keys, similar ids, long texts and long queues work like short ones.";
-            Races races "Two operations that overlap on one message have the result of one after the other.";
-            Model model "Sequences of all operations give the same answers, and store the same, as a model.";
-            KeyValue key_value "A database for the small trait orders its keys as bytes, its locks take turns, and the engine works on it.";
-            Time time "The store's clock shows UTC, and runs as fast as this machine's.";
-            Network network "If a connection breaks, all or nothing of its transaction is stored, and the result of \
-                             the commit is true.";
-            Tokens tokens "No method accepts a token that is out of date, however it has become so.";
-            Durations durations "Each delay and lease counts from its call, and lasts as long as it was asked to.";
-            Sizes sizes "Each method stores long texts and large payloads whole.";
-            Backlogs backlogs "No method stops at a round number of messages.";
+            Listen listen "A listener should be notified when another process enqueues a message.";
+            Restore restore "Restoring a discarded dead letter makes it a dead letter again.";
+            CountOld count_old "`count_old` counts the records that a purge would delete, without deleting any.";
+            EnqueueFailed enqueue_failed "After a failed enqueue, `commit` should fail, or at least not store a \
+                                          record without its message.";
+            Replace replace "`replace` deletes or overwrites a pending message in the caller's transaction, and keeps \
+                             its record.";
+            Timers timers "Even if it is moved or canceled concurrently, a timer fires exactly once, or never if the \
+                           cancellation commits.";
+            Limits limits "The store handles long ordering keys, similar ids, long texts and long queues correctly.";
+            Races races "Two concurrent operations on one message have the same result as running them one after the \
+                         other.";
+            Model model "Any sequence of operations returns and stores the same as it does on the in-memory store.";
+            KeyValue key_value "A `KeyValue` database sorts keys as bytes, serializes access to locked keys, and \
+                                works with `KeyValueInbox`.";
+            Time time "The database's clock is in UTC, and runs at the same speed as this machine's.";
+            Network network "If a connection breaks, its transaction is stored in full or not at all, and no call \
+                             misreports the outcome.";
+            Tokens tokens "Every method rejects a stale fencing token, however the lease was lost.";
+            Durations durations "Each delay and lease starts at the time of the call, and lasts for the requested \
+                                 duration.";
+            Sizes sizes "Every method stores long texts and large payloads without truncating them.";
+            Backlogs backlogs "No method silently stops at a fixed number of messages, such as 1,000.";
+            FailedStatement failed_statement "If a handler ignores a failed statement, `commit` stores everything, \
+                                              fails and stores nothing, or reports possible effects.";
         }
     };
 }

@@ -6,10 +6,10 @@
 //! called a [`Law`]. For every law that your store breaks, the suite reports what happened and the likely cause.
 //!
 //! ```
-//! use inbox_conformance::{Fixture, async_trait, run};
+//! use inbox_conformance::{Fixture, Law, async_trait, run};
 //! use inbox_core::{InboxStore, MemoryInbox, Result};
 //!
-//! /// An empty place: here, the memory that the stores share. For a database, a schema or a file.
+//! /// An empty namespace. Here it is the memory that the stores share; for a database, it is a schema or a file.
 //! struct Place(MemoryInbox<Vec<String>>);
 //!
 //! #[async_trait]
@@ -39,14 +39,42 @@
 //!         store.advance_clock(by);
 //!         Ok(())
 //!     }
+//!
+//!     fn isolation_levels(&self) -> Vec<String> {
+//!         vec!["read committed".into()]
+//!     }
+//!
+//!     fn cannot(&self, law: Law) -> Option<String> {
+//!         let reason = match law {
+//!             Law::FailedStatement | Law::EarlyEnd => "handlers run no statements",
+//!             Law::Network => "there is no server",
+//!             Law::Upgrade | Law::BadInput => "there are no tables",
+//!             _ => return None,
+//!         };
+//!         Some(reason.into())
+//!     }
 //! }
 //!
 //! # #[tokio::main] async fn main() {
 //! let report = run(async || Place(MemoryInbox::with_state(Vec::new()))).await;
 //! println!("{report}");
-//! assert!(report.is_conforming());
+//! assert!(report.is_verified());
 //! # }
 //! ```
+//!
+//! For a SQL database, start from the store and fixture in the repository's `examples/custom-store` (`plain_sql.rs`).
+//!
+//! # The verdict
+//!
+//! Several required tests need an optional [`Fixture`] method, such as [`Fixture::fail_statement`]. Without the method,
+//! the rule is **not verified**: the test does not fail, but the store may still lose messages. The [`Report`] starts
+//! with a verdict that lists each such rule, its risk and the method to implement. If a rule **cannot apply** to your
+//! database, return the reason from [`Fixture::cannot`] instead.
+//!
+//! [`Report::is_verified`] and `laws!(strict: fixture)` accept a store only if no test fails and no required rule is
+//! left unverified.
+//!
+//! # Further checks
 //!
 //! The [`Report`] also lists each optional [`Capability`] as passed, failed or absent, explains what users lose without
 //! it, and shows the store's [per-message latency](Timing) with a small and a large backlog.
@@ -55,8 +83,7 @@
 //! they use your store.
 //!
 //! The laws allow for different designs. For example, a store may make a claim wait for another transaction or return
-//! `InFlight`, allow only one writer, or reject one of two conflicting commits. If a law does not apply to your store,
-//! return the reason from [`Fixture::cannot`], and the report shows it. If your store lacks a capability, that
+//! `InFlight`, allow only one writer, or reject one of two conflicting commits. If your store lacks a capability, that
 //! capability's laws are skipped, unless [`Fixture::promises`] says that the store should have it.
 //!
 //! If the database has a server, give the suite [its address](Fixture::server_address) so that it can test broken
@@ -77,6 +104,8 @@ mod deprecated;
 mod diagnosis;
 mod erased;
 mod fixture;
+mod gap;
+mod harness;
 mod key_value;
 mod kills;
 mod law;
@@ -93,6 +122,8 @@ mod timing;
 pub use any_database::AnyDatabase;
 pub use capability::{Capability, Support};
 pub use fixture::Fixture;
+#[doc(hidden)]
+pub use harness::{Mode, Test, test};
 /// Re-exported because implementations of [`Fixture`] need it.
 pub use inbox_core::async_trait;
 pub use key_value::KeyValueFixture;
@@ -100,12 +131,14 @@ pub use kills::kill_test;
 pub use law::Law;
 pub use options::Options;
 pub use report::{Failure, LawReport, Outcome, Report};
-#[doc(hidden)]
-pub use run::{Test, test};
 pub use run::{run, run_law, run_with};
 pub use timing::{Measurement, Timing, Work};
 
 /// Generates one `#[test]` per [`Law`]. Each test runs on the fixture that the given expression returns.
+///
+/// **Prefer `laws!(strict: fixture)`**, which also fails each required test that is [not
+/// verified](crate#the-verdict) because the fixture lacks a method. Without `strict:`, such a test prints a warning and
+/// passes.
 ///
 /// The expression runs once per test, and may contain `.await`. To test several configurations of a store, use one
 /// module for each:
@@ -138,7 +171,7 @@ pub use timing::{Measurement, Timing, Work};
 /// }
 /// mod not_waiting {
 ///     # use inbox_core::WaitPolicy;
-///     inbox_conformance::laws!(super::Place::new(WaitPolicy::DontWait).await);
+///     inbox_conformance::laws!(strict: super::Place::new(WaitPolicy::DontWait).await);
 /// }
 /// # fn main() {}
 /// ```
@@ -149,21 +182,24 @@ pub use timing::{Measurement, Timing, Work};
 /// runs all laws again, so it is ignored by default. Run it with `cargo test conformance_report -- --ignored`.
 #[macro_export]
 macro_rules! laws {
+    (strict: $fixture:expr $(,)?) => {
+        $crate::__each_law! { __law_tests! { ($fixture, Strict) } }
+    };
     ($fixture:expr $(,)?) => {
-        $crate::__each_law! { __law_tests! { ($fixture) } }
+        $crate::__each_law! { __law_tests! { ($fixture, Lenient) } }
     };
 }
 
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __law_tests {
-    (($fixture:expr) $($law:ident $name:ident $promise:literal;)*) => {
+    (($fixture:expr, $mode:ident) $($law:ident $name:ident $promise:literal;)*) => {
         fn __test(test: $crate::Test) {
-            $crate::test(test, async || $fixture);
+            $crate::test(test, $crate::Mode::$mode, async || $fixture);
         }
 
         #[test]
-        #[ignore = "prints the store's capabilities and times; run it with --ignored"]
+        #[ignore = "prints the verdict, capabilities and latency; run it with --ignored"]
         fn conformance_report() {
             __test($crate::Test::Report);
         }

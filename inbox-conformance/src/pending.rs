@@ -42,7 +42,9 @@ impl fmt::Display for Change {
                 )
             }
             Self::Release(Lease { id, token, .. }) => write!(f, "released lease {token} of message {id}"),
-            Self::Block(Lease { id, token, .. }) => write!(f, "let message {id} block its key under lease {token}"),
+            Self::Block(Lease { id, token, .. }) => {
+                write!(f, "made message {id} block its ordering key under lease {token}")
+            }
             Self::Retry(id) => write!(f, "retried message {id}"),
             Self::Discard(id) => write!(f, "discarded message {id}"),
         }
@@ -52,7 +54,7 @@ impl fmt::Display for Change {
 impl Consumer {
     /// Returns the store's implementation of [`Pending`].
     pub(crate) fn pending(&self) -> Check<&dyn Pending<Tx = Tx>> {
-        let expected = "`Transactions::pending` returns the store each time";
+        let expected = "`Transactions::pending` to return the store on every call";
         self.store.pending().ok_or_else(|| Problem::new(expected, "None"))
     }
 
@@ -106,7 +108,7 @@ impl Consumer {
         self.cx
             .step(format!("parked message {id} as {state:?}, due after {delay:?}"));
         let parked = self.pending()?.park(tx, message, delay).await?;
-        expect(parked == expected, expected.to_string(), parked)
+        expect(parked == expected, format!("`park` to return {expected}"), parked)
     }
 
     pub(crate) async fn take(&self, limit: u32, lease: Duration) -> Check<Vec<PendingMessage>> {
@@ -130,7 +132,7 @@ impl Consumer {
         let mut ids: Vec<MessageId> = messages.iter().map(|(parked, _)| parked.message.id).collect();
         ids.sort_unstable();
         self.claim_batch(tx, &ids).await?;
-        self.cx.step("parked them with park_batch");
+        self.cx.step("parked the messages with `park_batch`");
         expect_same(&self.pending()?.park_batch(tx, messages).await?, expected)
     }
 
@@ -180,13 +182,20 @@ impl Consumer {
     /// Dequeues up to 10 messages and checks that they are exactly `ids`, in any order. Returns their leases in the
     /// order of `ids`.
     pub(crate) async fn take_these(&self, ids: &[MessageId], lease: Duration) -> Check<Vec<Lease>> {
-        self.cx
-            .step(format!("took due messages of group {} for {lease:?}", self.group));
+        self.cx.step(format!(
+            "dequeued the due messages of group {}, with a lease of {lease:?}",
+            self.group
+        ));
         let taken = self.take(10, lease).await?;
         let lease_of = |id: &MessageId| Some(taken.iter().find(|taken| taken.message.id == *id)?.message.lease());
         let leases: Option<Vec<Lease>> = ids.iter().map(lease_of).collect();
         let got: Vec<MessageId> = taken.iter().map(|taken| taken.message.id).collect();
-        let problem = || Problem::new(list(ids), list(&got));
+        let problem = || {
+            Problem::new(
+                format!("the messages {}", list(ids)),
+                format!("the messages {}", list(&got)),
+            )
+        };
         leases.filter(|leases| leases.len() == taken.len()).ok_or_else(problem)
     }
 
@@ -202,7 +211,7 @@ impl Consumer {
 
     /// Acquires a lease on a message, and checks that no other consumer holds one.
     pub(crate) async fn lease(&self, id: MessageId, lease: Duration) -> Check<Lease> {
-        self.cx.step(format!("acquired message {id} for {lease:?}"));
+        self.cx.step(format!("acquired a lease of {lease:?} on message {id}"));
         match self.acquire(id, lease).await? {
             Acquired::Leased(lease) => Ok(lease),
             other => Err(Problem::new("Leased", format!("{other:?}"))),
@@ -214,7 +223,11 @@ impl Consumer {
         self.cx
             .step(format!("settled message {} under lease {}", lease.id, lease.token));
         let settled = self.pending()?.settle(tx, &self.key(lease.id), lease.token).await?;
-        expect(settled == expected, format!("{expected:?}"), format!("{settled:?}"))
+        expect(
+            settled == expected,
+            format!("`settle` to return {expected:?}"),
+            format!("{settled:?}"),
+        )
     }
 
     /// Applies `change` and checks that the store returns `expected`.
@@ -232,7 +245,7 @@ impl Consumer {
             }
         };
         let changed = self.cx.retry(call).await?;
-        expect(changed == expected, expected.to_string(), changed)
+        expect(changed == expected, format!("the call to return {expected}"), changed)
     }
 
     /// Checks that `lease` is no longer valid: the store must refuse to renew or release it, and to fail or complete
@@ -265,7 +278,7 @@ impl Consumer {
         expect(
             got == (state, attempts),
             format!("{state:?} after {attempts} attempt(s)"),
-            format!("{got:?}"),
+            format!("{:?} after {} attempt(s)", got.0, got.1),
         )?;
         Ok(found)
     }

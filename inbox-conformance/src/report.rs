@@ -5,14 +5,17 @@ use std::fmt;
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
+use crate::applicability::is_required;
+use crate::gap::{Gap, HOW_TO_OPT_OUT};
 use crate::{Capability, Law, Support, Timing};
 
 /// The results of running the conformance suite against a store.
 ///
 /// It holds the outcome of each law (conformance test), the optional features that the store supports, and the store's
-/// per-message latency. The `Display` output has one line per result, followed by the details of each failure.
+/// per-message latency. The `Display` output starts with [the verdict](crate#the-verdict), and ends with the details of
+/// each failure.
 #[derive(Debug, Clone)]
-#[must_use = "a broken law does not panic; assert `is_conforming`, and print the report"]
+#[must_use = "a broken law does not panic; assert `is_verified`, and print the report"]
 pub struct Report {
     pub(crate) laws: Vec<LawReport>,
     pub(crate) largest_batch: Option<NonZeroUsize>,
@@ -30,6 +33,31 @@ pub struct LawReport {
     pub outcome: Outcome,
     /// How long the law ran.
     pub took: Duration,
+    /// The checks that could not run. Empty if the law failed.
+    pub(crate) gaps: Vec<Gap>,
+}
+
+impl LawReport {
+    /// Returns two lines per gap: the risk, and the method to implement.
+    pub(crate) fn describe_gaps(&self) -> String {
+        let law = self.law;
+        let extent = if self.outcome == Outcome::Passed {
+            "partly checked"
+        } else {
+            "skipped"
+        };
+        let describe =
+            |Gap { risk, fix }: &Gap| format!("{law:<17}{extent}; risk: {risk}\n{:<17}to verify it, {fix}", "");
+        self.gaps.iter().map(describe).collect::<Vec<_>>().join("\n")
+    }
+
+    pub(crate) fn is_unverified(&self) -> bool {
+        !self.gaps.is_empty()
+    }
+
+    fn has_passed_in_full(&self) -> bool {
+        self.outcome == Outcome::Passed && !self.is_unverified()
+    }
 }
 
 /// The outcome of a law.
@@ -37,19 +65,26 @@ pub struct LawReport {
 #[non_exhaustive]
 #[must_use]
 pub enum Outcome {
-    /// The store obeys the law.
+    /// The store passed every check that the fixture could run. See [`Report::is_verified`] for the others.
     Passed,
     /// The store breaks the law.
     Failed(Failure),
-    /// The law does not apply to this store, for this reason.
+    /// The test was skipped for this reason: the law does not apply to this store, or the fixture lacks a method that
+    /// the test needs. [`Report::is_verified`] tells the two cases apart.
     DoesNotApply(String),
 }
 
 impl Report {
-    /// Returns `true` if no law (conformance test) failed. To see which were skipped because they do not apply to the
-    /// store, call [`laws`](Self::laws).
+    /// Returns `true` if no law (conformance test) failed. Required tests may have been skipped, so prefer
+    /// [`is_verified`](Self::is_verified).
     pub fn is_conforming(&self) -> bool {
         self.failures().next().is_none()
+    }
+
+    /// Returns `true` if no test failed, and no required rule was left [unverified](crate#the-verdict) because the
+    /// fixture lacks a method. Considers only the tests that the [options](crate::Options::only) selected.
+    pub fn is_verified(&self) -> bool {
+        self.is_conforming() && !self.laws.iter().any(LawReport::is_unverified)
     }
 
     /// Returns the outcomes of all laws that ran, in order.
@@ -111,6 +146,70 @@ impl Report {
         laws.map(|law| law.name()).collect::<Vec<_>>().join(", ")
     }
 
+    fn write_verdict(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let count = |predicate: fn(&LawReport) -> bool| self.laws.iter().filter(|law| predicate(law)).count();
+        let (passed, unverified) = (count(LawReport::has_passed_in_full), count(LawReport::is_unverified));
+        let (total, failed) = (self.laws.len(), self.failures().count());
+        let is_selected = |law: &Law| self.outcome(*law).is_some();
+        if let Some(first) = self.failures().next() {
+            writeln!(
+                f,
+                "verdict: FAILED. Fix `{}` first; the details are at the end.",
+                first.law
+            )?;
+        } else if unverified > 0 {
+            writeln!(
+                f,
+                "verdict: NOT VERIFIED. No test failed, but {unverified} required rule(s) were not fully checked."
+            )?;
+        } else if Law::ALL.iter().all(|law| is_selected(law) || !is_required(*law)) {
+            writeln!(f, "verdict: PASSED. Every required rule that applies was verified.")?;
+        } else {
+            writeln!(
+                f,
+                "verdict: INCOMPLETE. No test failed, but the options left out required tests."
+            )?;
+        }
+        let skipped = total - passed - failed - unverified;
+        write!(
+            f,
+            "tests: {total} in total, {passed} passed, {failed} failed, {unverified} not verified, \
+             {skipped} not applicable"
+        )?;
+        if let Some(largest) = self.largest_batch {
+            write!(f, "\n{}", scaled_to(largest))?;
+        }
+        if unverified > 0 {
+            write!(f, "\n\nnot verified ({HOW_TO_OPT_OUT}):")?;
+        }
+        let mut laws = self.laws.iter().filter(|law| law.is_unverified());
+        laws.try_for_each(|law| write!(f, "\n{}", law.describe_gaps()))
+    }
+
+    /// Lists the required rules, except for the unverified ones, which the verdict lists.
+    fn write_required(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let laws = self
+            .laws
+            .iter()
+            .filter(|law| is_required(law.law) && !law.is_unverified());
+        if laws.clone().next().is_some() {
+            f.write_str("\n\nrequired rules:")?;
+        }
+        let passed = laws.clone().filter(|law| law.has_passed_in_full());
+        let passed: Vec<&str> = passed.map(|law| law.law.name()).collect();
+        if !passed.is_empty() {
+            write!(f, "\n{:<17}{}", "passed", passed.join(", "))?;
+        }
+        for LawReport { law, outcome, .. } in laws {
+            match outcome {
+                Outcome::Passed => {}
+                Outcome::Failed(_) => write!(f, "\n{law:<17}FAILED")?,
+                Outcome::DoesNotApply(reason) => write!(f, "\n{law:<17}does not apply: {reason}")?,
+            }
+        }
+        Ok(())
+    }
+
     fn write_capability(&self, f: &mut fmt::Formatter<'_>, capability: Capability, support: Support) -> fmt::Result {
         write!(f, "\n{capability:<17}{support}")?;
         let loss = capability.without_it();
@@ -130,22 +229,8 @@ impl Report {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for LawReport { law, outcome, took } in &self.laws {
-            match outcome {
-                Outcome::Passed => writeln!(f, "{law:<17}passed in {} ms", took.as_millis())?,
-                Outcome::Failed(_) => writeln!(f, "{law:<17}FAILED in {} ms", took.as_millis())?,
-                Outcome::DoesNotApply(reason) => writeln!(f, "{law:<17}does not apply: {reason}")?,
-            }
-        }
-        write!(f, "{} of {} laws failed", self.failures().count(), self.laws.len())?;
-        let is_skipped = |law: &&LawReport| matches!(law.outcome, Outcome::DoesNotApply(_));
-        let skipped = self.laws.iter().filter(is_skipped).count();
-        if skipped > 0 {
-            write!(f, ", and {skipped} did not apply")?;
-        }
-        if let Some(largest) = self.largest_batch {
-            write!(f, "\n{}", scaled_to(largest))?;
-        }
+        self.write_verdict(f)?;
+        self.write_required(f)?;
         if self.capabilities().next().is_some() {
             f.write_str("\n\noptional capabilities:")?;
         }
@@ -168,7 +253,7 @@ impl fmt::Display for Report {
 }
 
 pub(crate) fn scaled_to(largest: NonZeroUsize) -> String {
-    format!("the laws have scaled their batches to the store's limit of {largest} messages in a transaction")
+    format!("the tests scaled their batches to the store's limit of {largest} messages per transaction")
 }
 
 /// How a store broke a law.

@@ -1,15 +1,12 @@
 //! Runs the laws (conformance tests) and builds their report.
 
-use std::convert::identity;
 use std::future::Future;
-use std::io::Write;
-use std::pin::Pin;
-use std::sync::Once;
 use std::time::{Duration, Instant};
 
 use crate::context::{Check, Context, Problem};
 use crate::erased::{AnyFixture, erase};
-use crate::report::{LawReport, scaled_to};
+use crate::laws::required::handover::MAX_HOLD;
+use crate::report::LawReport;
 use crate::{Failure, Fixture, Law, Options, Outcome, Report, Timing, applicability, diagnosis, laws, timing};
 
 /// The timeout for diagnosing the root cause of a failure.
@@ -40,15 +37,17 @@ pub async fn run_with<F: Fixture>(options: &Options, fixture: impl AsyncFn() -> 
     report(options, fixture, erase).await
 }
 
-async fn report<F>(options: &Options, fixture: impl AsyncFn() -> F, erase: fn(F) -> Box<dyn AnyFixture>) -> Report {
+pub(crate) async fn report<F>(
+    options: &Options,
+    fixture: impl AsyncFn() -> F,
+    erase: fn(F) -> Box<dyn AnyFixture>,
+) -> Report {
     let (mut laws, mut largest_batch) = (Vec::new(), None);
     for &law in Law::ALL.iter().filter(|law| options.includes(**law)) {
         let start = Instant::now();
         let cx = Context::new(erase(fixture().await), options.heavy);
-        let outcome = run_on(law, options, &cx).await;
+        laws.push(report_on(law, options, &cx, start).await);
         largest_batch = largest_batch.or(cx.largest_batch());
-        let took = start.elapsed();
-        laws.push(LawReport { law, outcome, took });
     }
     let mut report = Report {
         laws,
@@ -59,7 +58,7 @@ async fn report<F>(options: &Options, fixture: impl AsyncFn() -> F, erase: fn(F)
         report.timings = if report.is_conforming() {
             measure(backlogs, options, erase(fixture().await)).await
         } else {
-            Err("a law has failed".into())
+            Err("a test failed".into())
         };
     }
     report
@@ -108,15 +107,31 @@ where
         Err(_elapsed) => {
             task.abort();
             let _ = tokio::time::timeout(Duration::from_secs(1), task).await;
-            let mut got = format!("it did not finish within {time_limit:?}");
+            let mut got = format!("a timeout after {time_limit:?}");
             if let Some(reason) = cx.log().last_retry.take() {
-                got = format!("{got}; the last answer was {reason}");
+                got = format!("{got}; the last result before it was {reason}");
             }
-            Err(Problem::new("the last step finishes", got).in_any_store_because(
-                "not known; a law hangs on an answer that never changes, a lock that is never released, or a call that \
-                 blocks its thread",
+            Err(Problem::new("the last step to finish", got).in_any_store_because(
+                "not known; a test usually hangs because a lock is never released, a call blocks its thread, or the \
+                 store keeps returning InFlight or a retryable error",
             ))
         }
+    }
+}
+
+pub(crate) async fn report_on(law: Law, options: &Options, cx: &Context, start: Instant) -> LawReport {
+    let outcome = run_on(law, options, cx).await;
+    // A failure matters more than the checks that could not run.
+    let gaps = match outcome {
+        Outcome::Failed(_) => Vec::new(),
+        _ => cx.gaps().clone(),
+    };
+    let took = start.elapsed();
+    LawReport {
+        law,
+        outcome,
+        took,
+        gaps,
     }
 }
 
@@ -126,7 +141,8 @@ async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
         Law::BadInput | Law::Timers | Law::Races | Law::RandomTakes | Law::Limits | Law::Sizes => 4,
         _ => 1,
     };
-    let time_limit = options.time_limit.saturating_mul(factor);
+    let hold = if law == Law::Handover { MAX_HOLD } else { Duration::ZERO };
+    let time_limit = options.time_limit.saturating_mul(factor).saturating_add(hold);
     let checked = run_with_timeout(time_limit, cx, |cx| async move {
         match applicability::skip_reason(law, &cx) {
             Some(reason) => Ok(Outcome::DoesNotApply(reason)),
@@ -147,12 +163,15 @@ async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
     // Most tests come with a hint that blames the store's implementation of the inbox traits. For a `KeyValue`
     // database, our own adapter implements those traits, so such a hint would not help the database's author. Show that
     // author only the hints that concern the database itself.
-    let is_about_database =
-        problem.is_general || matches!(law, Law::KeyValue | Law::Time | Law::Network | Law::Setup | Law::Sizes);
+    let is_about_database = problem.is_general
+        || matches!(
+            law,
+            Law::KeyValue | Law::Time | Law::Network | Law::Setup | Law::Sizes | Law::FailedStatement | Law::EarlyEnd
+        );
     let likely_cause = match diagnosis.await {
         Ok(Some(root_cause)) => root_cause,
         _ if cx.fixture().is_key_value() && !is_about_database => {
-            "not known; compare the database with the rules of `KeyValue`".into()
+            "not known; check the database against the rules in the documentation of `KeyValue`".into()
         }
         _ => problem.likely_cause.unwrap_or(log.likely_cause),
     };
@@ -168,62 +187,6 @@ async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
         got: problem.got,
         likely_cause,
     })
-}
-
-/// Selects what a test generated by [`laws!`](crate::laws) runs: one conformance test, or the whole suite with its
-/// report.
-#[doc(hidden)]
-#[derive(Debug, Clone, Copy)]
-pub enum Test {
-    Law(Law),
-    Report,
-}
-
-/// Runs one test generated by [`laws!`](crate::laws), on its own runtime.
-///
-/// # Panics
-///
-/// Panics if the store fails a conformance test.
-#[doc(hidden)]
-pub fn test<F: Fixture>(test: Test, fixture: impl AsyncFn() -> F) {
-    test_erased(test, &|| Box::pin(async { erase(fixture().await) }));
-}
-
-type NewFixture<'f> = dyn Fn() -> Pin<Box<dyn Future<Output = Box<dyn AnyFixture>> + 'f>> + 'f;
-
-fn test_erased(test: Test, fixture: &NewFixture<'_>) {
-    static HINT: Once = Once::new();
-    let options = Options::from_environment();
-    let run = async |law| {
-        let cx = Context::new(fixture().await, options.heavy);
-        let outcome = run_on(law, &options, &cx).await;
-        if let (Law::Batches, Some(largest)) = (law, cx.largest_batch()) {
-            show(&scaled_to(largest));
-        }
-        outcome
-    };
-    match test {
-        Test::Law(law) => match block_on(run(law)) {
-            Outcome::Passed => {}
-            Outcome::DoesNotApply(reason) => {
-                show(&format!("law `{law}` does not apply: {reason}"));
-                HINT.call_once(|| show("to see what users lose, run `cargo test conformance_report -- --ignored`"));
-            }
-            Outcome::Failed(failure) => panic!("{failure}"),
-        },
-        Test::Report => {
-            let report = block_on(report(&options, async || fixture().await, identity));
-            show(&format!("the report\n{report}"));
-            assert!(report.is_conforming(), "a law has failed; the report says why");
-        }
-    }
-}
-
-/// Writes directly to stderr. The test harness captures `eprintln!` and hides its output when a test passes.
-fn show(text: &str) {
-    let thread = std::thread::current();
-    let line = format!("{}: {text}\n", thread.name().unwrap_or("test"));
-    let _ = std::io::stderr().write_all(line.as_bytes());
 }
 
 /// Runs a future to completion on a new runtime with two worker threads.

@@ -1,4 +1,7 @@
-//! Three complete stores, each in one file. Wrap one in [`KeyValueInbox`](inbox_key_value::KeyValueInbox) to use it.
+//! Example stores, each in one file.
+//!
+//! `SqlInbox` is a minimal `InboxStore` on plain SQL. The other three implement `KeyValue`; wrap one in
+//! [`KeyValueInbox`](inbox_key_value::KeyValueInbox) to use it.
 //!
 //! | store | its transactions |
 //! | --- | --- |
@@ -10,10 +13,14 @@
 
 mod fjall;
 #[cfg(feature = "postgres")]
+mod plain_sql;
+#[cfg(feature = "postgres")]
 mod postgres;
 mod redb;
 
 pub use self::fjall::Fjall;
+#[cfg(feature = "postgres")]
+pub use self::plain_sql::SqlInbox;
 #[cfg(feature = "postgres")]
 pub use self::postgres::SqlTable;
 pub use self::redb::{Redb, RedbTx};

@@ -13,6 +13,8 @@ use inbox_test_servers::{postgres_url, unique_name};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, raw_sql};
 
+type Tx = <SqlTable as KeyValue>::Tx;
+
 /// The processes of a kill test use the server of the test's own.
 const URL: &str = "INBOX_KILL_TEST_URL";
 
@@ -34,12 +36,18 @@ async fn open(address: SocketAddr, schema: String) -> Result<SqlTable> {
     Ok(table)
 }
 
+async fn ignore_result(tx: &mut Tx, statement: &'static str) {
+    let _ = raw_sql(statement).execute(&mut **tx).await;
+}
+
 fn fixture(schema: String) -> KeyValueFixture {
     KeyValueFixture::on_server(server(), move |address| open(address, schema.clone()))
+        .fail_statement_with(|tx: &mut Tx| Box::pin(ignore_result(tx, "SELECT 1 / 0")))
+        .end_in_handler_with(|tx: &mut Tx| Box::pin(ignore_result(tx, "COMMIT")))
 }
 
 mod laws {
-    inbox_conformance::laws!(super::fixture(super::unique_name()));
+    inbox_conformance::laws!(strict: super::fixture(super::unique_name()));
 }
 
 /// Otherwise, the laws would run in one process.

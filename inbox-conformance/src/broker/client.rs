@@ -59,7 +59,10 @@ impl<'c, F: Fixture> Client<'c, F> {
             match self.broker.fetch_within(FetchLimit::new(self.limit, 1 << 20)).await {
                 Ok(fetched) => {
                     let (count, limit) = (fetched.len(), self.limit);
-                    ensure!(count <= limit, "{count} messages from a fetch with a limit of {limit}");
+                    ensure!(
+                        count <= limit,
+                        "one fetch returned {count} messages despite a limit of {limit}"
+                    );
                     self.fetched.extend(fetched);
                 }
                 Err(error) if error.is_retryable() => self.last_error = Some(error),
@@ -95,7 +98,7 @@ impl<'c, F: Fixture> Client<'c, F> {
         what: &str,
         is_wanted: impl Fn(&Delivery<F>) -> bool,
     ) -> Checked<Delivery<F>> {
-        self.cx.step(format!("fetch until {what} arrives"));
+        self.cx.step(format!("fetch until message {what} arrives"));
         let start = Instant::now();
         loop {
             if let Some(index) = self.fetched.iter().position(&is_wanted) {
@@ -103,7 +106,7 @@ impl<'c, F: Fixture> Client<'c, F> {
             }
             ensure!(
                 start.elapsed() < WAIT_TIMEOUT,
-                "{what} did not arrive within {WAIT_TIMEOUT:?}; the last error was: {}",
+                "message {what} did not arrive within {WAIT_TIMEOUT:?}; the last error was: {}",
                 self.last_error.as_ref().map_or("none".into(), Error::to_string)
             );
             self.fetch_for(Duration::ZERO).await?;
@@ -126,7 +129,11 @@ impl<'c, F: Fixture> Client<'c, F> {
             .map(|delivery| Committed::for_tests(delivery.receipt.clone()))
             .collect();
         let results = self.broker.ack_batch(receipts).await;
-        ensure!(results.len() == ids.len(), "{} results", results.len());
+        ensure!(
+            results.len() == ids.len(),
+            "the batch ack returned {} results, instead of one per message",
+            results.len()
+        );
         results.into_iter().try_for_each(unless_retryable)
     }
 
@@ -139,7 +146,8 @@ impl<'c, F: Fixture> Client<'c, F> {
     }
 
     pub(super) async fn extend(&self, delivery: &Delivery<F>) -> Checked {
-        self.cx.step(format!("extend {}", delivery.message.original_id));
+        self.cx
+            .step(format!("extend the ack deadline of {}", delivery.message.original_id));
         unless_retryable(self.broker.extend(&delivery.receipt).await)
     }
 }

@@ -23,7 +23,7 @@ pub(super) type Checked<T = ()> = Result<T, Stop>;
 
 impl From<Error> for Stop {
     fn from(error: Error) -> Self {
-        Self::Broken(format!("an error of the kind {:?}: {error:#}", error.kind()))
+        Self::Broken(format!("an `ErrorKind::{:?}` error: {error:#}", error.kind()))
     }
 }
 

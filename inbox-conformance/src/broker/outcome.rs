@@ -33,11 +33,12 @@ pub struct Failure {
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "law `{}` failed: {}", self.law, self.law.promise())?;
+        writeln!(f, "law `{}` failed", self.law)?;
         for (number, step) in (1..).zip(&self.steps) {
             let label = if number == 1 { "steps:" } else { "" };
             writeln!(f, "  {label:<12}{number:>2}. {step}")?;
         }
+        writeln!(f, "  expected:     {}", self.law.promise())?;
         writeln!(f, "  got:          {}", self.got)?;
         write!(f, "  likely cause: {}", self.likely_cause)
     }

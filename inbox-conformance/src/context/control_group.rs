@@ -64,8 +64,10 @@ impl ControlGroup {
         let (records_before, pending_before) = &self.before;
         let (records, pending) = snapshot(&self.store, self.batch_size).await?;
         Ok(match pending_before.iter().find(|message| !pending.contains(message)) {
-            Some((id, ..)) => Some(format!("its message {id} is changed or gone")),
-            None if records != *records_before => Some(format!("it has {records} of {records_before} records")),
+            Some((id, ..)) => Some(format!("its message {id} was changed or deleted")),
+            None if records != *records_before => {
+                Some(format!("only {records} of its {records_before} records are left"))
+            }
             None => None,
         })
     }

@@ -21,6 +21,7 @@ pub(crate) use self::problem::{Because, Check, Problem, UNKNOWN_CAUSE, describe,
 pub(crate) use self::tasks::Tasks;
 use crate::Law;
 use crate::erased::{AnyFixture, Store};
+use crate::gap::{Gap, Hook};
 
 /// A wait that is longer than any test's timeout, and therefore never ends on its own.
 const ENDLESS_WAIT: Duration = Duration::from_secs(24 * 60 * 60);
@@ -43,6 +44,7 @@ struct Shared {
     fixture: Box<dyn AnyFixture>,
     heavy: bool,
     log: Mutex<Log>,
+    gaps: Mutex<Vec<Gap>>,
     last_id: AtomicU64,
     /// The batch size limit reported by the first store that the test opened.
     largest_batch: OnceLock<Option<NonZeroUsize>>,
@@ -57,6 +59,7 @@ impl Context {
             fixture,
             heavy,
             log: Mutex::default(),
+            gaps: Mutex::default(),
             last_id: AtomicU64::new(0),
             largest_batch: OnceLock::new(),
             control_group: OnceCell::new(),
@@ -107,12 +110,12 @@ impl Context {
             return Ok(());
         }
         self.case(
-            "a store whose fixture promises this law",
+            "a store that has this capability according to `Fixture::promises`",
             "a method is not implemented or not forwarded, or `Fixture::promises` should return false",
         );
         Err(Problem {
             lack: Some(reason.to_string()),
-            ..Problem::new("that the store has what the law tests", reason)
+            ..Problem::new("a store that supports the capability under test", reason)
         })
     }
 
@@ -125,6 +128,30 @@ impl Context {
             Err(error) => self.needs(error.kind() != ErrorKind::Unsupported, error),
             Ok(_) => Ok(()),
         }
+    }
+
+    /// Records that a check cannot run because the fixture lacks `hook`. The rest of the test still runs.
+    pub(crate) fn note_gap(&self, hook: Hook, risk: &'static str) -> Gap {
+        let gap = Gap::new(hook, self.fixture().is_key_value(), risk);
+        let mut gaps = self.gaps();
+        if !gaps.contains(&gap) {
+            gaps.push(gap);
+        }
+        gap
+    }
+
+    /// Records that the whole test cannot run because the fixture lacks `hook`. Return the result to skip the test.
+    pub(crate) fn cannot_verify(&self, hook: Hook, risk: &'static str) -> Problem {
+        let reason = format!("not verified; {}", self.note_gap(hook, risk).fix);
+        let problem = Problem::new("a fixture that can run this test", &reason);
+        Problem {
+            lack: Some(reason),
+            ..problem.in_any_store_because("the fixture lacks a method, so this is not a bug in the store")
+        }
+    }
+
+    pub(crate) fn gaps(&self) -> MutexGuard<'_, Vec<Gap>> {
+        self.0.gaps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Logs the test's next step, for the failure report.
@@ -207,7 +234,7 @@ impl Context {
         expect(
             found == count,
             format!("{count} committed effect(s) of message {id}"),
-            found,
+            format!("{found} committed effect(s)"),
         )
     }
 }

@@ -8,7 +8,7 @@ use inbox_core::{Error, ErrorKind};
 pub(crate) type Check<T = ()> = Result<T, Problem>;
 
 /// The likely cause that we report when there is no evidence for a specific one.
-pub(crate) const UNKNOWN_CAUSE: &str = "not known; compare the last step with the documentation of its method";
+pub(crate) const UNKNOWN_CAUSE: &str = "not known; check the method in the last step against its documentation";
 
 /// What a store did wrong. The test's step log shows how it got there.
 #[derive(Debug)]
@@ -69,14 +69,14 @@ impl From<Error> for Problem {
             | ErrorKind::InvalidInput
             | ErrorKind::PayloadMismatch
             | ErrorKind::Conflict => problem,
-            _ => problem.in_any_store_because("not known; the last step has failed, and its error says why"),
+            _ => problem.in_any_store_because("not known; the last step returned the error above"),
         }
     }
 }
 
 /// Formats an error with its kind and its causes.
 pub(crate) fn describe(error: &Error) -> String {
-    format!("an error of the kind \"{}\": {error:#}", error.kind())
+    format!("an `ErrorKind::{:?}` error: {error:#}", error.kind())
 }
 
 /// Returns a [`Problem`] unless `holds` is `true`.
@@ -94,7 +94,10 @@ pub(crate) fn expect(holds: bool, expected: impl Into<String>, got: impl fmt::Di
 /// The test then counts as skipped. It counts as failed if `Fixture::promises` says that the store has the behavior.
 pub(crate) fn recommend(holds: bool, expected: &str, got: impl fmt::Display) -> Check {
     expect(holds, expected, got).map_err(|problem| Problem {
-        lack: Some(format!("the suite recommends {expected}, but got {}", problem.got)),
+        lack: Some(format!(
+            "this behavior is optional: expected {expected}, but got {}",
+            problem.got
+        )),
         ..problem
     })
 }

@@ -42,6 +42,6 @@ impl<T: Send + 'static> Tasks<T> {
 fn joined<T>(result: Result<Check<T>, JoinError>) -> Check<T> {
     result.unwrap_or_else(|error| match error.try_into_panic() {
         Ok(panic) => std::panic::resume_unwind(panic),
-        Err(error) => Err(Problem::new("the task runs to its end", error)),
+        Err(error) => Err(Problem::new("the background task to finish", error)),
     })
 }

@@ -16,8 +16,8 @@ pub(super) async fn law(cx: &Context) -> Check {
     for answer in [b"created \0\xff\xfe".to_vec(), Vec::new(), large] {
         let id = cx.new_id();
         cx.case(
-            format!("message {id}, with an answer of {} bytes", answer.len()),
-            "the answer is in a column for text, an empty answer counts as none, or the size is limited",
+            format!("message {id}, with a stored answer of {} bytes", answer.len()),
+            "the answer column holds text instead of bytes, is too small, or treats an empty answer as NULL",
         );
         let mut tx = consumer.begin().await?;
         consumer.claim_new(&mut tx, id).await?;
@@ -27,7 +27,7 @@ pub(super) async fn law(cx: &Context) -> Check {
         expect_answer(&other, id, Some(&answer)).await?;
         expect_answer(&other.of_group("others"), id, None)
             .await
-            .because("the answer is stored for the message, but not for its group")?;
+            .because("the answer is stored or read by message id alone, without the group")?;
     }
     rolled_back(cx, &consumer).await?;
     deleted(cx, &consumer).await
@@ -37,7 +37,7 @@ async fn rolled_back(cx: &Context, consumer: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, rolled back and processed again"),
-        "the answer is written outside the transaction",
+        "`write_answer` writes outside the caller's transaction",
     );
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, id).await?;
@@ -51,8 +51,8 @@ async fn rolled_back(cx: &Context, consumer: &Consumer) -> Check {
 async fn deleted(cx: &Context, consumer: &Consumer) -> Check {
     let [forgotten, purged] = [(); 2].map(|()| cx.new_id());
     cx.case(
-        "two answers, whose records are deleted by forget and by a purge",
-        "the record is deleted, but its answer stays, so the next run of the message gets the answer of an old one",
+        "two stored answers, whose records are deleted by `forget` and by a purge",
+        "deleting a record leaves its answer behind, so a later run of the message returns a stale answer",
     );
     for id in [forgotten, purged] {
         let mut tx = consumer.begin().await?;
@@ -84,7 +84,7 @@ async fn write(consumer: &Consumer, tx: &mut crate::erased::Tx, id: MessageId, a
 
 async fn expect_answer(consumer: &Consumer, id: MessageId, answer: Option<&[u8]>) -> Check {
     let key = consumer.key(id);
-    consumer.cx.step(format!("looked up the answer to {key}"));
+    consumer.cx.step(format!("looked up the stored answer of {key}"));
     let found = consumer.cx.retry(|| consumer.store.find_answer(&key)).await?;
     let show = |answer: Option<&[u8]>| match answer {
         None => "no answer".into(),

@@ -34,12 +34,13 @@ pub(super) async fn law(cx: &Context) -> Check {
 
 async fn without_setup(cx: &Context) -> Check {
     cx.case(
-        "a store without setup",
-        "a missing table has another kind of error, so consumers do not know that they must work without checkpoints",
+        "a store whose `setup` has not run",
+        "a missing table is not reported as `ErrorKind::Schema`, so consumers cannot tell that checkpoints are \
+         unavailable",
     );
     let consumer = cx.consumer_of(cx.fixture().connect().await?, "checkpoints");
     let table = consumer.checkpoints()?;
-    cx.step("read the rows");
+    cx.step("read the checkpoint rows");
     let read = cx.retry(|| async {
         match table.read_checkpoints(&consumer.group, "").await {
             Err(error) if error.is_retryable() => Err(error),
@@ -47,7 +48,7 @@ async fn without_setup(cx: &Context) -> Check {
         }
     });
     read.await?.map_or(Ok(()), |error| {
-        let expected = "no rows, or an error of the kind \"schema\"";
+        let expected = "no rows, or an `ErrorKind::Schema` error";
         expect(error.kind() == ErrorKind::Schema, expected, describe(&error))
     })
 }
@@ -56,8 +57,8 @@ async fn swaps(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     const TEXT: &str = r#"{"a":"x"}"#;
     const NEXT: &str = r#"{"a":"X"}"#;
     cx.case(
-        "a row that is created, replaced and deleted",
-        "the old text is not compared byte for byte, or the answer does not say whether the row was changed",
+        "a checkpoint row that is created, replaced and deleted",
+        "the swap does not compare the old text byte for byte, or does not report whether it changed the row",
     );
     for new in [Some(NEXT), None] {
         one.swap(NAME, Some(TEXT), new, false).await?;
@@ -80,7 +81,7 @@ async fn swaps(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
 
 async fn timeline(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
-        "swaps that expect another timeline",
+        "swaps that expect a different timeline than the store's",
         "the swap does not compare the timeline, so a checkpoint can cover commits that a failover has lost",
     );
     let before = one.read("").await?;
@@ -89,7 +90,7 @@ async fn timeline(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let read = other.read("").await?;
     let expected = format!("the timeline {:?} in both stores", before.timeline);
     expect(read.timeline == before.timeline, expected, &read.timeline)
-        .because("the timeline depends on the connection, or changes with each commit")?;
+        .because("the timeline differs between connections, or changes with each commit")?;
 
     let wrong = format!("{}1", read.timeline);
     for (name, new) in [("state/log/2", Some("2")), (NAME, Some("2")), (NAME, None)] {
@@ -110,14 +111,17 @@ async fn one_winner(cx: &Context) -> Check {
     for round in 0..cx.scale(6, 300) {
         cx.case(
             format!("{} consumers that swap the same row at once", consumers.len()),
-            "the store reads the row before it writes, instead of comparing it in the write",
+            "the swap reads the row and then writes it, instead of comparing the old text in the write itself",
         );
         let read = consumers[0].read("").await?;
         // Each row lives for three rounds: the consumers race to create it, then to replace it, and finally to either
         // replace or delete it.
         let text_of = |index: usize| (round % 3 < 2 || index % 2 == 1).then(|| format!("[{round},{index}]"));
         let name = format!("state/log/{}", round / 3);
-        cx.step(format!("all swapped {name}, and expected {:?}", read.rows.get(&name)));
+        cx.step(format!(
+            "all consumers swapped {name}, expecting {:?}",
+            read.rows.get(&name)
+        ));
         let tasks = consumers.iter().cloned().enumerate().map(|(index, consumer)| {
             let read = read.clone();
             let name = name.clone();
@@ -130,8 +134,8 @@ async fn one_winner(cx: &Context) -> Check {
         let mut winners: Vec<_> = Tasks::start(tasks).join().await?.into_iter().flatten().collect();
         expect(
             winners.len() == 1,
-            "one swap succeeds",
-            format!("{} did", winners.len()),
+            "exactly one swap to succeed",
+            format!("{} swaps succeeded", winners.len()),
         )?;
         let written = winners.remove(0);
         let stored = consumers[0].read(&name).await?.rows.remove(&name);
@@ -142,8 +146,8 @@ async fn one_winner(cx: &Context) -> Check {
 
 async fn names_and_groups(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "rows with similar names, and in similar groups",
-        "the prefix or the group is ignored, used as a pattern, or not compared byte for byte",
+        "checkpoint rows with similar names in similar groups",
+        "the query ignores the prefix or the group, treats one as a pattern, or does not compare it byte for byte",
     );
     let longest = format!("state/{}", "z".repeat(58));
     let inside = ["state/", "state/-", "state/a", "state/a/0", &longest].map(|name| (name, "{}"));
@@ -174,8 +178,8 @@ async fn names_and_groups(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn large_text(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "texts of almost 64 KiB, which differ at their end",
-        "the column is too small, only the beginning is compared, or the database interprets the text",
+        "checkpoint texts of almost 64 KiB that differ only at the end",
+        "the column is too small, the swap compares only the start of the text, or the database parses the text",
     );
     let text_with = |end: char| {
         let start = r#"{"z": 1.0, "a": "\u0000\\ \" ' % ? $1 "#;
@@ -191,14 +195,14 @@ async fn large_text(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn upkeep(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a row during purges and another setup",
-        "a purge or setup deletes checkpoints, which must outlive the records",
+        "a checkpoint row during purges and a second `setup`",
+        "a purge or `setup` deletes checkpoints, which must outlive the records",
     );
     consumer.swap(NAME, None, Some("{}"), true).await?;
     consumer.process_all(&[cx.new_id()]).await?;
     // Let the clock tick past the record's timestamp before purging. Some stores have only millisecond resolution.
     tokio::time::sleep(Duration::from_millis(2)).await;
-    cx.step("purged all records, and called setup");
+    cx.step("purged all records, and called `setup`");
     for mut purge in [
         Purge::everything().of_group(consumer.group.clone()),
         Purge::everything(),
@@ -211,8 +215,8 @@ async fn upkeep(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn redating(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
-        "a record whose time is changed",
-        "the old time is not compared in the write, so a consumer can hide that the records were restored",
+        "a record whose timestamp is changed with `redate_record`",
+        "`redate_record` does not compare the old timestamp in its write, so consumers can miss a database restore",
     );
     let id = cx.new_id();
     let similar_group = one.of_group("seal2");
@@ -221,13 +225,13 @@ async fn redating(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let seconds = to_ticks(first, Duration::from_secs(1)).unsigned_abs();
     let [second, third] = [2, 3].map(|later| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds + later));
 
-    cx.step("expected another time, another group, and another id");
+    cx.step("called `redate_record` with the wrong old timestamp, the wrong group and the wrong id");
     let wrong = [
         one.redate(id, second, third).await?,
         similar_group.redate(id, first, second).await?,
         one.redate(cx.new_id(), first, second).await?,
     ];
-    expect(wrong == [None; 3], "None each time", format!("{wrong:?}"))?;
+    expect(wrong == [None; 3], "None from each call", format!("{wrong:?}"))?;
 
     for (expected, new) in [(first, second), (second, third)] {
         cx.step(format!("two consumers changed {expected:?} to {new:?} at once"));
@@ -235,29 +239,32 @@ async fn redating(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         let winners: Vec<_> = a?.into_iter().chain(b?).collect();
         expect(
             winners == [new],
-            "one of them gets the new time",
+            "exactly one of the two calls to set the new timestamp",
             format!("{winners:?}"),
         )?;
         let stored = other.time_of(id).await?;
         expect(
             stored == new,
-            format!("a duplicate from {new:?}"),
+            format!("Duplicate with the timestamp {new:?}"),
             format!("{stored:?}"),
         )?;
     }
-    cx.step("gave the record a time in a day, and purged those that are older than now");
+    cx.step("moved the record's timestamp a day ahead, and purged all records older than now");
     one.redate(id, third, third + 24 * HOUR).await?;
     one.try_advance_clock(HOUR).await?;
     let mut purge = Purge::everything().of_group(one.group.clone());
     while one.purge_step(&mut purge).await?.more {}
     let checked = one.expect_records(&[id], 1).await;
-    checked.because("`redate_record` leaves the old time in an index, so a purge deletes the seal")
+    checked.because(
+        "`redate_record` leaves the old timestamp in an index, so a purge deletes the marker record that detects \
+         restores",
+    )
 }
 
 async fn recorded_ids(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
         "500 ids, some of which have a record",
-        "`may_have_records` misses a record, so a replay repeats its message after a purge",
+        "`may_have_records` misses a record, so a replay after a purge repeats that message's effect",
     );
     let ids: Vec<_> = (0..500).map(|_| cx.new_id()).collect();
     let recorded = [ids[0], ids[250], ids[499]];
@@ -267,15 +274,16 @@ async fn recorded_ids(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let missed: Vec<_> = recorded.iter().filter(|id| !found.contains(id)).collect();
     expect(
         missed.is_empty(),
-        "each id with a record",
-        format!("none of {missed:?}"),
+        "a result that includes every id that has a record",
+        format!("a result without {missed:?}"),
     )
 }
 
 async fn processed_messages(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a new group that gets waiting messages, and then processes one",
-        "`has_processed_messages` counts another group or a pending message, so a new group cannot have ordered ids",
+        "a new group that first gets waiting messages, and then processes one",
+        "`has_processed_messages` counts another group's records or a pending message, so a new group cannot use \
+         ordered ids",
     );
     consumer.of_group("New").process_all(&[cx.new_id()]).await?;
     expect_processed(consumer, false).await?;
@@ -290,7 +298,7 @@ async fn processed_messages(cx: &Context, consumer: &Consumer) -> Check {
     consumer.process_all(&[cx.new_id()]).await?;
     add_waiting().await?;
     let found = expect_processed(consumer, true).await;
-    found.because("`has_processed_messages` misses a record, so a change to ordered ids repeats its effect")
+    found.because("`has_processed_messages` misses a record, so switching to ordered ids repeats that message's effect")
 }
 
 /// Checks the result of `has_processed_messages`. `Unsupported` always passes, because a store may be unable to tell.
@@ -305,7 +313,11 @@ async fn expect_processed(consumer: &Consumer, expected: bool) -> Check {
     };
     let result = consumer.cx.retry(call).await?;
     result.map_or(Ok(()), |result| {
-        expect(result == expected, expected.to_string(), result)
+        expect(
+            result == expected,
+            format!("`has_processed_messages` to return {expected}"),
+            result,
+        )
     })
 }
 
@@ -313,8 +325,8 @@ async fn clock(cx: &Context, consumer: &Consumer) -> Check {
     /// Tolerance for stores that round timestamps to whole seconds.
     const ROUNDING: Duration = Duration::from_secs(1);
     cx.case(
-        "a message that is processed between two reads",
-        "`CheckpointRows::now` comes from another clock than the times of the records",
+        "a message that is processed between two reads of the checkpoints",
+        "`CheckpointRows::now` and the records' timestamps come from different clocks",
     );
     consumer.try_advance_clock(2 * HOUR).await?;
     let id = cx.new_id();
@@ -324,14 +336,14 @@ async fn clock(cx: &Context, consumer: &Consumer) -> Check {
     let at = consumer.find(id).await?.and_then(|record| record.processed_at);
     expect(
         at.is_none_or(|at| before <= at + ROUNDING && at <= after + ROUNDING),
-        format!("a record from between {before:?} and {after:?}"),
+        format!("a record with a timestamp between {before:?} and {after:?}"),
         format!("{at:?}"),
     )
 }
 
 impl Consumer {
     fn checkpoints(&self) -> Check<&dyn Checkpoints> {
-        let expected = "`InboxStore::checkpoints` returns the store each time";
+        let expected = "`InboxStore::checkpoints` to return the store on every call";
         self.store.checkpoints().ok_or_else(|| Problem::new(expected, "None"))
     }
 
@@ -361,7 +373,7 @@ impl Consumer {
         };
         match self.cx.retry(lookup).await? {
             Claim::Duplicate(Processed { at: Some(at), .. }) => Ok(at),
-            claim => Err(Problem::new("a duplicate with its time", format!("{claim:?}"))),
+            claim => Err(Problem::new("Duplicate with a timestamp", format!("{claim:?}"))),
         }
     }
 
@@ -376,7 +388,11 @@ impl Consumer {
         self.cx
             .step(format!("swapped {name} of group {} from {from} to {to}", self.group));
         let swapped = self.try_swap(swap).await?;
-        expect(swapped == should_swap, should_swap.to_string(), swapped)
+        expect(
+            swapped == should_swap,
+            format!("the swap to return {should_swap}"),
+            swapped,
+        )
     }
 
     async fn expect_rows(&self, prefix: &str, expected: &[(&str, &str)]) -> Check {

@@ -2,7 +2,7 @@
 //! capabilities.
 
 use crate::Law;
-use crate::applicability::needs_pending;
+use crate::applicability::{NO_PENDING, needs_pending};
 use crate::context::{Check, Context, Problem};
 
 mod answers;
@@ -25,9 +25,9 @@ async fn check_control_group(cx: &Context) -> Check {
     let Some(change) = cx.retry(|| control_group.find_change()).await? else {
         return Ok(());
     };
-    cx.step("looked at a second group with the same ids, which the law has not used");
-    let problem = Problem::new("that group is untouched", change);
-    Err(problem.because("a statement in one of this law's calls ignores the group"))
+    cx.step("checked a second consumer group that has the same message ids, and that this test never used");
+    let problem = Problem::new("no change in that group", change);
+    Err(problem.because("a statement that this test called ignores the group, and matches by message id alone"))
 }
 
 async fn run(law: Law, cx: &Context) -> Check {
@@ -37,7 +37,7 @@ async fn run(law: Law, cx: &Context) -> Check {
     }
     if needs_pending(law) {
         let has_pending = cx.fixture().connect().await?.pending().is_some();
-        cx.needs(has_pending, "`Transactions::pending` returns `None`")?;
+        cx.needs(has_pending, NO_PENDING)?;
     }
     match law {
         Law::First => required::first::law(cx).await,
@@ -57,6 +57,7 @@ async fn run(law: Law, cx: &Context) -> Check {
         Law::BadInput => required::bad_input::law(cx).await,
         Law::Fingerprint => required::fingerprint::law(cx).await,
         Law::EarlyEnd => required::early_end::law(cx).await,
+        Law::FailedStatement => required::failed_statement::law(cx).await,
         Law::Time => required::time::law(cx).await,
         Law::Network => required::network::law(cx).await,
 

@@ -11,6 +11,7 @@ mod network;
 mod pending;
 mod report;
 mod store;
+mod verdict;
 
 use std::time::Duration;
 
@@ -43,112 +44,115 @@ macro_rules! broken_stores {
 }
 
 broken_stores! {
-    commit_that_stores_nothing: CommitStoresNothing breaks First, "commit returns Ok but stores nothing";
+    commit_that_stores_nothing: CommitStoresNothing breaks First, "`commit` returns Ok but stores nothing";
     rollback_that_commits: RollbackCommits breaks Rollback, "outside the transaction";
-    ended_transaction: EndedTransactionGoesUnnoticed breaks Rollback, "does not notice that its transaction has ended";
-    early_commit_called_rollback: EarlyCommitIsCalledRollback breaks EarlyEnd, "the early end is guessed";
-    lost_effect_called_committed: LostEffectIsCalledCommitted breaks EarlyEnd, "the early end is guessed";
+    ended_transaction: EndedTransactionGoesUnnoticed breaks Rollback, "does not notice that the handler has ended";
+    no_early_end_reported: EndedTransactionGoesUnnoticed breaks EarlyEnd, "does not notice that the handler has ended";
+    trusted_commit_reply: TrustsCommitReply breaks FailedStatement, "trusts the database's reply to COMMIT";
+    error_that_hides_stored_effects: ErrorHidesStoredEffects breaks FailedStatement, "`Error::with_possible_effects`";
+    early_commit_called_rollback: EarlyCommitIsCalledRollback breaks EarlyEnd, "does not match what was stored";
+    lost_effect_called_committed: LostEffectIsCalledCommitted breaks EarlyEnd, "does not match what was stored";
     claim_that_commits_alone: ClaimCommitsAlone breaks Together, "commits by itself";
-    look_up_before_insert: LooksBeforeInserting breaks Once, "looks for a record before it inserts one";
-    duplicate_while_in_flight: DuplicateWhileInFlight breaks Handover, "Duplicate is returned for an uncommitted claim";
-    duplicate_that_breaks_the_transaction: DuplicateBreaksTransaction breaks Usable, "the claim broke or ended";
-    second_claim_is_new: SecondClaimIsNew breaks SameTransaction, "looks only at committed records";
+    look_up_before_insert: LooksBeforeInserting breaks Once, "checks for a record and then inserts";
+    duplicate_while_in_flight: DuplicateWhileInFlight breaks Handover, "returns Duplicate for an uncommitted claim";
+    duplicate_that_breaks_the_transaction: DuplicateBreaksTransaction breaks Usable, "the claim aborted or ended";
+    second_claim_is_new: SecondClaimIsNew breaks SameTransaction, "sees only committed records";
     groups_without_case: GroupsIgnoreCase breaks Groups, "ignores case";
     batch_in_other_order: BatchInOtherOrder breaks Batches, "in the database's order";
-    batch_with_a_limit: BatchIsLimited breaks Batches, "the statement has a limit";
+    batch_with_a_limit: BatchIsLimited breaks Batches, "exceeds a database limit";
     purge_of_all_groups: PurgeIgnoresGroup breaks Purge, "ignores the age or the group";
     purge_of_fresh_records: PurgeIgnoresAge breaks Purge, "ignores the age or the group";
     time_from_the_consumers_clock: RecordsHaveConsumersTime breaks Clock, "from the consumer's clock";
     look_up_in_an_old_snapshot: LooksBeforeInserting breaks Isolation, "in an old snapshot";
-    missing_table_is_duplicate: MissingTableIsDuplicate breaks Setup, "reported as a duplicate";
-    second_setup_deletes_records: SetupDeletesRecords breaks Setup, "setup deletes existing records";
+    missing_table_is_duplicate: MissingTableIsDuplicate breaks Setup, "a missing table as a duplicate";
+    second_setup_deletes_records: SetupDeletesRecords breaks Setup, "`setup` deletes existing records";
     upgrade_deletes_records: SetupDeletesRecords breaks Upgrade, "or deletes records";
-    name_not_shown: NameIsNotShown breaks BadInput, "neither checked nor quoted";
+    name_not_shown: NameIsNotShown breaks BadInput, "neither validates nor quotes";
     batch_without_fingerprints: BatchDropsFingerprints breaks Fingerprint, "does not write or read the fingerprint";
-    groups_without_records_are_missing: GroupsNeedRecords breaks Statistics, "a group without records is missing";
-    counts_of_all_groups: CountIgnoresGroup breaks Statistics, "records of other groups are counted";
-    answer_as_text: AnswerIsText breaks Answers, "a column for text";
+    groups_without_records_are_missing: GroupsNeedRecords breaks Statistics, "omits a group without records";
+    counts_of_all_groups: CountIgnoresGroup breaks Statistics, "includes records of other groups";
+    answer_as_text: AnswerIsText breaks Answers, "holds text instead of bytes";
     park_that_commits_alone: ParkCommitsAlone breaks Park, "outside the transaction";
     park_over_a_lease: ParkIgnoresLeases breaks Park, "without checking its lease";
-    payload_as_text: PayloadIsText breaks Park, "a column for text";
+    payload_as_text: PayloadIsText breaks Park, "holds text instead of bytes";
     take_without_lease: TakeDoesNotLease breaks Take, "does not lease what it returns";
-    interrupted_runs_with_others: InterruptedRunsWithOthers breaks Take, "returned with others";
-    stale_tokens: TokensAreNotCompared breaks Settle, "the token is not compared";
+    interrupted_runs_with_others: InterruptedRunsWithOthers breaks Take, "interrupted message first and alone";
+    stale_tokens: TokensAreNotCompared breaks Settle, "does not compare the token";
     settle_that_commits_alone: SettleCommitsAlone breaks Settle, "outside the transaction";
-    discard_that_forgets: DiscardForgets breaks DeadLetters, "the record is deleted";
-    age_of_waiting_messages: OldestIsNewest breaks DeadLetters, "the time is not when the oldest message";
+    discard_that_forgets: DiscardForgets breaks DeadLetters, "`discard` deletes the record";
+    age_of_waiting_messages: OldestIsNewest breaks DeadLetters, "time is not when the oldest message";
     messages_out_of_order: OrderIsIgnored breaks OrderingKeys, "before an earlier one";
     acquire_that_looks_first: AcquireLooksFirst breaks Leases, "before it writes the lease";
-    forgotten_pending_messages: ForgetIgnoresPending breaks Retention, "forget deletes the record";
+    forgotten_pending_messages: ForgetIgnoresPending breaks Retention, "`forget` deletes the record";
     enqueue_that_commits_alone: ParkCommitsAlone breaks Enqueue, "outside the transaction";
-    enqueued_twice: SecondClaimIsNew breaks Enqueue, "although its claim is not new";
-    enqueue_dropped_while_in_flight: DuplicateWhileInFlight breaks Enqueue, "an uncommitted message counts";
-    enqueue_over_a_lease: ParkIgnoresLeases breaks Enqueue, "a lease that lasts is ignored";
+    enqueued_twice: SecondClaimIsNew breaks Enqueue, "although its claim is not New";
+    enqueue_dropped_while_in_flight: DuplicateWhileInFlight breaks Enqueue, "an uncommitted message as a duplicate";
+    enqueue_over_a_lease: ParkIgnoresLeases breaks Enqueue, "ignores an active lease";
     retry_beside_a_running_message: RetryIgnoresRunning breaks BusyKeys, "later ones that are running";
-    expired_lease_beside_a_retry: TokensAreNotCompared breaks BusyKeys, "its holder can still run";
-    batch_parked_by_id: ParksInOrderOfIds breaks TakeBatch, "in another order";
-    batch_taken_backwards: TakesBackwards breaks TakeBatch, "in another order";
-    batch_without_limit_per_key: IgnoresLimitPerKey breaks TakeBatch, "a limit is ignored";
+    expired_lease_beside_a_retry: TokensAreNotCompared breaks BusyKeys, "its holder can still commit";
+    batch_parked_by_id: ParksInOrderOfIds breaks TakeBatch, "a batch out of order";
+    batch_taken_backwards: TakesBackwards breaks TakeBatch, "a batch out of order";
+    batch_without_limit_per_key: IgnoresLimitPerKey breaks TakeBatch, "ignores a limit";
     batch_with_one_delay: ParksWithFirstDelay breaks TakeBatch, "are not due";
-    batch_settled_backwards: SettlesBackwards breaks PendingBatches, "answers in another order";
+    batch_settled_backwards: SettlesBackwards breaks PendingBatches, "its results out of order";
     batch_with_stale_tokens: TokensAreNotCompared breaks PendingBatches, "each token";
     batch_parked_over_a_lease: ParkIgnoresLeases breaks PendingBatches, "ignores a lease";
-    renewal_that_changes_nothing: RenewalDoesNotExtend breaks PendingBatches, "not every lease is changed";
+    renewal_that_changes_nothing: RenewalDoesNotExtend breaks PendingBatches, "does not update every lease";
     scan_that_repeats: ListRepeatsItsFirstPage breaks Scan, "skips or repeats";
-    change_of_a_later_failure: LookUpOmitsToken breaks Changes, "the token is not compared";
-    repair_with_stale_token: TokensAreNotCompared breaks Repair, "the token is not compared";
-    release_that_counts: ReleaseCountsAttempt breaks PendingBatches, "not every lease is changed";
-    purge_that_ends_at_dead_letters: PurgeEndsAtKeptRecords breaks LongPurge, "ends the purge";
+    change_of_a_later_failure: LookUpOmitsToken breaks Changes, "does not compare the state or the token";
+    repair_with_stale_token: TokensAreNotCompared breaks Repair, "does not compare the token";
+    release_that_counts: ReleaseCountsAttempt breaks PendingBatches, "does not update every lease";
+    purge_that_ends_at_dead_letters: PurgeEndsAtKeptRecords breaks LongPurge, "the purge ends at a step";
     purge_with_a_stuck_cursor: CursorDoesNotMove breaks LongPurge, "its cursor does not move";
     purge_that_needs_cursors: PurgeNeedsCursors breaks LongPurge, "`Purge::follows_cursors` is false";
     ages_of_another_group: AgesIgnoreGroup breaks RecordAges, "records of other groups";
     age_of_a_dead_letter: OldestIsPending breaks RecordAges, "no purge can delete it";
-    swap_that_compares_nothing: SwapIgnoresText breaks Checkpoints, "the old text is not compared";
+    swap_that_compares_nothing: SwapIgnoresText breaks Checkpoints, "does not compare the old text";
     swap_in_any_timeline: SwapIgnoresTimeline breaks Checkpoints, "does not compare the timeline";
-    swap_that_looks_first: SwapLooksFirst breaks Checkpoints, "reads the row before it writes";
-    redating_that_compares_nothing: RedateIgnoresTime breaks Checkpoints, "the old time is not compared";
+    swap_that_looks_first: SwapLooksFirst breaks Checkpoints, "reads the row and then writes";
+    redating_that_compares_nothing: RedateIgnoresTime breaks Checkpoints, "does not compare the old timestamp";
     look_up_with_a_limit: LookUpStopsEarly breaks Checkpoints, "misses a record";
     waiting_message_as_processed: WaitingCountsAsProcessed breaks Checkpoints, "or a pending message";
-    group_that_always_seems_new: FindsNothingProcessed breaks Checkpoints, "a change to ordered ids";
-    rows_of_any_prefix: ReadIgnoresPrefix breaks Checkpoints, "the prefix or the group is ignored";
-    rows_of_groups_without_case: GroupsIgnoreCase breaks Checkpoints, "the prefix or the group is ignored";
+    group_that_always_seems_new: FindsNothingProcessed breaks Checkpoints, "switching to ordered ids";
+    rows_of_any_prefix: ReadIgnoresPrefix breaks Checkpoints, "ignores the prefix or the group";
+    rows_of_groups_without_case: GroupsIgnoreCase breaks Checkpoints, "ignores the prefix or the group";
     truncated_text: TextIsTruncated breaks Checkpoints, "the column is too small";
     purged_checkpoints: PurgeDeletesCheckpoints breaks Checkpoints, "must outlive the records";
-    checkpoints_by_the_consumers_clock: RowsHaveConsumersTime breaks Checkpoints, "another clock";
-    key_that_is_not_handed_over: ReleaseStallsKey breaks RandomTakes, "not handed over";
-    key_with_two_holders: OrderIsIgnored breaks RandomTakes, "two holders";
+    checkpoints_by_the_consumers_clock: RowsHaveConsumersTime breaks Checkpoints, "different clocks";
+    key_that_is_not_handed_over: ReleaseStallsKey breaks RandomTakes, "the key's next message available";
+    key_with_two_holders: OrderIsIgnored breaks RandomTakes, "two consumers hold one ordering key";
     random_message_that_overtakes: TakesBackwards breaks RandomTakes, "overtakes an earlier one";
-    random_stale_token: TokensAreNotCompared breaks RandomTakes, "valid for too long";
+    random_stale_token: TokensAreNotCompared breaks RandomTakes, "expires too early or too late";
     enqueued_batch_that_commits_alone: ParkCommitsAlone breaks EnqueueBatch, "outside the transaction";
-    batch_enqueued_by_id: EnqueuesInOrderOfIds breaks EnqueueBatch, "in the order of the ids";
-    mismatch_that_ends_the_batch: MismatchEndsBatch breaks EnqueueBatch, "a mismatch ends the batch";
-    batch_enqueued_over_a_lease: ParkIgnoresLeases breaks EnqueueBatch, "a lease that lasts is ignored";
-    enqueued_batch_with_a_limit: BatchIsLimited breaks EnqueueBatch, "the statement has a limit";
-    block_that_only_fails: BlockOnlyFails breaks Blocking, "does not hold its key";
+    batch_enqueued_by_id: EnqueuesInOrderOfIds breaks EnqueueBatch, "in id order";
+    mismatch_that_ends_the_batch: MismatchEndsBatch breaks EnqueueBatch, "a mismatch aborts the batch";
+    batch_enqueued_over_a_lease: ParkIgnoresLeases breaks EnqueueBatch, "ignores an active lease";
+    enqueued_batch_with_a_limit: BatchIsLimited breaks EnqueueBatch, "exceeds a database limit";
+    block_that_only_fails: BlockOnlyFails breaks Blocking, "does not block its ordering key";
     blocking_counted_as_waiting: BlockingCountsAsWaiting breaks Blocking, "does not treat it as a dead letter";
     postponed_without_delay: PostponeIgnoresDelay breaks Postpone, "the delay";
     postponed_attempt_that_counts: BreaksPromises breaks Postpone, "counts the attempt";
     take_that_drops_leases: DropsWhatDoesNotFit breaks TakeBytes, "after the messages are leased";
-    take_of_any_size: BreaksPromises breaks TakeBytes, "the limit is ignored";
-    interrupted_always_alone: BreaksPromises breaks TakeTogether, "is ignored";
-    running_message_enqueued_again: EnqueuesRunningAgain breaks EnqueueRunning, "overlooks the record";
-    batch_that_deadlocks: LocksInOrderOfBatch breaks EnqueueLocks, "in the order of the batch";
-    record_of_a_failed_enqueue: BreaksPromises breaks EnqueueFailed, "the claim stays";
+    take_of_any_size: BreaksPromises breaks TakeBytes, "ignores the byte limit";
+    interrupted_always_alone: BreaksPromises breaks TakeTogether, "ignores `Take::isolates_interrupted`";
+    running_message_enqueued_again: EnqueuesRunningAgain breaks EnqueueRunning, "misses the existing record";
+    batch_that_deadlocks: LocksInOrderOfBatch breaks EnqueueLocks, "in batch order";
+    record_of_a_failed_enqueue: BreaksPromises breaks EnqueueFailed, "the record stays";
     listener_that_returns: BreaksPromises breaks Listen, "not implemented";
     promised_restore: BreaksPromises breaks Restore, "not implemented or not forwarded";
-    old_records_of_any_age: CountIgnoresAge breaks CountOld, "the age or the group is ignored";
+    old_records_of_any_age: CountIgnoresAge breaks CountOld, "`count_old` ignores the age";
     promised_checkpoints: LacksWhatItPromises breaks Checkpoints, "not implemented or not forwarded";
-    replace_that_ignores_its_time: ReplaceIgnoresDue breaks Replace, "the due time is wrong";
+    replace_that_ignores_its_time: ReplaceIgnoresDue breaks Replace, "the wrong due time";
     settle_in_every_group: SettleIgnoresGroup breaks Settle, "ignores the group";
-    fail_that_looks_first: FailLooksFirst breaks Races, "in two steps";
+    fail_that_looks_first: FailLooksFirst breaks Races, "reads the message and then writes it";
     postponed_with_a_stale_token: PostponeIgnoresToken breaks Postpone, "ignores a token";
-    stale_tokens_in_any_method: TokensAreNotCompared breaks Tokens, "a token that is out of date";
-    renewal_that_adds_to_the_old_end: RenewalAddsToOldEnd breaks Durations, "`renew` counts from another time";
-    settle_that_drops_the_fingerprint: SettleDropsFingerprint breaks Model, "leaves the wrong fingerprint";
+    stale_tokens_in_any_method: TokensAreNotCompared breaks Tokens, "a stale fencing token";
+    renewal_that_adds_to_the_old_end: RenewalAddsToOldEnd breaks Durations, "`renew` does not count the duration";
+    settle_that_drops_the_fingerprint: SettleDropsFingerprint breaks Model, "stores the wrong fingerprint";
     retry_in_every_group: RetryIgnoresGroup breaks Model, "ignores the group";
-    release_that_changes_more: ReleaseCountsAttempt breaks Model, "leaves the wrong attempts";
+    release_that_changes_more: ReleaseCountsAttempt breaks Model, "stores the wrong attempts";
     take_that_gives_up: TakeLooksAtFewRows breaks Limits, "starves";
-    keys_that_are_cut: KeysAreCut breaks Limits, "keys are cut";
+    keys_that_are_cut: KeysAreCut breaks Limits, "truncates ordering keys";
     promised_ages: LacksWhatItPromises breaks RecordAges, "not implemented or not forwarded";
 }
 
@@ -189,6 +193,15 @@ async fn laws_of_unsupported_parts_are_skipped() {
 }
 
 #[tokio::test]
+async fn commit_may_fail_with_possible_effects_after_a_failed_statement() {
+    let store = async || Store::new(Mistake::ErrorReportsStoredEffects);
+    assert_eq!(
+        run_law(Law::FailedStatement, &Options::new(), store).await,
+        Outcome::Passed
+    );
+}
+
+#[tokio::test]
 async fn law_runs_if_its_method_is_unsupported_only_before_setup() {
     let store = async || Store::new(Mistake::AgesNeedSetup);
     assert_eq!(run_law(Law::RecordAges, &Options::new(), store).await, Outcome::Passed);
@@ -198,14 +211,14 @@ async fn law_runs_if_its_method_is_unsupported_only_before_setup() {
 async fn failure_prints_steps_and_likely_cause() {
     let failure = failure_of(Law::SameTransaction, Mistake::SecondClaimIsNew, Options::new()).await;
     let expected = "\
-law `same_transaction` failed: A second claim of a message in the same transaction is Duplicate.
+law `same_transaction` failed: Claiming a message twice in one transaction returns `Duplicate` the second time.
   case:         message 9e3779b9-7f4a-7c15-f39c-c0605cedc835, claimed twice in one transaction
   steps:       1. began a transaction
                2. claimed message 9e3779b9-7f4a-7c15-f39c-c0605cedc835 with try_claim
                3. claimed message 9e3779b9-7f4a-7c15-f39c-c0605cedc835 with try_claim
   expected:     Duplicate
   got:          New
-  likely cause: the store looks only at committed records, or mistakes the transaction's own claim for \
+  likely cause: `try_claim` sees only committed records, or mistakes the transaction's own claim for \
 another consumer's";
     assert_eq!(failure.to_string(), expected);
 }
@@ -218,7 +231,7 @@ async fn store_that_hangs_fails_at_the_time_limit() {
         (Mistake::RollbackLeavesLock, Law::Rollback),
     ] {
         let failure = failure_of(law, mistake, options.clone()).await;
-        assert!(failure.got.starts_with("it did not finish within 300ms"), "{failure}");
+        assert!(failure.got.starts_with("a timeout after 300ms"), "{failure}");
     }
 }
 

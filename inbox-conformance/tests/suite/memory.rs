@@ -37,6 +37,20 @@ impl Fixture for MemoryFixture {
         Ok(self.0.state(count) as u64)
     }
 
+    fn cannot(&self, law: Law) -> Option<String> {
+        let reason = match law {
+            Law::FailedStatement | Law::EarlyEnd => "a handler only queues closures, so it runs no statements",
+            Law::Network => "there is no server",
+            Law::Upgrade | Law::BadInput => "there are no tables",
+            _ => return None,
+        };
+        Some(reason.into())
+    }
+
+    fn isolation_levels(&self) -> Vec<String> {
+        vec!["read committed".into()]
+    }
+
     fn promises(&self, law: Law) -> bool {
         !matches!(law, Law::EnqueueLocks | Law::Listen)
     }
@@ -48,15 +62,15 @@ impl Fixture for MemoryFixture {
 }
 
 mod wait {
-    inbox_conformance::laws!(super::MemoryFixture::new(super::WaitPolicy::Wait));
+    inbox_conformance::laws!(strict: super::MemoryFixture::new(super::WaitPolicy::Wait));
 }
 
 mod dont_wait {
-    inbox_conformance::laws!(super::MemoryFixture::new(super::WaitPolicy::DontWait));
+    inbox_conformance::laws!(strict: super::MemoryFixture::new(super::WaitPolicy::DontWait));
 }
 
 mod at_most {
-    inbox_conformance::laws!(super::MemoryFixture::new(super::WaitPolicy::AtMost(
+    inbox_conformance::laws!(strict: super::MemoryFixture::new(super::WaitPolicy::AtMost(
         std::time::Duration::from_millis(10)
     )));
 }

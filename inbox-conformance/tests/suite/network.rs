@@ -140,12 +140,12 @@ async fn broken_server_fails_a_law_that_says_why() {
             Law::Network,
             "returns Ok although its outcome is unknown",
         ),
+        (Mistake::UnknownIs(ErrorKind::Conflict), Law::Network, "was rolled back"),
         (
-            Mistake::UnknownIs(ErrorKind::Conflict),
+            Mistake::UnknownIs(ErrorKind::Store),
             Law::Network,
-            "counts as rolled back",
+            "uses up the message's attempts",
         ),
-        (Mistake::UnknownIs(ErrorKind::Store), Law::Network, "uses an attempt"),
         (Mistake::BypassesProxy, Law::Network, "bypasses the proxy"),
         (Mistake::IsEmbedded, Law::KeyValue, "`is_embedded` returns true"),
     ] {

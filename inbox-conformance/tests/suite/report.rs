@@ -25,11 +25,8 @@ fn backlogs(report: &Report) -> Vec<(Work, usize, usize)> {
 async fn correct_store_passes_on_one_thread() {
     let report = report_of(Mistake::None, Options::new().backlogs(1, 250)).await;
     assert!(report.is_conforming(), "{report}");
-    assert_prints(&report, "\nbatches          passed in ");
-    assert_prints(
-        &report,
-        "\nnetwork          does not apply: the fixture names no server, so cut connections were not tested",
-    );
+    assert_prints(&report, "\n\nrequired rules:\npassed           first, together, once, ");
+    assert_prints(&report, "\nnetwork          skipped; risk: after a broken connection");
 
     assert_eq!(report.support(Capability::PendingMessages), Some(Support::Passed));
     assert_eq!(report.support(Capability::BlockingKeys), Some(Support::Absent));
@@ -76,7 +73,10 @@ async fn store_with_only_the_required_methods_conforms_and_lacks_every_capabilit
 async fn summary_counts_the_laws_that_do_not_apply() {
     let options = Options::new().only([Law::Batches, Law::Answers, Law::Checkpoints]);
     let report = report_of(Mistake::HasNothingOptional, options).await;
-    assert_prints(&report, "\n0 of 3 laws failed, and 2 did not apply\n");
+    assert_prints(
+        &report,
+        "\ntests: 3 in total, 1 passed, 0 failed, 0 not verified, 2 not applicable\n",
+    );
 }
 
 #[tokio::test]
@@ -91,7 +91,7 @@ async fn broken_law_fails_its_capability_and_no_other() {
     assert_eq!(report.capabilities().collect::<Vec<_>>(), expected, "{report}");
     assert_prints(
         &report,
-        "\npending messages FAILED in take; without it, failed messages",
+        "\npending messages FAILED in take; without it, the broker redelivers",
     );
 }
 
@@ -106,7 +106,12 @@ async fn missing_capability_fails_if_the_fixture_promises_it() {
 async fn some_laws_prove_no_capability_and_measure_nothing() {
     let report = report_of(Mistake::None, Options::new().only([Law::Park])).await;
     assert_eq!(report.support(Capability::PendingMessages), None);
-    assert!(report.to_string().ends_with("0 of 1 laws failed"), "{report}");
+    assert!(
+        report
+            .to_string()
+            .ends_with("tests: 1 in total, 1 passed, 0 failed, 0 not verified, 0 not applicable"),
+        "{report}"
+    );
 }
 
 #[tokio::test]
@@ -124,7 +129,7 @@ async fn measurement_that_fails_does_not_fail_the_store() {
 #[tokio::test(start_paused = true)]
 async fn broken_store_is_not_measured() {
     let report = report_of(Mistake::SetupHangs, Options::new().time_limit(Duration::from_secs(1))).await;
-    assert_prints(&report, "time per message: not measured, because a law has failed");
+    assert_prints(&report, "time per message: not measured, because a test failed");
 }
 
 fn required_laws() -> Vec<Law> {

@@ -1,7 +1,7 @@
 //! A store with one deliberate mistake, based on [`MemoryInbox`].
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use inbox_conformance::{Fixture, Law, async_trait};
@@ -21,6 +21,10 @@ pub(crate) enum Mistake {
     EndedTransactionGoesUnnoticed,
     EarlyCommitIsCalledRollback,
     LostEffectIsCalledCommitted,
+    TrustsCommitReply,
+    ErrorHidesStoredEffects,
+    /// The contract allows this.
+    ErrorReportsStoredEffects,
     ClaimCommitsAlone,
     LooksBeforeInserting,
     DuplicateWhileInFlight,
@@ -128,6 +132,8 @@ pub(crate) struct Store {
     pub(crate) memory: Memory,
     pub(crate) mistake: Mistake,
     is_set_up: Arc<AtomicBool>,
+    /// How many seconds `find` subtracts from each record's time.
+    shift: Arc<AtomicU64>,
     pub(crate) without_fingerprint: Arc<tokio::sync::Mutex<Vec<Key>>>,
 }
 
@@ -141,8 +147,13 @@ impl Store {
             memory: MemoryInbox::with_state(Vec::new()).with_wait(wait),
             mistake,
             is_set_up: Arc::default(),
+            shift: Arc::default(),
             without_fingerprint: Arc::default(),
         }
+    }
+
+    pub(crate) fn shift_stored_times(&self, by: Duration) {
+        self.shift.fetch_add(by.as_secs(), Ordering::Relaxed);
     }
 
     fn ensure_set_up(&self) -> Result<()> {
@@ -167,6 +178,7 @@ pub(crate) struct Tx {
     /// `None` after the transaction has ended.
     open: Option<MemoryTx<Vec<String>>>,
     claimed: Vec<(ConsumerGroup, Delivery)>,
+    has_failed_statement: bool,
 }
 
 impl Tx {
@@ -217,6 +229,11 @@ impl Fixture for Store {
             self.memory.advance_clock(by);
         }
         Ok(())
+    }
+
+    async fn fail_statement(&self, _store: &Self, tx: &mut Tx) -> Result<bool> {
+        tx.has_failed_statement = true;
+        Ok(true)
     }
 
     async fn end_in_handler(&self, _store: &Self, tx: &mut Tx) -> Result<bool> {
@@ -335,6 +352,7 @@ impl Transactions for Store {
         Ok(Tx {
             open: Some(self.memory.begin().await?),
             claimed: Vec::new(),
+            has_failed_statement: false,
         })
     }
 
@@ -348,6 +366,13 @@ impl Transactions for Store {
         };
         match self.mistake {
             Mistake::CommitStoresNothing => return Ok(()),
+            Mistake::TrustsCommitReply if tx.has_failed_statement => return Ok(()),
+            Mistake::ErrorHidesStoredEffects if tx.has_failed_statement => {
+                return self.memory.commit(open).await.and(Err(ended()));
+            }
+            Mistake::ErrorReportsStoredEffects if tx.has_failed_statement => {
+                return self.memory.commit(open).await.and(Err(ended().with_possible_effects()));
+            }
             Mistake::LooksBeforeInserting => {
                 for (group, delivery) in tx.claimed.drain(..) {
                     let _ignored = self.memory.try_claim(&mut open, &group, delivery).await?;
@@ -433,6 +458,8 @@ impl Upkeep for Store {
         let Some(mut record) = self.memory.find(&key).await? else {
             return Ok(None);
         };
+        let shift = Duration::from_secs(self.shift.load(Ordering::Relaxed));
+        record.processed_at = record.processed_at.map(|at| at - shift);
         if self.without_fingerprint.lock().await.contains(&key) {
             record.fingerprint = None;
         }

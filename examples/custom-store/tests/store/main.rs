@@ -14,9 +14,10 @@ mod format;
 use std::future::ready;
 use std::path::{Path, PathBuf};
 
-use custom_store::{Fjall, Redb};
-use inbox_conformance::{KeyValueFixture, kill_test};
+use custom_store::{Fjall, Redb, RedbTx};
+use inbox_conformance::{KeyValueFixture, Law, kill_test};
 use inbox_key_value::{KeyValue, Result};
+use redb::TableDefinition;
 
 /// A database in a new folder, which is deleted with the fixture.
 fn fixture<K: KeyValue>(open: fn(PathBuf) -> Result<K>) -> KeyValueFixture {
@@ -30,8 +31,18 @@ fn named<K: KeyValue>(name: &str, open: fn(PathBuf) -> Result<K>) -> KeyValueFix
     KeyValueFixture::new(move || ready(open(path.clone())))
 }
 
+fn redb_fixture() -> KeyValueFixture {
+    const WRONG_TYPES: TableDefinition<u64, u64> = TableDefinition::new("inbox");
+    fixture(Redb::open)
+        .fail_statement_with(|tx: &mut RedbTx| Box::pin(async { assert!(tx.open_table(WRONG_TYPES).is_err()) }))
+        .not_applicable(
+            Law::EarlyEnd,
+            "a handler only borrows the transaction, so it cannot end it",
+        )
+}
+
 mod on_redb {
-    inbox_conformance::laws!(super::fixture(super::Redb::open));
+    inbox_conformance::laws!(strict: super::redb_fixture());
 
     #[test]
     fn kills() {
@@ -39,8 +50,20 @@ mod on_redb {
     }
 }
 
+fn fjall_fixture() -> KeyValueFixture {
+    fixture(Fjall::open)
+        .not_applicable(
+            Law::FailedStatement,
+            "writes are buffered until the commit, and cannot fail",
+        )
+        .not_applicable(
+            Law::EarlyEnd,
+            "a handler only borrows the transaction, so it cannot end it",
+        )
+}
+
 mod on_fjall {
-    inbox_conformance::laws!(super::fixture(super::Fjall::open));
+    inbox_conformance::laws!(strict: super::fjall_fixture());
 
     #[test]
     fn kills() {

@@ -15,7 +15,7 @@ const DELAY: Duration = Duration::from_secs(1);
 const MANY_DELIVERIES: u32 = 25;
 
 pub(super) async fn unacknowledged<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("automatic acks or offset commits are on, or `close` acknowledges all that was fetched");
+    cx.likely_cause("automatic acks or offset commits are enabled, or `close` acks every fetched message");
     let ids = ["a", "b", "c"];
     cx.publish(&ids).await?;
     let mut client = Client::connect(cx).await?;
@@ -39,13 +39,16 @@ pub(super) async fn acknowledged<F: Fixture>(cx: &Context<F>) -> Checked {
     client.receive("d").await?;
     client.fetch_for(DELAY / 4).await?;
     for id in &ids[..3] {
-        ensure!(!client.has_fetched(id), "{id} returned too");
+        ensure!(
+            !client.has_fetched(id),
+            "message {id} was redelivered although it had been acked"
+        );
     }
     Ok(())
 }
 
 pub(super) async fn any_order<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("an ack also covers earlier messages; commit only up to the first unacknowledged one");
+    cx.likely_cause("an ack also covers earlier messages; commit the offset only up to the first unacked message");
     let ids = ["a", "b", "c", "d", "e", "f"];
     cx.publish(&ids).await?;
     let mut client = Client::connect(cx).await?;
@@ -58,7 +61,10 @@ pub(super) async fn any_order<F: Fixture>(cx: &Context<F>) -> Checked {
 }
 
 pub(super) async fn nack<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("the broker has no delayed redelivery; keep the message in memory, unacknowledged");
+    cx.likely_cause(
+        "the broker does not support delayed redelivery; keep the nacked message in memory, unacked, until its delay \
+         ends",
+    );
     cx.publish(&["a"]).await?;
     let mut client = Client::connect(cx).await?;
     let deadline = client
@@ -70,9 +76,9 @@ pub(super) async fn nack<F: Fixture>(cx: &Context<F>) -> Checked {
     client.nack(&delivery, DELAY).await?;
     let delivery = client.receive("a").await?;
     let is_due = nacked.elapsed() >= DELAY * 9 / 10 || deadline.is_some_and(|deadline| deadline <= Instant::now());
-    ensure!(is_due, "it returned after {:?}", nacked.elapsed());
+    ensure!(is_due, "the message was redelivered after only {:?}", nacked.elapsed());
 
-    cx.likely_cause("a message that waits in memory was acknowledged");
+    cx.likely_cause("a nacked message was acked while it waited in memory");
     client.nack(&delivery, DELAY).await?;
     client = client.restart().await?;
     let delivery = client.receive("a").await?;
@@ -114,5 +120,7 @@ pub(super) async fn extend<F: Fixture>(cx: &Context<F>) -> Checked {
             return client.receive(id).await.map(drop);
         }
     }
-    Err(Stop::Broken("each message returned while it was being extended".into()))
+    Err(Stop::Broken(
+        "every message was redelivered while its deadline was being extended".into(),
+    ))
 }

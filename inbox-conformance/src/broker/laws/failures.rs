@@ -17,7 +17,9 @@ pub(super) const fn is_suspect<R>(delivery: &Fetched<R>) -> bool {
 }
 
 pub(super) async fn reconnect<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("`fetch` does not subscribe again, or its error is not `ErrorKind::Unavailable`");
+    cx.likely_cause(
+        "`fetch` does not resubscribe after a lost connection, or its error is not `ErrorKind::Unavailable`",
+    );
     cx.publish(&["a"]).await?;
     let mut client = Client::connect(cx).await?;
     let old = client.receive("a").await?;
@@ -30,7 +32,10 @@ pub(super) async fn reconnect<F: Fixture>(cx: &Context<F>) -> Checked {
 }
 
 pub(super) async fn stale_receipts<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("a receipt is only a number, which the next connection uses again; add the connection to it");
+    cx.likely_cause(
+        "a receipt holds only a delivery tag, which the next connection reuses; also store the connection's identity \
+         in it",
+    );
     let mut client = Client::connect(cx).await?;
     // Some brokers number deliveries per connection. Ack "a" first, so that "b" is delivery 2. After the reconnect, "b"
     // comes back as delivery 1, and a different message is delivery 2. An ack with the old receipt of "b" could then
@@ -51,7 +56,9 @@ pub(super) async fn stale_receipts<F: Fixture>(cx: &Context<F>) -> Checked {
 }
 
 pub(super) async fn crashes<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("neither `deliveries` nor `is_suspect` is set, or only for the first unacknowledged message");
+    cx.likely_cause(
+        "the broker sets neither `deliveries` nor `is_suspect`, or sets them only for the first unacked message",
+    );
     cx.publish(&["a", "b", "c"]).await?;
     let mut client = Client::connect(cx).await?;
     client.receive("b").await?;
@@ -62,15 +69,15 @@ pub(super) async fn crashes<F: Fixture>(cx: &Context<F>) -> Checked {
         }
     }
     Err(Stop::Broken(
-        "it is still trusted, so it could crash consumers for ever".into(),
+        "the message is not marked as a suspect, so it could crash consumers forever".into(),
     ))
 }
 
 pub(super) async fn order<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("new messages are delivered while lost ones wait for their deadline");
+    cx.likely_cause("the broker delivers new messages while a crashed client's messages wait for their ack deadline");
     let mut client = Client::connect(cx).await?;
     if client.broker.keep_order() == DeliveryOrder::Unknown {
-        return Err(Stop::DoesNotApply("the broker promises no order".into()));
+        return Err(Stop::DoesNotApply("the broker does not promise ordering".into()));
     }
     let ids = ["a", "b", "c", "d"];
     cx.publish(&ids[..2]).await?;
@@ -85,7 +92,7 @@ pub(super) async fn order<F: Fixture>(cx: &Context<F>) -> Checked {
             .await?
             .message
             .original_id;
-        ensure!(next == id, "{next} overtook {id}");
+        ensure!(next == id, "message {next} overtook message {id}");
     }
     Ok(())
 }

@@ -64,22 +64,30 @@ impl<'c, F: Fixture> Reader<'c, F> {
     async fn progress(&self) -> Checked<LogProgress> {
         let all = with_retries(|| self.log.progress()).await?;
         let own = all.iter().find(|progress| progress.partition == self.partition);
-        own.cloned()
-            .ok_or_else(|| Stop::Broken(format!("no progress of {}, but {all:?}", self.partition)))
+        own.cloned().ok_or_else(|| {
+            Stop::Broken(format!(
+                "the log reported no progress for partition {}, only {all:?}",
+                self.partition
+            ))
+        })
     }
 
     /// Waits until the broker has confirmed the acks of all messages up to and including `position`. The `floor` is
     /// like Kafka's committed offset. Keeps fetching meanwhile, because some clients only send their acks during a
     /// fetch.
     async fn until_floor_passes(&mut self, position: u64) -> Checked<LogProgress> {
-        self.cx.step(format!("wait until the floor passes {position}"));
+        self.cx
+            .step(format!("wait until the ack floor passes position {position}"));
         let start = Instant::now();
         loop {
             let progress = self.progress().await?;
             if progress.floor > position {
                 return Ok(progress);
             }
-            ensure!(start.elapsed() < WAIT_TIMEOUT, "the floor stays behind: {progress:?}");
+            ensure!(
+                start.elapsed() < WAIT_TIMEOUT,
+                "the ack floor did not advance: {progress:?}"
+            );
             self.client.fetch_for(Duration::ZERO).await?;
         }
     }
@@ -90,12 +98,19 @@ impl<'c, F: Fixture> Reader<'c, F> {
         self.cx.step(format!("read {positions:?} with {limit:?}"));
         let excerpt = with_retries(|| self.log.read(&self.partition, positions.clone(), limit)).await?;
         let (found, end) = (positions_of(&excerpt.messages), excerpt.end);
-        ensure!(positions.start < end && end <= positions.end, "it ends at {end}");
+        ensure!(
+            positions.start < end && end <= positions.end,
+            "the read ended at position {end}"
+        );
         ensure!(
             found.iter().all(|position| (positions.start..end).contains(position)),
-            "the messages at {found:?}, in an excerpt that ends at {end}"
+            "the read returned positions {found:?}, but reported its end as {end}"
         );
-        ensure!(found.len() <= limit.messages, "{} messages", found.len());
+        ensure!(
+            found.len() <= limit.messages,
+            "the read returned {} messages",
+            found.len()
+        );
         Ok(excerpt)
     }
 
@@ -130,20 +145,29 @@ pub(super) async fn positions<F: Fixture>(cx: &Context<F>) -> Checked {
     cx.publish(&["a", "b"]).await?;
     let (a, first) = reader.receive("a").await?;
     let (b, _) = reader.receive("b").await?;
-    ensure!(a < b, "a is at {a}, and b at {b}");
+    ensure!(
+        a < b,
+        "message a has position {a}, and the later message b has position {b}"
+    );
     reader.client.nack(&first, Duration::ZERO).await?;
     let (again, _) = reader.receive("a").await?;
-    ensure!(again == a, "a has moved from {a} to {again}");
+    ensure!(
+        again == a,
+        "the position of message a changed from {a} to {again} on redelivery"
+    );
 
-    cx.likely_cause("`delivered_until` is the last delivery instead of the position after it");
+    cx.likely_cause("`delivered_until` is the position of the last delivery instead of the position after it");
     cx.step("ask for the progress");
     let progress = reader.progress().await?;
-    ensure!(progress.delivered_until > b, "b is at {b}, beyond {progress:?}");
+    ensure!(
+        progress.delivered_until > b,
+        "message b has position {b}, which is outside {progress:?}"
+    );
     Ok(())
 }
 
 pub(super) async fn read<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("`read` converts messages in another way than `fetch`");
+    cx.likely_cause("`read` converts messages differently from `fetch`");
     let mut reader = Reader::connect(cx).await?;
     let headers = Headers::from_iter([("City", "Zürich"), ("Via", "one"), ("Via", "two")]);
     let mut deliveries = Vec::new();
@@ -162,34 +186,36 @@ pub(super) async fn read<F: Fixture>(cx: &Context<F>) -> Checked {
     let all = reader.read_all(first..first + LARGE_SPAN, ALL).await?;
     ensure!(
         all.len() == 4,
-        "the messages at {:?} instead of four",
+        "the read returned positions {:?} instead of four messages",
         positions_of(&all)
     );
     for ((position, delivery), in_range) in deliveries.iter().zip(&all) {
         let alone = reader.read(*position..position + 1, ALL).await?.messages;
-        ensure!(alone.len() == 1, "nothing at {position}");
+        ensure!(alone.len() == 1, "the read returned no message at position {position}");
         for read in [in_range, &alone[0]] {
             let is_same = read.message == delivery.message && read.invalid.is_some() == delivery.invalid.is_some();
             ensure!(
                 is_same && read.receipt == *position,
-                "{read:?} differs from the delivery at {position}: {:?}",
+                "the log returned {read:?}, which differs from the delivery at position {position}: {:?}",
                 delivery.message
             );
         }
         let single = with_retries(|| reader.log.message_at(&reader.partition, *position)).await?;
         ensure!(
             single.as_ref() == Some(&delivery.message),
-            "`message_at({position})` returns {single:?}"
+            "`message_at({position})` returned {single:?}"
         );
     }
 
-    cx.likely_cause("`read` uses the subscription itself, or commits what it has read");
+    cx.likely_cause("`read` consumes from the subscription itself, or commits the offsets that it reads");
     let mut client = reader.client.restart().await?;
     client.receive_all(&["empty", "b"]).await.map(drop)
 }
 
 pub(super) async fn ranges<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("`read` returns all that the client has got, or `end` passes messages that the limit has left out");
+    cx.likely_cause(
+        "`read` returns everything that the client has buffered, or `end` skips messages that the limit left out",
+    );
     let mut reader = Reader::connect(cx).await?;
     let ids = ["a", "b", "c", "d", "e"];
     cx.publish(&ids).await?;
@@ -201,31 +227,38 @@ pub(super) async fn ranges<F: Fixture>(cx: &Context<F>) -> Checked {
         let found = positions_of(&reader.read_all(at[1]..at[4], limit).await?);
         ensure!(
             found == at[1..4],
-            "the messages at {found:?} instead of {:?}",
+            "the read returned positions {found:?} instead of {:?}",
             &at[1..4]
         );
     }
 
-    cx.likely_cause("`read` refuses position 0, at which the consumer begins to look for older messages");
+    cx.likely_cause("`read` rejects position 0, where a consumer starts its search for older messages");
     reader.read(0..1, ALL).await?;
 
-    cx.likely_cause("`read` waits for new messages, or begins elsewhere if its first position does not exist");
+    cx.likely_cause("`read` waits for new messages, or starts at another position if the requested one does not exist");
     let last = at[4];
     let found = positions_of(&reader.read_all(last..last + LARGE_SPAN, ALL).await?);
-    ensure!(found == [last], "the messages at {found:?} instead of {last}");
+    ensure!(
+        found == [last],
+        "the read returned positions {found:?} instead of {last}"
+    );
     for beyond in [
         last + LARGE_SPAN..last + LARGE_SPAN + 1,
         last + LARGE_SPAN..last + 2 * LARGE_SPAN,
     ] {
         let found = positions_of(&reader.read_all(beyond, ALL).await?);
-        ensure!(found.is_empty(), "the messages at {found:?}");
+        ensure!(
+            found.is_empty(),
+            "the read returned positions {found:?} instead of none"
+        );
     }
     Ok(())
 }
 
 pub(super) async fn floor<F: Fixture>(cx: &Context<F>) -> Checked {
     cx.likely_cause(
-        "the floor follows the deliveries or the highest ack, or is the last ack instead of the position after it",
+        "the ack floor follows the deliveries or the highest ack, or is the last acked position instead of the next \
+         position",
     );
     let mut reader = Reader::connect(cx).await?;
     cx.publish(&["a", "b", "c"]).await?;
@@ -234,55 +267,66 @@ pub(super) async fn floor<F: Fixture>(cx: &Context<F>) -> Checked {
     let (c, third) = reader.receive("c").await?;
     cx.step("ask for the progress");
     let before = reader.progress().await?;
-    ensure!(before.floor <= a, "the floor has passed a at {a}: {before:?}");
+    ensure!(
+        before.floor <= a,
+        "the ack floor moved past the unacked message a at position {a}: {before:?}"
+    );
 
     reader.client.ack(&third).await?;
     reader.client.ack(&first).await?;
     let between = reader.until_floor_passes(a).await?;
-    ensure!(between.floor <= b, "the floor has passed b at {b}: {between:?}");
+    ensure!(
+        between.floor <= b,
+        "the ack floor moved past the unacked message b at position {b}: {between:?}"
+    );
 
     reader.client.ack(&second).await?;
     let after = reader.until_floor_passes(c).await?;
     ensure!(
         after.floor == after.delivered_until,
-        "all is acknowledged, but {after:?}"
+        "all messages are acked, but the progress is {after:?}"
     );
     ensure!(
         after.since.is_none_or(|since| since <= a),
-        "a is at {a}, before {after:?}"
+        "message a has position {a}, which is before the start of {after:?}"
     );
 
-    cx.likely_cause("`end` is the last message instead of the position after it, or ignores the filter");
-    cx.step("ask for the end");
+    cx.likely_cause(
+        "`end` is the position of the last message instead of the position after it, or ignores the filter",
+    );
+    cx.step("ask for the end of the log");
     let end = with_retries(|| reader.log.end(&reader.partition)).await?;
-    ensure!(c < end, "c is at {c}, but the end is {end}");
+    ensure!(c < end, "message c has position {c}, but the end is {end}");
     reader.until_floor_passes(end - 1).await?;
     Ok(())
 }
 
 pub(super) async fn close<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("the log does not learn of `close`, or forgets its partitions then");
+    cx.likely_cause("`close` does not update the log's progress, or makes the log forget its partitions");
     let mut reader = Reader::connect(cx).await?;
     cx.publish(&["a", "b"]).await?;
     let (a, first) = reader.receive("a").await?;
     let (b, _) = reader.receive("b").await?;
     cx.step("ask for the progress");
     let open = reader.progress().await?;
-    ensure!(!open.is_over, "it is over before `close`: {open:?}");
+    ensure!(!open.is_over, "the progress is marked as over before `close`: {open:?}");
     reader.client.ack(&first).await?;
-    cx.step("close the client, and ask again");
+    cx.step("close the client, and ask for the progress again");
     reader.client.broker.close().await?;
     let closed = reader.progress().await?;
-    ensure!(closed.is_over, "it is not over: {closed:?}");
+    ensure!(
+        closed.is_over,
+        "the progress is not marked as over after `close`: {closed:?}"
+    );
     ensure!(
         a < closed.floor && closed.floor <= b,
-        "a is at {a}, and b at {b}, but {closed:?}"
+        "the acked messages have positions {a} and {b}, but the progress is {closed:?}"
     );
     Ok(())
 }
 
 pub(super) async fn numbers<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("`number` is the position of the message, or each client counts its own deliveries");
+    cx.likely_cause("`number` is the message's position, or each client counts its deliveries separately");
     let mut reader = Reader::connect(cx).await?;
     cx.publish(&["a"]).await?;
     let (_, first) = reader.receive("a").await?;
@@ -305,13 +349,18 @@ pub(super) async fn numbers<F: Fixture>(cx: &Context<F>) -> Checked {
         "the deliveries have the numbers {numbers:?}"
     );
 
-    cx.likely_cause("`last_number` is not set, or leaves redeliveries out");
-    ensure!(last >= other.number, "the last number is {last:?}, after {numbers:?}");
+    cx.likely_cause("`last_number` is not set, or does not count redeliveries");
+    ensure!(
+        last >= other.number,
+        "`last_number` is {last:?} after deliveries with the numbers {numbers:?}"
+    );
     Ok(())
 }
 
 pub(super) async fn databases<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("the name is not stored with the acks, or a client passes on the name that it has found");
+    cx.likely_cause(
+        "the database name is not stored with the acks, or a client keeps the name that an earlier client stored",
+    );
     let mut acked: Vec<(u64, Option<&str>)> = Vec::new();
     let blue = Some("blue");
     for (id, database) in [
@@ -322,7 +371,7 @@ pub(super) async fn databases<F: Fixture>(cx: &Context<F>) -> Checked {
         ("e", Some("green")),
     ] {
         let mut reader = Reader::connect(cx).await?;
-        cx.step(format!("work for {database:?}"));
+        cx.step(format!("call `work_for` with the database {database:?}"));
         reader.log.work_for(database);
         cx.publish(&[id]).await?;
         let (position, delivery) = reader.receive(id).await?;
@@ -335,14 +384,14 @@ pub(super) async fn databases<F: Fixture>(cx: &Context<F>) -> Checked {
         for &(position, author) in &acked {
             ensure!(
                 !is_own(position) || (author.is_some() && author == database),
-                "{position} was acknowledged for {author:?}, but is among the own of {progress:?}"
+                "position {position} was acked for {author:?}, but is attributed to this database in {progress:?}"
             );
         }
         let last_foreign = acked.iter().rposition(|(_, author)| *author != database);
         let first_own = acked.get(last_foreign.map_or(0, |index| index + 1));
         ensure!(
             first_own.is_none_or(|(position, _)| database.is_none() || progress.foreign_until <= *position),
-            "the acks from {first_own:?} on count as foreign in {progress:?}"
+            "this database's acks from {first_own:?} on are attributed to another database in {progress:?}"
         );
         if progress.own_since.is_none() && acked.len() == 1 {
             // A broker may store the name of the consumer's database with each ack, and report it through `own_since`.

@@ -13,7 +13,9 @@ use crate::broker::fixture::Fixture;
 pub(super) const BINARY: &[u8] = b"\x00\xff\xfe\r\n\x80";
 
 pub(super) async fn delivery<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("a new subscription starts at the end, or the conversion of a delivery changes or omits a field");
+    cx.likely_cause(
+        "a new subscription starts at the end of the stream, or converting a delivery changes or omits a field",
+    );
     let headers = Headers::from_iter([("City", "Zürich")]);
     let large = vec![b'x'; 200_000];
     let messages = [("binary", BINARY), ("empty", &[]), ("large", &large)];
@@ -25,32 +27,40 @@ pub(super) async fn delivery<F: Fixture>(cx: &Context<F>) -> Checked {
     for (id, payload) in messages {
         let delivery = client.receive(id).await?;
         let message = &delivery.message;
-        ensure!(message.id == MessageId::new(id)?, "the id {}", message.id);
+        ensure!(
+            message.id == MessageId::new(id)?,
+            "the message arrived with the id {}",
+            message.id
+        );
         ensure!(
             message.payload == payload,
-            "another payload, of {} bytes",
+            "the message arrived with a different payload of {} bytes",
             message.payload.len()
         );
         ensure!(
             message.headers.get("City") == Some("Zürich"),
-            "the headers {:?}",
+            "the message arrived with the headers {:?}",
             message.headers
         );
-        ensure!(delivery.invalid.is_none(), "it is invalid: {:?}", delivery.invalid);
+        ensure!(
+            delivery.invalid.is_none(),
+            "the message is marked as invalid: {:?}",
+            delivery.invalid
+        );
         ensure!(delivery.deliveries > 0, "a delivery count of 0");
-        ensure!(!is_suspect(&delivery), "a new message is suspect");
+        ensure!(!is_suspect(&delivery), "a new message is marked as a crash suspect");
     }
     Ok(())
 }
 
 pub(super) async fn limit<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("`fetch` waits for a message without a time limit");
+    cx.likely_cause("`fetch` waits for a message without a timeout");
     let mut client = Client::connect(cx).await?;
     client.limit = 2;
     cx.step("fetch from the empty subscription");
     client.fetch_for(Duration::ZERO).await?;
 
-    cx.likely_cause("`fetch` returns all that the client has buffered, or drops what exceeds the limit");
+    cx.likely_cause("`fetch` returns everything that the client has buffered, or drops the messages beyond the limit");
     let ids = ["a", "b", "c", "d", "e", "f", "g"];
     cx.publish(&ids).await?;
     for id in ids {
@@ -62,13 +72,16 @@ pub(super) async fn limit<F: Fixture>(cx: &Context<F>) -> Checked {
 
 pub(super) async fn binary_headers<F: Fixture>(cx: &Context<F>) -> Checked {
     cx.likely_cause("header values are converted to text");
-    cx.step("publish a, with a binary header");
+    cx.step("publish message a with a binary header");
     cx.fixture
         .publish(Some("a"), &Headers::from_iter([("Signature", BINARY)]), b"a")
         .await?;
     let delivery = Client::connect(cx).await?.receive("a").await?;
     let value = delivery.message.headers.get_bytes("Signature");
-    ensure!(value == Some(BINARY), "the value {value:?} instead of {BINARY:?}");
+    ensure!(
+        value == Some(BINARY),
+        "the header arrived with the value {value:?} instead of {BINARY:?}"
+    );
     Ok(())
 }
 
@@ -82,10 +95,10 @@ pub(super) async fn missing_id<F: Fixture>(cx: &Context<F>) -> Checked {
         let delivery = client
             .receive_where("it", |delivery| delivery.message.payload == payload)
             .await?;
-        ensure!(delivery.invalid.is_some(), "it is not marked as invalid");
+        ensure!(delivery.invalid.is_some(), "the message is not marked as invalid");
         ensure!(
             !ids.contains(&delivery.message.id),
-            "both have the same id, so the second would be dropped as a duplicate"
+            "two messages without an id got the same id, so the second would be dropped as a duplicate"
         );
         ids.push(delivery.message.id);
         client.ack(&delivery).await?;

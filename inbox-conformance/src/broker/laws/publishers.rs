@@ -9,7 +9,7 @@ use crate::broker::context::{Checked, Context, POLL_INTERVAL, Stop, WAIT_TIMEOUT
 use crate::broker::fixture::{Fixture, Publishing};
 
 pub(super) async fn publish<F: Fixture>(cx: &Context<F>) -> Checked {
-    cx.likely_cause("`original_id` does not go where the consumer looks for an id, or a field is left out");
+    cx.likely_cause("the publisher does not put `original_id` where the consumer reads the id, or omits a field");
     let publishing = publishing(cx).await?;
     let sent = [message("a", &publishing.subject)?, message("b", &publishing.subject)?];
     publish_with_retries(cx, &publishing, &sent)
@@ -20,16 +20,20 @@ pub(super) async fn publish<F: Fixture>(cx: &Context<F>) -> Checked {
     let mut forwarded = message("c", &publishing.subject)?;
     for sent in &sent {
         let got = client.receive(&sent.original_id).await?.message;
-        ensure!(got.payload == sent.payload, "the payload {:?}", got.payload);
+        ensure!(
+            got.payload == sent.payload,
+            "the message arrived with the payload {:?}",
+            got.payload
+        );
         ensure!(
             got.headers.get("City") == sent.headers.get("City"),
-            "the headers {:?}",
+            "the message arrived with the headers {:?}",
             got.headers
         );
         forwarded.headers = got.headers;
     }
 
-    cx.likely_cause("the id does not replace the one in headers that were copied from another message");
+    cx.likely_cause("the publisher keeps an id header that was copied from another message, instead of replacing it");
     publish_with_retries(cx, &publishing, &[forwarded]).await?.remove(0)?;
     client.receive("c").await.map(drop)
 }
@@ -45,7 +49,7 @@ pub(super) async fn rejection<F: Fixture>(cx: &Context<F>) -> Checked {
     let results = publish_with_retries(cx, &publishing, &sent).await?;
     ensure!(
         matches!(results[..], [Ok(()), Err(_), Ok(())]),
-        "the results {results:?}"
+        "the publisher returned {results:?}"
     );
     Client::connect(cx).await?.receive_all(&["a", "b"]).await.map(drop)
 }
@@ -76,13 +80,17 @@ async fn publish_with_retries<F: Fixture>(
     let start = Instant::now();
     loop {
         let results = publishing.publisher.publish(&batch).await;
-        ensure!(results.len() == batch.len(), "{} results", results.len());
+        ensure!(
+            results.len() == batch.len(),
+            "the publisher returned {} results, instead of one per message",
+            results.len()
+        );
         if !results.iter().any(|result| result.as_ref().is_err_and(is_outage)) {
             return Ok(results);
         }
         ensure!(
             start.elapsed() < WAIT_TIMEOUT,
-            "still an outage after {WAIT_TIMEOUT:?}: {results:?}"
+            "the publisher still reports an outage after {WAIT_TIMEOUT:?}: {results:?}"
         );
         sleep(10 * POLL_INTERVAL).await;
     }

@@ -19,16 +19,16 @@ pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> C
 
 fn expect_failure<T>(result: inbox_core::Result<T>, kind: Option<ErrorKind>) -> Check {
     let found = result.err().map(|error| error.kind());
-    expect(found == kind, format!("the error {kind:?}"), format!("{found:?}"))
+    expect(found == kind, format!("the error kind {kind:?}"), format!("{found:?}"))
 }
 
 async fn errors(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     cx.case(
-        "a database that fails once; only a conflict is worth another try",
+        "a database call that fails once, which the store may retry only after a conflict",
         ENGINE_BUG,
     );
     let fail_with = |kind| {
-        cx.step(format!("let the next call fail with {kind:?}"));
+        cx.step(format!("made the next database call fail with {kind:?}"));
         store.database().controls().next_failure = Some(kind);
     };
     let key = consumer.key(cx.new_id());
@@ -42,7 +42,7 @@ async fn errors(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
 
 async fn ends(cx: &Context, store: &Store) -> Check {
     cx.case(
-        "a handler's error, its rollback, and a commit after a cancelled enqueue",
+        "a handler that fails and is rolled back, and a commit after a canceled enqueue",
         ENGINE_BUG,
     );
     let fails = async {
@@ -51,7 +51,11 @@ async fn ends(cx: &Context, store: &Store) -> Check {
     };
     let calls = calls_of(store, fails).await?;
     let is_forwarded = (calls.classifications, calls.rollbacks) == (1, 1);
-    expect(is_forwarded, "both reach the database", format!("{calls:?}"))?;
+    expect(
+        is_forwarded,
+        "the store to call the database's `classify` and `rollback`",
+        format!("{calls:?}"),
+    )?;
 
     let mut tx = store.begin().await?;
     if let Some(enqueues) = store.unfinished_enqueues(&mut tx) {
@@ -61,17 +65,17 @@ async fn ends(cx: &Context, store: &Store) -> Check {
 }
 
 async fn newer_version(cx: &Context, store: &Store) -> Check {
-    cx.case("data that a newer version has written", ENGINE_BUG);
+    cx.case("data written by a newer version of the store", ENGINE_BUG);
     let database = store.database();
     let key = vec![0];
     let version = read(database, &key).await?;
-    let version = version.ok_or_else(|| Problem::new("setup stores the version", "none"))?;
+    let version = version.ok_or_else(|| Problem::new("`setup` to store the schema version", "none"))?;
     store_all(database, &[(key.clone(), vec![u8::MAX])]).await?;
-    cx.step("called ready, setup and check");
+    cx.step("called `ready`, `setup` and `check`");
     expect_failure(store.ready().await, Some(ErrorKind::Schema))?;
     expect_failure(store.setup().await, Some(ErrorKind::Schema))?;
     let health = store.check().await?;
-    expect(!health.is_healthy(), "a fault", &health)?;
+    expect(!health.is_healthy(), "`check` to report a fault", &health)?;
     Ok(store_all(database, &[(key, version)]).await?)
 }
 
@@ -80,7 +84,10 @@ async fn newer_version(cx: &Context, store: &Store) -> Check {
 /// After rewinding the clock, we open a new store for each call, as a new process would. A store therefore cannot pass
 /// by remembering in memory the highest time that it has seen.
 async fn clock_goes_back(cx: &Context, store: &Store) -> Check {
-    cx.case("two messages of a key, between which the clock goes back", ENGINE_BUG);
+    cx.case(
+        "two messages with one ordering key, with the clock moving backward between them",
+        ENGINE_BUG,
+    );
     let process = || cx.consumer("clock");
     let ids = cx.new_ids(2);
     let one = process().await?;

@@ -24,7 +24,7 @@ pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> C
     renewal_outlasts_rollback(cx, consumer).await?;
     if store.database().is_embedded() {
         cx.case(
-            "a renewal in an embedded database, while another handler runs",
+            "a lease renewal in an embedded database while another handler is running",
             ENGINE_BUG,
         );
         let lease = running(consumer, LONG).await?;
@@ -39,7 +39,10 @@ pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> C
 }
 
 async fn acquire(cx: &Context, consumer: &Consumer) -> Check {
-    cx.case("a message that is acquired while its holder's handler runs", ENGINE_BUG);
+    cx.case(
+        "a message that a second consumer acquires while the first one's handler is running",
+        ENGINE_BUG,
+    );
     let lease = consumer.lease(cx.new_id(), LONG).await?;
     let mut tx = consumer.begin().await?;
     consumer.settle(&mut tx, lease, Some(Leased)).await?;
@@ -47,7 +50,7 @@ async fn acquire(cx: &Context, consumer: &Consumer) -> Check {
     let has_retry_after = matches!(acquired, Acquired::InFlight(held) if held.retry_after > Some(HOUR));
     expect(
         has_retry_after,
-        "InFlight, with the rest of the lease",
+        "InFlight, with the remaining lease time",
         format!("{acquired:?}"),
     )?;
     consumer.commit(tx).await
@@ -55,7 +58,7 @@ async fn acquire(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn renewal_of_settled(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a renewal while a transaction settles two messages, and during the next transaction",
+        "lease renewals during a transaction that settles two messages, and during the next transaction",
         ENGINE_BUG,
     );
     let leases = [running(consumer, LONG).await?, running(consumer, LONG).await?];
@@ -76,7 +79,7 @@ async fn renewal_of_settled(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn renewal_outlasts_rollback(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a lease that is renewed while its transaction is open, which then rolls back",
+        "a lease that is renewed during a transaction that then rolls back",
         ENGINE_BUG,
     );
     let lease = running(consumer, SHORT).await?;
@@ -110,7 +113,7 @@ async fn detects_locks(cx: &Context, store: &Store) -> Check<bool> {
 
 async fn locked_message(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a take and a purge, while the handler of a message with an ended lease runs",
+        "a dequeue and a purge while a handler is still running after its lease expired",
         ENGINE_BUG,
     );
     let lease = running(consumer, SHORT).await?;

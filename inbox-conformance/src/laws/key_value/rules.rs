@@ -22,9 +22,9 @@ pub(crate) async fn check(cx: &Context) -> Check {
 }
 
 fn embedded_flag(cx: &Context, database: &AnyDatabase) -> Check {
-    cx.case("a database whose fixture names a server", NOT_REALLY_EMBEDDED);
+    cx.case("a database whose fixture has a server address", NOT_REALLY_EMBEDDED);
     let is_wrong = database.is_embedded() && cx.fixture().server_address().is_some();
-    expect(!is_wrong, "`is_embedded` returns false", true)
+    expect(!is_wrong, "`is_embedded` to return false", true)
 }
 
 /// Checks that the database detects a conflict with a long transaction.
@@ -34,8 +34,8 @@ fn embedded_flag(cx: &Context, database: &AnyDatabase) -> Check {
 /// transactions overlap.
 async fn long_transaction(cx: &Context, [one, other]: [&Store; 2]) -> Check {
     cx.case(
-        "two transactions that begin together and add one to a key, of which the second commits after 300 other commits",
-        "the database forgets a commit while a transaction that overlaps it is still open, so it misses their conflict",
+        "two overlapping transactions that increment one key, where the second commits after 300 other commits",
+        "the database forgets a commit while an overlapping transaction is still open, so it misses their conflict",
     );
     let database = one.database();
     let counter = key(&[8]);
@@ -73,7 +73,7 @@ async fn long_transaction(cx: &Context, [one, other]: [&Store; 2]) -> Check {
     let found = read(database, &counter).await?;
     expect(
         found == Some(vec![commits]),
-        format!("the number of commits, {commits}"),
+        format!("a counter equal to the number of successful commits, {commits}"),
         format!("{found:?}"),
     )
 }
@@ -96,8 +96,9 @@ pub(super) async fn read(database: &AnyDatabase, key: &[u8]) -> Result<Option<Ve
 
 async fn order(cx: &Context, database: &AnyDatabase) -> Check {
     cx.case(
-        "keys that differ in case, in trailing bytes, above 127, and only in their 400th byte",
-        "the order of keys is not that of unsigned bytes, a key is cut, or a scan ignores a bound, its limit or its direction",
+        "keys that differ only in case, in trailing bytes, in bytes above 127, or in their 400th byte",
+        "the database does not sort keys as unsigned bytes, truncates keys, or ignores a scan's bounds, limit or \
+         direction",
     );
     let long = |last| [&[b'x'; 397][..], &[last]].concat();
     let ends: [&[u8]; 13] = [
@@ -122,7 +123,7 @@ async fn order(cx: &Context, database: &AnyDatabase) -> Check {
     store_all(database, &shuffled)
         .await
         .map_err(Problem::from)
-        .because("keys that differ count as the same")?;
+        .because("the database treats different keys as equal")?;
     for (start, end, limit) in [(0, 12, 100), (1, 4, 3), (2, 12, 8), (3, 3, 1)] {
         for is_descending in [false, true] {
             let mut scan = Scan::new(entries[start].0.clone()..entries[end].0.clone(), limit);
@@ -151,7 +152,7 @@ async fn order(cx: &Context, database: &AnyDatabase) -> Check {
 async fn own_writes(cx: &Context, database: &AnyDatabase) -> Check {
     cx.case(
         "a transaction that writes, overwrites and deletes a key, and is dropped",
-        "a lock does not see the transaction's own writes, or a scan shows uncommitted ones",
+        "`lock` does not see the transaction's own writes, or `scan` returns uncommitted writes",
     );
     let key = key(&[9]);
     let mut tx = database.begin().await?;
@@ -161,7 +162,7 @@ async fn own_writes(cx: &Context, database: &AnyDatabase) -> Check {
         let found = (database.lock(&mut tx, &key).await?, read(database, &key).await?);
         expect(
             found == (value.clone(), None),
-            format!("{value:?} for the lock, and None for the scan"),
+            format!("{value:?} from `lock`, and None from `scan`"),
             format!("{found:?}"),
         )?;
     }
@@ -203,7 +204,7 @@ async fn overlap(cx: &Context, [one, other]: [&Store; 2], [a, b]: &[Vec<u8>; 2],
     cx.step("the first transaction locked its key");
     let mut tx = one.database().begin().await?;
     let value = one.database().lock(&mut tx, a).await?;
-    cx.step("the second one locked its key, wrote and committed");
+    cx.step("the second transaction locked its key, wrote and committed");
     let other = other.clone();
     let keys = (b.clone(), a.clone());
     let mut competitor = Tasks::start([async move {
@@ -211,7 +212,7 @@ async fn overlap(cx: &Context, [one, other]: [&Store; 2], [a, b]: &[Vec<u8>; 2],
         has_committed(async { database.commit(copy(database, &keys.0, &keys.1).await?).await }.await)
     }]);
     let mut results = competitor.within(5 * cx.head_start()).await?;
-    cx.step("the first one wrote and committed");
+    cx.step("the first transaction wrote and committed");
     let first = async {
         one.database()
             .commit(finish_copy(one.database(), tx, (a, value), b).await?)
@@ -226,29 +227,32 @@ fn has_committed(result: Result<()>) -> Check<bool> {
     match result {
         Ok(()) => Ok(true),
         Err(error) if matches!(error.kind(), ErrorKind::Conflict | ErrorKind::Busy) => Ok(false),
-        Err(error) => {
-            Err(Problem::new("Ok, Conflict or Busy", describe(&error)).because("a conflict has another kind of error"))
-        }
+        Err(error) => Err(Problem::new("Ok, Conflict or Busy", describe(&error))
+            .because("the database reports a conflict with the wrong error kind; return `Conflict` or `Busy`")),
     }
 }
 
 async fn same_key(cx: &Context, stores: [&Store; 2], key: Vec<u8>, exists: bool) -> Check {
     cx.case(
-        format!("two transactions that each add one to a key that {}", if exists { "exists" } else { "is absent" }),
-        "the isolation is too weak, because `lock` does not lock this key; or a commit swallows a conflict, and returns Ok",
+        format!(
+            "two transactions that each increment a key that {}",
+            if exists { "exists" } else { "is absent" }
+        ),
+        "the isolation is too weak, because `lock` does not lock this key; or `commit` ignores a conflict and returns \
+         Ok",
     );
     let commits = overlap(cx, stores, &[key.clone(), key.clone()], exists).await?;
     let found = read(stores[0].database(), &key).await?;
     expect(
         commits > 0 && found == Some(vec![commits]),
-        format!("the number of commits, {commits}"),
+        format!("a counter equal to the number of successful commits, {commits}"),
         format!("{found:?}"),
     )
 }
 
 async fn crossed_keys(cx: &Context, stores: [&Store; 2], keys: [Vec<u8>; 2], exists: bool) -> Check {
     cx.case(
-        "two transactions that each lock one key, and write its number plus one to the other's key",
+        "two transactions that each lock one key, and write its value plus one to the other transaction's key",
         "the isolation is too weak: with snapshot isolation, a key that is only read is not protected, so `lock` must write it",
     );
     let commits = overlap(cx, stores, &keys, exists).await?;
@@ -257,7 +261,7 @@ async fn crossed_keys(cx: &Context, stores: [&Store; 2], keys: [Vec<u8>; 2], exi
     let is_right = highest.as_ref().and_then(|value| value.first()).copied().unwrap_or(0) == commits;
     expect(
         is_right,
-        format!("the number of commits, {commits}, in the later one's key"),
+        format!("the number of successful commits, {commits}, in the key that was written last"),
         format!("{highest:?}"),
     )
 }

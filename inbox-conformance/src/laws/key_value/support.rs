@@ -17,11 +17,11 @@ pub(super) const SHORT: Duration = Duration::from_secs(10 * 60);
 
 /// The hint that a failure report shows for these tests. The database has already passed its own tests by then, so the
 /// bug is probably in our code on top of it.
-pub(super) const ENGINE_BUG: &str = "a mistake in `inbox-key-value`, unless the database breaks a rule of `KeyValue`";
+pub(super) const ENGINE_BUG: &str = "a bug in `inbox-key-value`, unless the database breaks a rule of `KeyValue`";
 
 pub(super) async fn open(cx: &Context) -> Check<Store> {
     let store = cx.fixture().key_value().await;
-    cx.needs(store.is_some(), "the fixture is no `KeyValueFixture`")?;
+    cx.needs(store.is_some(), "the store is not tested through `KeyValueFixture`")?;
     let store = store.ok_or_else(|| Problem::new("a database", "none"))??;
     store.database().setup().await?;
     Ok(store)

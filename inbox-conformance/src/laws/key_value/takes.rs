@@ -23,19 +23,19 @@ pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> C
 
 async fn expect_few_locks<T>(store: &Store, take: impl Future<Output = Check<T>>) -> Check {
     let locks = calls_of(store, take).await?.locks;
-    expect(locks < MANY, format!("fewer than {MANY} locks"), locks)
+    expect(locks < MANY, format!("fewer than {MANY} calls of `lock`"), locks)
 }
 
 async fn queue(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     cx.case(
-        "many messages of one key, each parked by a transaction of its own",
+        "many messages with one ordering key, each parked in its own transaction",
         ENGINE_BUG,
     );
     let messages = consumer.messages(&[Some("key"); MANY + 1]);
     for message in messages[..MANY].chunks(1) {
         consumer.park(message, Duration::ZERO).await?;
     }
-    cx.step("took two messages of each key");
+    cx.step("dequeued two messages per ordering key");
     let take = async {
         let taken = consumer.take_batch(Take::new(10, LONG).per_key(2)).await?;
         expect_same(&ids_of(&taken), &ids_of(&messages[..2]))
@@ -45,18 +45,22 @@ async fn queue(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     consumer.park(&messages[MANY..], Duration::ZERO).await?;
     consumer.take_these(&[], LONG).await?;
     let begins = calls_of(store, consumer.take_these(&[], LONG)).await?.begins;
-    expect(begins == 0, "no transaction for a key that is still busy", begins)
+    expect(
+        begins == 0,
+        "no transaction for an ordering key that is still busy",
+        begins,
+    )
 }
 
 async fn backlog(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
-    cx.case("a take of one among many due messages", ENGINE_BUG);
+    cx.case("a dequeue of one message while many are due", ENGINE_BUG);
     consumer.park(&consumer.messages(&[None; MANY]), Duration::ZERO).await?;
     expect_few_locks(store, consumer.take(1, LONG)).await
 }
 
 async fn interrupted_first(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a take of one message, after two leases have ended; a retry waits in front of the first",
+        "a dequeue of one message after two leases have expired, with a retried message ahead of the first",
         ENGINE_BUG,
     );
     let interrupted = running(consumer, 2 * SHORT).await?;
@@ -73,7 +77,7 @@ async fn interrupted_first(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn released_meanwhile(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     cx.case(
-        "a message that is released between two scans of a take, which both find it",
+        "a message that is released between two scans of one dequeue, so that both scans find it",
         ENGINE_BUG,
     );
     let lease = running(consumer, EXPIRED).await?;
@@ -90,7 +94,7 @@ async fn released_meanwhile(cx: &Context, store: &Store, consumer: &Consumer) ->
     let attempt = consumer.take_only(lease.id, LONG).await?.attempt;
     expect(
         attempt == 1,
-        "the first attempt, because a release does not count",
+        "attempt 1, because a released run does not count as an attempt",
         attempt,
     )
 }

@@ -34,7 +34,7 @@ async fn renew(consumer: &Consumer, lease: Lease, duration: Duration) -> Check {
 
 async fn nothing_is_left(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     cx.case(
-        "a message with a key, which is renewed, finished and purged",
+        "a message with an ordering key that is renewed, finished and purged",
         ENGINE_BUG,
     );
     let entries = || {
@@ -52,12 +52,16 @@ async fn nothing_is_left(cx: &Context, store: &Store, consumer: &Consumer) -> Ch
     consumer.take_these(&[], LONG).await?;
     purge(consumer, Purge::everything()).await?;
     let after = entries().await?.len();
-    expect(after == before, format!("{before} entries, as before"), after)
+    expect(
+        after == before,
+        format!("{before} database entries, as before the message existed"),
+        after,
+    )
 }
 
 async fn later_renewal(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a purge after the end of a lease's first renewal, but not of its second",
+        "a purge after a lease's first renewal has expired, but before its second has",
         ENGINE_BUG,
     );
     let lease = running(consumer, EXPIRED).await?;
@@ -70,7 +74,7 @@ async fn later_renewal(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn two_groups(cx: &Context, consumers: [&Consumer; 2]) -> Check {
     cx.case(
-        "a transaction that settles messages of two groups, whose records must be new again",
+        "a transaction that settles messages of two groups, which must refresh the timestamps of both records",
         ENGINE_BUG,
     );
     let leases = [running(consumers[0], LONG).await?, running(consumers[1], LONG).await?];
@@ -89,7 +93,7 @@ async fn two_groups(cx: &Context, consumers: [&Consumer; 2]) -> Check {
 
 async fn changed_while_listed(cx: &Context, store: &Store, consumer: &Consumer) -> Check {
     cx.case(
-        "a waiting message that is discarded while the waiting ones are listed",
+        "a waiting message that is discarded while the waiting messages are being listed",
         ENGINE_BUG,
     );
     let id = cx.new_id();
@@ -108,7 +112,10 @@ async fn changed_while_listed(cx: &Context, store: &Store, consumer: &Consumer) 
 
 async fn estimate(cx: &Context, consumer: &Consumer, thousands: usize) -> Check {
     for _ in 0..thousands {
-        cx.case("more records than are counted, at a steady rate", ENGINE_BUG);
+        cx.case(
+            "more records than the store counts exactly, created at a steady rate",
+            ENGINE_BUG,
+        );
         for batch in cx.batches(&cx.new_ids(1_000)) {
             let mut tx = consumer.begin().await?;
             consumer.claim_batch(&mut tx, batch).await?;
@@ -120,7 +127,7 @@ async fn estimate(cx: &Context, consumer: &Consumer, thousands: usize) -> Check 
     let total = thousands as u64 * 1_000;
     expect(
         counts.is_estimate && counts.total.abs_diff(total) < total / 5 && !counts.per_minute.contains(&0),
-        format!("an estimate of about {total}, and a number for each minute"),
+        format!("an estimate of about {total} records, and a count for each minute"),
         format!("{counts:?}"),
     )
 }

@@ -42,7 +42,7 @@ fn expect_all<T: PartialEq>(consumer: &Consumer, method: &str, got: &[T], expect
         .zip(expected)
         .take_while(|(got, expected)| got == expected)
         .count();
-    let found = format!("{}, of which the first {right} are right", got.len());
+    let found = format!("{} results, of which the first {right} are correct", got.len());
     expect(got == expected, format!("{} results", expected.len()), found).because(&truncation_cause(method))
 }
 
@@ -62,7 +62,7 @@ fn expect_count(method: &str, got: Result<u64>, expected: usize) -> Check {
 }
 
 fn truncation_cause(method: &str) -> String {
-    format!("`{method}` stops at a limit, or mixes up the parts of its work")
+    format!("`{method}` stops at a fixed limit, or combines its chunks incorrectly")
 }
 
 fn sorted<T: Ord>(items: impl IntoIterator<Item = T>) -> Vec<T> {
@@ -77,7 +77,9 @@ async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
     let length = cx.scale(MANY, 10_030);
     let start_case = || {
         cx.case(
-            format!("{length} messages of a key whose first is not due, and one of another key"),
+            format!(
+                "{length} messages with one ordering key, whose first is not due, and one message with another key"
+            ),
             UNKNOWN_CAUSE,
         );
     };
@@ -183,7 +185,10 @@ async fn records(consumer: &Consumer, pending: &[MessageId]) -> Check {
         consumer.commit(tx).await?;
     }
     cx.case(
-        format!("{MANY} records behind those of {} pending messages", pending.len()),
+        format!(
+            "{MANY} purgeable records that are newer than the records of {} pending messages",
+            pending.len()
+        ),
         truncation_cause("purge"),
     );
     tokio::time::sleep(Duration::from_millis(2)).await;
@@ -224,7 +229,7 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
     let group = &consumer.group;
     let count = boundary_indexes().count();
     cx.case(
-        format!("batches of {MANY}, of which the {count} at round numbers exist"),
+        format!("batches of {MANY} ids, in which only the {count} at round positions exist"),
         UNKNOWN_CAUSE,
     );
     let messages = consumer.messages(&vec![None; count]);

@@ -10,7 +10,8 @@ use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
 use crate::pending::{Change, EXPIRED, LONG};
 
-const IGNORES_LATER: &str = "take only looks for earlier messages of the key, and not for later ones that are running";
+const IGNORES_LATER: &str =
+    "`take` checks only for earlier messages with the ordering key, and misses later ones that are running";
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("busy_keys").await?;
@@ -27,7 +28,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 async fn retried(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
-        "a dead letter that is retried while a later message runs",
+        "a dead letter that is retried while a later message with its ordering key is running",
         IGNORES_LATER,
     );
     let [first, second] = dead_and_waiting(one).await?;
@@ -41,14 +42,16 @@ async fn retried(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         .await?;
     let taken = take_one(other).await?;
     let is_unrelated = taken.is_some_and(|lease| lease.id == unrelated);
-    expect(is_unrelated, unrelated.to_string(), format!("{taken:?}")).because("a busy key holds up other messages")?;
+    expect(is_unrelated, unrelated.to_string(), format!("{taken:?}"))
+        .because("a busy ordering key delays unrelated messages")?;
     finish(one, vec![running], [first, second]).await
 }
 
 async fn expired(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
         "a dead letter that is retried after the lease of a later message has expired",
-        "the expired lease blocks the key for ever, or its holder can still run beside the retried message",
+        "the expired lease blocks the ordering key forever, or its holder can still commit while the retried message \
+         runs",
     );
     let [first, second] = dead_and_waiting(one).await?;
     let expired = one.take_only(second, EXPIRED).await?;
@@ -61,26 +64,30 @@ async fn expired(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
 async fn being_settled(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
         "a retried dead letter, and a later message whose transaction outlasts its lease",
-        "a key counts as free although an open transaction has settled one of its messages",
+        "`take` treats an ordering key as free while an open transaction has settled one of its messages",
     );
     let [first, second] = dead_and_waiting(one).await?;
     let expired = one.take_only(second, EXPIRED).await?;
     one.change(Change::Retry(first), true).await?;
     let mut tx = one.begin().await?;
     one.settle(&mut tx, expired, Some(PendingState::Running)).await?;
-    cx.step("another consumer took due messages");
+    cx.step("another consumer dequeued the due messages");
     let other = other.clone();
     let mut competitor = Tasks::start([async move { take_one(&other).await }]);
     let mut taken = competitor.within(5 * cx.head_start()).await?;
     let overlap = one.try_commit(tx).await? && taken.iter().any(Option::is_some);
-    expect(!overlap, "no message, or a commit that fails", "both have run")?;
+    expect(
+        !overlap,
+        "either no dequeued message, or a failed commit",
+        "both messages ran at the same time",
+    )?;
     taken.extend(competitor.join().await?);
     finish(one, taken.into_iter().flatten().collect(), [first, second]).await
 }
 
 async fn committed_late(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
-        "two transactions that enqueue with one key, and commit in the opposite order",
+        "two transactions that enqueue with one ordering key, and commit in the opposite order",
         IGNORES_LATER,
     );
     let [first, second] = [cx.new_id(), cx.new_id()];
@@ -94,7 +101,7 @@ async fn committed_late(cx: &Context, one: &Consumer, other: &Consumer) -> Check
     )
     .await?;
     cx.step(format!(
-        "another consumer enqueued message {second}, and took due messages"
+        "another consumer enqueued message {second}, and dequeued the due messages"
     ));
     let other = other.clone();
     let mut overtaker = Tasks::start([async move {
@@ -113,8 +120,8 @@ async fn committed_late(cx: &Context, one: &Consumer, other: &Consumer) -> Check
 
 async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
-        "a dead letter that is retried and taken while a later message is being taken",
-        "two calls of take do not see each other's uncommitted leases",
+        "a dead letter that is retried and dequeued while a later message is being dequeued",
+        "two concurrent `take` calls do not see each other's uncommitted leases",
     );
     let [first, second] = dead_and_waiting(one).await?;
     let takers = [(one.clone(), false), (other.clone(), true)].map(|(consumer, retries)| async move {
@@ -146,7 +153,11 @@ async fn take_one(consumer: &Consumer) -> Check<Option<Lease>> {
 
 /// Checks that at most one of the two messages in `ids` is running, and then that both can be processed.
 async fn finish(consumer: &Consumer, mut running: Vec<Lease>, ids: [MessageId; 2]) -> Check {
-    expect(running.len() <= 1, "one running message", format!("{running:?}"))?;
+    expect(
+        running.len() <= 1,
+        "exactly one running message",
+        format!("{running:?}"),
+    )?;
     for _ in ids {
         if running.is_empty() {
             running.extend(take_one(consumer).await?);
@@ -161,7 +172,7 @@ async fn finish(consumer: &Consumer, mut running: Vec<Lease>, ids: [MessageId; 2
         consumer
             .expect_not_pending(id)
             .await
-            .because("a message that had to wait is never returned")?;
+            .because("`take` never returns a message that once had to wait for its ordering key")?;
     }
     Ok(())
 }

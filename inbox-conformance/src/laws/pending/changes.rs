@@ -19,8 +19,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 async fn outdated(cx: &Context, one: &Consumer, operator: &Consumer) -> Check {
     cx.case(
-        "four dead letters, of which three have run since they were shown",
-        "the state or the token is not compared",
+        "four dead letters, three of which have run again since an operator listed them",
+        "`change_batch` does not compare the state or the token",
     );
     let ids @ [died_again, same, running, done] = [(); 4].map(|()| cx.new_id());
     let other = one.of_group("changes_other");
@@ -51,8 +51,8 @@ async fn outdated(cx: &Context, one: &Consumer, operator: &Consumer) -> Check {
 
 async fn unblocked(cx: &Context, one: &Consumer) -> Check {
     cx.case(
-        "three messages of one ordering key, of which two are discarded",
-        "the key stays blocked",
+        "three messages with one ordering key, two of which are discarded",
+        "discarding the messages does not unblock their ordering key",
     );
     let queue = [(); 3].map(|()| {
         let mut pending = one.message(cx.new_id(), Waiting);

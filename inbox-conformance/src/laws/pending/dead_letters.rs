@@ -20,7 +20,7 @@ async fn failed(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, which fails twice, is retried, and is discarded"),
-        "the state does not change, or attempts are counted incorrectly",
+        "a call does not change the message's state, or the store counts attempts incorrectly",
     );
     one.park(&[one.message(id, PendingState::Waiting)], Duration::ZERO)
         .await?;
@@ -29,7 +29,7 @@ async fn failed(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         other
             .change(change, false)
             .await
-            .because("a message is retried or discarded while it runs")?;
+            .because("`retry` or `discard` changes a message that is running")?;
     }
     one.change(Change::Fail(lease, Some(Duration::MAX)), true).await?;
     let waiting = other.expect_pending(id, PendingState::Waiting, 1).await?;
@@ -64,9 +64,10 @@ async fn failed(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
 async fn discarded(one: &Consumer, other: &Consumer, id: MessageId) -> Check {
     one.expect_duplicate(id)
         .await
-        .because("the record is deleted when the message is discarded, so a redelivery is processed again")?;
+        .because("`discard` deletes the record, so a redelivery is processed again")?;
     let discarded = other.expect_pending(id, PendingState::Discarded, 1).await;
-    let discarded = discarded.because("a discarded message is deleted, so nobody can see or retry it")?;
+    let discarded =
+        discarded.because("`discard` deletes the pending message, so operators can no longer see or retry it")?;
     expect(
         discarded.error == "it failed" && discarded.message.payload == id.to_string().as_bytes(),
         "the error and the payload of the discarded message",
@@ -80,10 +81,10 @@ async fn discarded(one: &Consumer, other: &Consumer, id: MessageId) -> Check {
     other
         .change(Change::Discard(id), false)
         .await
-        .because("a message can be discarded twice")?;
+        .because("`discard` returns true for a message that is already discarded")?;
     one.take_these(&[], LONG)
         .await
-        .because("a discarded message is processed")?;
+        .because("`take` returns a discarded message")?;
     other.change(Change::Retry(id), true).await?;
     other.expect_pending(id, PendingState::Waiting, 0).await?;
     one.take_only(id, LONG).await.map(drop)
@@ -92,7 +93,7 @@ async fn discarded(one: &Consumer, other: &Consumer, id: MessageId) -> Check {
 async fn listed(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
         "8 pending messages in several states, listed in pages of two",
-        "the order is not unique, so a page repeats or skips messages; or the state or the group is ignored",
+        "the sort order has ties, so pages repeat or skip messages; or the query ignores the state or the group",
     );
     let other_group = one.of_group("Listed");
     other_group
@@ -129,7 +130,7 @@ async fn listed(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let all: Vec<MessageId> = states.into_iter().flat_map(|(_, ids)| ids).collect();
     expect_ids(&list(other, None).await?, &all)?;
 
-    cx.step("counted them");
+    cx.step("counted the pending messages");
     let counts = other.pending()?.count_pending(&other.group).await?;
     let got = [
         counts.waiting,
@@ -144,10 +145,10 @@ async fn listed(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let expected = &oldest[..3];
     expect(
         got == *expected,
-        format!("the oldest from {expected:?}"),
+        format!("the creation times {expected:?} for the oldest waiting, running and dead messages"),
         format!("{got:?}"),
     )
-    .because("the time is not when the oldest message in this state was created")
+    .because("the reported time is not when the oldest message in this state was created")
 }
 
 /// Lists the messages page by page, and checks that they are in order and without payloads.
@@ -167,8 +168,8 @@ async fn list(consumer: &Consumer, state: Option<PendingState>) -> Check<Vec<Pen
         for message in page {
             if listed.last().is_some_and(|last| position(last) >= position(&message)) {
                 return Err(Problem::new(
-                    "messages in the order of their creation and id",
-                    "another order",
+                    "messages sorted by creation time and then by id",
+                    "a different order",
                 ));
             }
             expect(message.message.payload.is_empty(), "no payload", "one")?;

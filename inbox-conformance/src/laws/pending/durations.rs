@@ -114,7 +114,10 @@ impl Case {
                 "message {}, after {:?} and {:?}",
                 self.lease.id, self.history, self.operation
             ),
-            format!("`{method}` counts from another time than now, such as the old end, or cuts its duration"),
+            format!(
+                "`{method}` does not count the duration from now (it may add to the old expiry), or truncates the \
+                 duration"
+            ),
         );
     }
 
@@ -127,7 +130,12 @@ impl Case {
             .perform_with_retries(self.operation, self.lease)
             .await?
             .succeeded;
-        expect(succeeded, "that the call changes the message", "a refusal").because(UNKNOWN_CAUSE)?;
+        expect(
+            succeeded,
+            "the call to change the message",
+            "a call that changed nothing",
+        )
+        .because(UNKNOWN_CAUSE)?;
         let after = consumer.now().await?;
         let end = consumer
             .find_pending(self.lease.id)
@@ -137,8 +145,8 @@ impl Case {
         let got = end.map(|end| end.duration_since(before).unwrap_or_default());
         expect(
             end.is_some_and(|end| allowed.contains(&end)),
-            format!("`available_at` after {:?}", self.duration),
-            format!("after {got:?}"),
+            format!("an `available_at` that is {:?} from now", self.duration),
+            format!("an `available_at` that is {got:?} from now"),
         )?;
         Ok(after)
     }
@@ -148,13 +156,20 @@ impl Case {
         let consumer = &self.consumer;
         let side = if is_over { "after" } else { "before" };
         consumer.cx.step(format!(
-            "advanced the clock to shortly {side} the end, and asked for the message"
+            "advanced the clock to shortly {side} the expiry, and tried to get the message"
         ));
         let found = consumer.find_pending(self.lease.id).await?;
         let is_leased = found.is_some_and(|found| found.state == Leased);
         let request = if is_leased { Acquire(LONG) } else { Take };
         let is_available = consumer.perform_with_retries(request, self.lease).await?.succeeded;
-        expect(is_available == is_over, format!("available: {is_over}"), is_available)
+        let describe = |is_available| {
+            if is_available {
+                "an available message"
+            } else {
+                "an unavailable message"
+            }
+        };
+        expect(is_available == is_over, describe(is_over), describe(is_available))
     }
 }
 
@@ -162,8 +177,8 @@ async fn purge_at(consumer: &Consumer, age: Duration) -> Check {
     let cx = &consumer.cx;
     let id = consumer.cx.new_id();
     cx.case(
-        format!("a record shortly before and after the age of {age:?}"),
-        "`purge` cuts or rounds the age",
+        format!("a record shortly before and shortly after it reaches the age of {age:?}"),
+        "`purge` truncates or rounds the age",
     );
     consumer.process_all(&[id]).await?;
     for (time, records) in [(age.saturating_sub(MARGIN), 1), (2 * MARGIN, 0)] {

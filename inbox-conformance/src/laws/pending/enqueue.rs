@@ -24,7 +24,7 @@ async fn with_its_transaction(cx: &Context, consumer: &Consumer) -> Check {
     let delayed = cx.new_id();
     cx.case(
         format!("message {id}, enqueued and rolled back, then enqueued and committed"),
-        "the message or its record is written outside the transaction, or a field or the delay is not stored",
+        "`enqueue` writes the message or its record outside the transaction, or does not store a field or the delay",
     );
     let mut sent = waiting(consumer, id);
     sent.ordering_key = Some("customer 'ü'".into());
@@ -45,7 +45,11 @@ async fn with_its_transaction(cx: &Context, consumer: &Consumer) -> Check {
     consumer.commit(tx).await?;
     let found = consumer.expect_pending(id, PendingState::Waiting, 0).await?;
     let is_same = found.message == sent.message && found.ordering_key == sent.ordering_key;
-    expect(is_same, "the same message", format!("{found:?}"))?;
+    expect(
+        is_same,
+        "the message that was enqueued, unchanged",
+        format!("{found:?}"),
+    )?;
     consumer.take_only(id, LONG).await.map(drop)
 }
 
@@ -53,7 +57,7 @@ async fn twice(cx: &Context, consumer: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, enqueued again in its transaction, while it waits, and after it is processed"),
-        "the message is parked although its claim is not new",
+        "`enqueue` parks the message although its claim is not New",
     );
     let message = waiting(consumer, id);
     let mut tx = consumer.begin().await?;
@@ -74,7 +78,7 @@ async fn in_flight(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         let id = cx.new_id();
         cx.case(
             format!("message {id}, enqueued by two transactions at once"),
-            "an uncommitted message counts as a duplicate, or both transactions store it",
+            "`enqueue` treats an uncommitted message as a duplicate, or both transactions store the message",
         );
         let message = waiting(one, id);
         let other = other.clone();
@@ -98,8 +102,8 @@ async fn in_flight(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
 async fn leased(cx: &Context, consumer: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
-        format!("message {id}, enqueued while someone holds a lease on it, and after that"),
-        "a lease that lasts is ignored, or one that has ended is not replaced",
+        format!("message {id}, enqueued while a consumer holds a lease on it, and again after the lease ends"),
+        "`enqueue` ignores an active lease, or does not replace an expired one",
     );
     let message = waiting(consumer, id);
     let lease = consumer.lease(id, LONG).await?;

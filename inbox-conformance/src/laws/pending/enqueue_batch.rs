@@ -33,8 +33,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 async fn with_its_transaction(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "an empty batch, and one that is rolled back and then committed",
-        "the batch is written outside the transaction, or its messages get each other's fields or delays",
+        "an empty batch, and a batch that is first rolled back and then committed",
+        "`enqueue_batch` writes outside the transaction, or mixes up the fields or delays of its messages",
     );
     let mut sent = consumer.messages(&[Some("customer 'ü'"), None, Some("other")]);
     sent[0].message.original_id = "invoice-17".into();
@@ -72,8 +72,8 @@ async fn with_its_transaction(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "two batches with one ordering key and unsorted ids, of which some are processed, waiting or just enqueued",
-        "the answers or the positions are in the order of the ids, and not in that of the batch",
+        "two batches with one ordering key and unsorted ids, some of which are already processed, waiting or enqueued",
+        "`enqueue_batch` returns or queues the messages in id order instead of batch order",
     );
     let count = cx.clamp_batch(9).max(4);
     let messages = consumer.messages(&vec![Some("a"); count]);
@@ -99,8 +99,8 @@ async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn mismatch(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a batch in which one id belongs to a different message",
-        "the fingerprints are not stored or compared, or a mismatch ends the batch or its transaction",
+        "a batch that reuses one id for a different payload",
+        "`enqueue_batch` does not store or compare fingerprints, or a mismatch aborts the batch or its transaction",
     );
     let [same, changed, before, after, later] = [(); 5].map(|()| cx.new_id());
     let checked = |id: MessageId, payload: &str| {
@@ -144,8 +144,8 @@ async fn mismatch(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn leased(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a batch with a message on which someone holds a lease, and the same batch after that",
-        "a lease that lasts is ignored, or one that has ended is not replaced",
+        "a batch with a message that a consumer has leased, and that batch again after the lease ends",
+        "`enqueue` ignores an active lease, or does not replace an expired one",
     );
     let messages = consumer.messages(&[Some("a"); 3]);
     let lease = consumer.lease(messages[1].message.id, LONG).await?;
@@ -168,7 +168,7 @@ async fn leased(cx: &Context, consumer: &Consumer) -> Check {
 async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
         "two transactions that enqueue overlapping batches at once",
-        "an uncommitted message counts as a duplicate, or both transactions store it",
+        "`enqueue` treats an uncommitted message as a duplicate, or both transactions store the message",
     );
     let rounds = cx.scale(3, 100);
     let shared = cx.clamp_batch(10) / 2;
@@ -183,7 +183,7 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         });
         let results = Tasks::start(tasks).join().await?.concat();
         let new = results.iter().filter(|result| **result == Ok(New)).count();
-        expect(new == ids.len(), "New once for each id", format!("{results:?}"))?;
+        expect(new == ids.len(), "exactly one New for each id", format!("{results:?}"))?;
     }
     expect_waiting(one, 3 * shared * rounds).await
 }
@@ -192,8 +192,8 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
     let count = cx.clamp_batch(cx.scale(1_100, 20_000));
     let gap = count.div_ceil(2).min(100);
     cx.case(
-        format!("a batch of {count} messages, of which one in {gap} is due and has one ordering key"),
-        "the statement has a limit, or the parts of a batch are stored in another order",
+        format!("a batch of {count} messages, in which one of every {gap} is due and has the shared ordering key"),
+        "the statement exceeds a database limit, or the store splits the batch and stores the chunks out of order",
     );
     let keys: Vec<_> = (0..count)
         .map(|index| (index % gap == gap - 1).then_some("a"))

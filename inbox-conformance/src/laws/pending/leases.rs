@@ -20,7 +20,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
         "6 consumers that acquire a message at the same time",
-        "acquire looks for a lease and writes one in two steps, without a lock",
+        "`acquire` checks for a lease and then writes one, without a lock",
     );
     for _ in 0..cx.scale(5, 100) {
         let id = cx.new_id();
@@ -33,13 +33,13 @@ async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
             .count();
         expect(
             leased == 1,
-            "one lease, and InFlight for the others",
+            "one consumer to get the lease, and the others to get InFlight",
             format!("{leased} leases"),
         )?;
     }
     one.take_these(&[], LONG)
         .await
-        .because("take returns messages that the broker still has")
+        .because("`take` returns a leased message, although its payload is still at the broker")
         .map(drop)
 }
 
@@ -47,17 +47,17 @@ async fn ended(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, whose lease ends in different ways"),
-        "other consumers cannot take over a lease that has ended, a lost lease stays valid, or runs are not counted",
+        "other consumers cannot take over an expired lease, a lost lease stays valid, or attempts are not counted",
     );
     let first = one.lease(id, EXPIRED).await?;
     one.change(Change::Renew(first), true)
         .await
-        .because("a lease that has ended cannot be renewed, although no other consumer has taken it over")?;
+        .because("`renew` rejects an expired lease although no other consumer has taken it over")?;
     expect_in_flight(other, id).await?;
     one.change(Change::Fail(first, Some(HOUR)), true).await?;
     expect_in_flight(other, id)
         .await
-        .because("a failed message is leased before its next run is due")?;
+        .because("`acquire` leases a failed message before its next attempt is due")?;
 
     let id = cx.new_id();
     let lost = one.lease(id, EXPIRED).await?;
@@ -76,7 +76,8 @@ async fn ended(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     one.settle(&mut tx, third, Some(PendingState::Leased)).await?;
     one.commit(tx).await?;
     let first = one.lease(id, LONG).await?;
-    expect_next(third, first, 1).because("tokens start again after the row was deleted")
+    expect_next(third, first, 1)
+        .because("fencing tokens restart after the row is deleted, so an old token can become valid again")
 }
 
 fn expect_next(last: Lease, next: Lease, attempt: u32) -> Check {
@@ -101,8 +102,8 @@ async fn finished(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, which another consumer acquires while its holder commits"),
-        "acquire looks for a record before it writes the lease, or in the same snapshot, so the message \
-         is processed twice",
+        "`acquire` checks for a record before it writes the lease, or in the same snapshot, so the message is \
+         processed twice",
     );
     let lease = one.lease(id, LONG).await?;
     let mut tx = one.begin().await?;
@@ -133,6 +134,6 @@ async fn finished(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     other
         .expect_not_pending(id)
         .await
-        .because("acquire leaves a lease on a message that has a record")?;
+        .because("`acquire` leaves a lease on a message that already has a record")?;
     one.change(Change::Renew(lease), false).await
 }

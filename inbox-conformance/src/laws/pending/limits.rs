@@ -24,7 +24,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn take_all(consumer: &Consumer, expected: &[PendingMessage]) -> Check {
     let mut taken = Vec::new();
     let mut expected = ids_of(expected);
-    consumer.cx.step("took messages until none was due");
+    consumer.cx.step("dequeued messages until none was due");
     while let more @ [_, ..] = &consumer.take(100, LONG).await?[..] {
         taken.extend(ids_of(more));
         expect(
@@ -40,8 +40,10 @@ async fn take_all(consumer: &Consumer, expected: &[PendingMessage]) -> Check {
 
 async fn long_keys(consumer: &Consumer) -> Check {
     consumer.cx.case(
-        "ordering keys of up to 10,000 bytes that differ only at their end, in a transaction and after it",
-        "keys are cut instead of `stored_ordering_key`, or `blocked_keys` does not see its own transaction's messages",
+        "ordering keys of up to 10,000 bytes that differ only at the end, read inside a transaction and after its \
+         commit",
+        "the store truncates ordering keys instead of using `stored_ordering_key`, or `blocked_keys` misses the \
+         messages of its own transaction",
     );
     let with_ends = |length: usize| ["a", "A"].map(|end| format!("{}{end}", "k".repeat(length - 1)));
     let keys: Vec<String> = [256, 768, 2_000, 2_001, 10_000]
@@ -54,9 +56,7 @@ async fn long_keys(consumer: &Consumer) -> Check {
     for (count, message) in (1..).zip(&messages) {
         consumer.claim_new(&mut tx, message.message.id).await?;
         consumer.park_in(&mut tx, message, Duration::ZERO, true).await?;
-        consumer
-            .cx
-            .step("looked for blocked ordering keys in the same transaction");
+        consumer.cx.step("called `blocked_keys` in the same transaction");
         let blocked = store.blocked_keys(&mut tx, &consumer.group, &keys).await?;
         let is_right = blocked.len() == count && keys[..count].iter().all(|key| blocked.contains(key));
         expect(
@@ -78,7 +78,7 @@ async fn long_keys(consumer: &Consumer) -> Check {
             .unwrap_or_default();
         expect(
             found == *key || found == stored_ordering_key(key),
-            "the key, or its stored form",
+            "the ordering key, or its `stored_ordering_key` form",
             found,
         )?;
     }
@@ -87,8 +87,8 @@ async fn long_keys(consumer: &Consumer) -> Check {
 
 async fn similar_ids(consumer: &Consumer) -> Check {
     consumer.cx.case(
-        "ids whose bytes differ in case or in trailing spaces if they are read as text, in a group of 255 bytes",
-        "ids are in a column for text, or are compared by a collation",
+        "ids that differ only in case or trailing spaces when read as text, in a group whose name has 255 bytes",
+        "the id column holds text instead of bytes, or compares values with a collation",
     );
     let ids = [
         *b"abcdefghijklmnop",
@@ -104,7 +104,7 @@ async fn similar_ids(consumer: &Consumer) -> Check {
 async fn long_fields(consumer: &Consumer) -> Check {
     consumer.cx.case(
         "a message with texts of 8,000 bytes, 200 headers, many attempts and a time before 1970",
-        "a column is too small, or has no sign",
+        "a column is too small, or is unsigned",
     );
     let mut parked = consumer.message(consumer.cx.new_id(), Waiting);
     let message = &mut parked.message;
@@ -121,8 +121,8 @@ async fn long_fields(consumer: &Consumer) -> Check {
         .await?;
     expect(
         (&found.message, &found.error) == (&parked.message, &parked.error),
-        "the same message",
-        "another one",
+        "the message that was enqueued, unchanged",
+        "a different message",
     )?;
     take_all(consumer, &[]).await
 }
@@ -130,8 +130,8 @@ async fn long_fields(consumer: &Consumer) -> Check {
 async fn long_queues(consumer: &Consumer, is_running: bool) -> Check {
     let first = if is_running { "running" } else { "not due" };
     consumer.cx.case(
-        format!("300 messages behind one that is {first}, and then a message with a free key"),
-        "take looks at a limited number of rows, so a free key starves behind a busy one",
+        format!("300 messages behind one that is {first}, followed by a message whose ordering key is free"),
+        "`take` examines a limited number of rows, so a free ordering key starves behind a busy one",
     );
     let head = consumer.messages(&[Some("busy")]);
     consumer
@@ -143,7 +143,7 @@ async fn long_queues(consumer: &Consumer, is_running: bool) -> Check {
         let batch: Vec<_> = messages.iter().map(|message| (message, Duration::ZERO)).collect();
         consumer.park_all(&batch).await?;
         if let [free] = &messages[..] {
-            consumer.cx.step("took one message");
+            consumer.cx.step("dequeued one message");
             expect_same(&ids_of(&consumer.take(1, LONG).await?), &[free.message.id])?;
         }
     }

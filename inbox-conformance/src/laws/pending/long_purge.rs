@@ -21,8 +21,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn with_cursors(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         format!("dead letters before and between processed messages, and a purge in steps of {STEP}"),
-        "a step that finds only records to keep ends the purge, or its cursor does not move; or the cursor skips \
-         records that have the same time",
+        "the purge ends at a step that finds only records to keep, its cursor does not move, or its cursor skips \
+         records with equal timestamps",
     );
     let [first, mixed, last] = [cx.scale(10, 500), 20, 4].map(|count| cx.new_ids(count));
     let between: Vec<MessageId> = mixed.iter().copied().step_by(2).collect();
@@ -40,20 +40,20 @@ async fn with_cursors(cx: &Context, consumer: &Consumer) -> Check {
     let removed = purge(consumer).await?;
     consumer.expect_records(&done, 0).await?;
     let checked = consumer.expect_records(discarded, 0).await;
-    checked.because("the cursor passes the record of a discarded message before the message is deleted")?;
+    checked.because("the cursor moves past the record of a discarded message before that message is deleted")?;
     for kept in [dead, &between] {
         let checked = consumer.expect_records(kept, kept.len()).await;
         checked.because("a later step deletes the record of a pending message")?;
     }
     let expected = (done.len() + discarded.len()) as u64;
-    expect(removed == expected, format!("{expected} records removed"), removed)
-        .because("`Purged::removed` counts other rows, or records that were only looked at")
+    expect(removed == expected, format!("{expected} deleted records"), removed)
+        .because("`Purged::removed` includes rows of other tables, or records that were examined but kept")
 }
 
 async fn shared_step(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         format!("two processed messages before three discarded ones, and a purge in steps of {STEP}"),
-        "the purge ends after it has deleted one of the two kinds",
+        "the purge ends after deleting either the processed or the discarded messages, instead of both",
     );
     let [done, discarded] = [2, 3].map(|count| cx.new_ids(count));
     consumer.process_all(&done).await?;
@@ -69,8 +69,10 @@ async fn shared_step(cx: &Context, consumer: &Consumer) -> Check {
 async fn without_cursors(cx: &Context, consumer: &Consumer) -> Check {
     const ENOUGH_STEPS: usize = 10;
     cx.case(
-        format!("dead letters before processed messages, and a caller that only repeats a step of {STEP}"),
-        "a step stops early although `Purge::follows_cursors` is false, so such a caller never gets further",
+        format!(
+            "dead letters that are older than processed messages, and a purge in steps of {STEP} that passes no cursor"
+        ),
+        "a step stops early although `Purge::follows_cursors` is false, so a caller without cursors makes no progress",
     );
     let [dead, done] = [10, 4].map(|count| cx.new_ids(count));
     commit_together(consumer, &dead, &dead).await?;
@@ -79,12 +81,12 @@ async fn without_cursors(cx: &Context, consumer: &Consumer) -> Check {
     let purge = Purge::everything().of_group(consumer.group.clone()).in_steps_of(STEP);
     for _ in 0..ENOUGH_STEPS {
         let step = cx.retry(|| consumer.store.purge(&purge)).await?;
-        cx.step(format!("purged one step: {step:?}"));
+        cx.step(format!("ran one purge step, which returned {step:?}"));
         if !step.more {
             return consumer.expect_records(&done, 0).await;
         }
     }
-    Err(Problem::new("the purge ends", "`more` is still true"))
+    Err(Problem::new("the purge to finish", "`more` is still true"))
 }
 
 /// Writes a record for each of `ids`, and also stores the ids in `dead` as dead letters.
@@ -95,7 +97,7 @@ async fn commit_together(consumer: &Consumer, ids: &[MessageId], dead: &[Message
     for batch in consumer.cx.batches(ids) {
         let mut tx = consumer.begin().await?;
         consumer.claim_batch(&mut tx, batch).await?;
-        consumer.cx.step("parked the dead letters among them");
+        consumer.cx.step("parked some of the messages as dead letters");
         for &id in batch.iter().filter(|id| dead.contains(id)) {
             let message = consumer.message(id, PendingState::Dead);
             consumer.pending()?.park(&mut tx, &message, Duration::ZERO).await?;
@@ -113,8 +115,8 @@ async fn purge(consumer: &Consumer) -> Check<u64> {
     loop {
         let start = purge.cursor;
         let step = consumer.purge_step(&mut purge).await?;
-        consumer.cx.step(format!("purged one step: {step:?}"));
-        let expected = format!("at most {STEP} records removed in a step");
+        consumer.cx.step(format!("ran one purge step, which returned {step:?}"));
+        let expected = format!("at most {STEP} deleted records per step");
         expect(step.removed <= STEP.get().into(), expected, step.removed).because("the purge ignores `Purge::step`")?;
         removed += step.removed;
         let has_moved = step.cursor.is_some() && step.cursor != start;

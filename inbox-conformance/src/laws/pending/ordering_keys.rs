@@ -13,8 +13,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("ordering_keys").await?;
     let [first, second, third, other_key, no_key, other_group] = [(); 6].map(|()| cx.new_id());
     cx.case(
-        format!("messages {first}, {second} and {third} with one ordering key, and others"),
-        "a message is taken before an earlier one with its key, or is blocked by another key, group or a dead letter",
+        format!("messages {first}, {second} and {third} with one ordering key, among unrelated messages"),
+        "`take` returns a message before an earlier one with its ordering key, or lets another key, another group or \
+         a dead letter block it",
     );
     park(&consumer.of_group("ordering"), other_group, Some("order-1")).await?;
     for id in [first, second, third] {
@@ -27,12 +28,12 @@ pub(crate) async fn law(cx: &Context) -> Check {
     consumer
         .take_these(&[], LONG)
         .await
-        .because("a running message does not block later ones")?;
+        .because("a running message does not block later messages with its ordering key")?;
     consumer.change(Change::Fail(leases[0], Some(HOUR)), true).await?;
     consumer
         .take_these(&[], LONG)
         .await
-        .because("a waiting message does not block later ones")?;
+        .because("a waiting message does not block later messages with its ordering key")?;
     expect_blocked(&consumer, &["order-1", "Order-1"]).await?;
 
     consumer.change(Change::Retry(first), true).await?;
@@ -41,7 +42,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let lease = consumer
         .take_only(second, LONG)
         .await
-        .because("a dead letter blocks later messages")?;
+        .because("a dead letter blocks later messages although `blocks_key` is not set")?;
     let mut tx = consumer.begin().await?;
     consumer.settle(&mut tx, lease, Some(PendingState::Running)).await?;
     consumer.commit(tx).await?;
@@ -59,7 +60,7 @@ async fn park(consumer: &Consumer, id: MessageId, key: Option<&str>) -> Check {
 }
 
 async fn expect_blocked(consumer: &Consumer, expected: &[&str]) -> Check {
-    consumer.cx.step("looked for blocked ordering keys");
+    consumer.cx.step("called `blocked_keys`");
     let keys = ["order", "order-1", "Order-1", "order-1 ", ""].map(String::from);
     let mut tx = consumer.begin().await?;
     let mut blocked = consumer

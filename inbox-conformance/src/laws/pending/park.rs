@@ -24,7 +24,7 @@ async fn rolled_back(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, parked in a transaction that is rolled back"),
-        "the message is parked outside the transaction that claims it, so a redelivery is processed again",
+        "`park` writes outside the transaction that claims the message, so a redelivery is processed again",
     );
     let message = one.message(id, PendingState::Waiting);
     let mut tx = one.begin().await?;
@@ -60,8 +60,9 @@ async fn content(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     empty.message.payload.clear();
 
     cx.case(
-        "a message of 1 MB with every byte in its payload and headers, and one without content",
-        "the payload is in a column for text, values are not passed as parameters, or an empty value is read as NULL",
+        "a 1 MB message with every byte value in its payload and headers, and an empty message",
+        "the payload column holds text instead of bytes, values are not bound as parameters, or an empty value is \
+         read as NULL",
     );
     one.park(&[full.clone(), empty.clone()], HOUR).await?;
     for (parked, attempts) in [(&full, 3), (&empty, 0)] {
@@ -74,11 +75,11 @@ async fn content(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         let near = |delay: Duration| delay.abs_diff(HOUR) < HOUR / 2;
         expect(
             delay.map(near) == expected.map(near),
-            format!("due after {expected:?}"),
+            format!("the delay {expected:?}"),
             format!("{delay:?}"),
         )?;
     }
-    cx.step("retried the large message and took it");
+    cx.step("retried the large message and dequeued it");
     other.pending()?.retry(&full.key()).await?;
     let taken = other.take(10, LONG).await?;
     expect(taken.len() == 1, "one message", taken.len())?;
@@ -107,7 +108,7 @@ fn expect_same(got: &PendingMessage, parked: &PendingMessage) -> Check {
     let others: Vec<&str> = same.iter().filter(|(_, same)| !same).map(|(name, _)| *name).collect();
     expect(
         others.is_empty(),
-        "the same message that was parked",
+        "the message that was parked, unchanged",
         format!("a different {}", others.join(", ")),
     )
 }
@@ -116,7 +117,7 @@ async fn leased(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, leased to one consumer and parked by another"),
-        "park replaces a row without checking its lease, so two consumers process the message",
+        "`park` replaces a row without checking its lease, so two consumers process the message",
     );
     let mut message = other.message(id, PendingState::Waiting);
     let lease = one.lease(id, LONG).await?;
@@ -135,12 +136,12 @@ async fn leased(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     other.expect_pending(id, PendingState::Waiting, 0).await?;
     one.expect_lost(lease)
         .await
-        .because("a lease is still valid after its holder has parked the message")?;
+        .because("a lease stays valid after its holder has parked the message")?;
 
     let id = cx.new_id();
     cx.case(
-        format!("message {id}, whose lease has ended"),
-        "park does not replace a lease that has ended",
+        format!("message {id}, whose lease has expired"),
+        "`park` does not replace an expired lease",
     );
     one.lease(id, EXPIRED).await?;
     other.park(&[other.message(id, PendingState::Waiting)], HOUR).await

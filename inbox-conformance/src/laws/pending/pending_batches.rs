@@ -19,21 +19,24 @@ pub(crate) async fn law(cx: &Context) -> Check {
 }
 
 async fn empty(cx: &Context, consumer: &Consumer) -> Check {
-    cx.case("empty batches", "the statement needs at least one message");
+    cx.case(
+        "empty batches",
+        "the statement is invalid for an empty batch; return early instead",
+    );
     consumer.renew_batch(&[], &[]).await?;
     consumer.release_batch(&[], &[]).await?;
     let mut tx = consumer.begin().await?;
     consumer.settle_batch(&mut tx, &[], &[]).await?;
-    cx.step("parked no messages");
+    cx.step("parked an empty batch");
     let parked = consumer.pending()?.park_batch(&mut tx, &[]).await?;
-    expect(parked.is_empty(), "no answers", parked.len())?;
+    expect(parked.is_empty(), "no results", parked.len())?;
     consumer.rollback(tx).await
 }
 
 async fn park(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a batch of messages that are due, leased to another consumer, due later, and dead",
-        "park_batch mixes up its messages, ignores a lease, or writes outside the transaction",
+        "a batch with a due message, one leased to another consumer, one due later, and a dead letter",
+        "`park_batch` mixes up its messages, ignores a lease, or writes outside the transaction",
     );
     let [mut due, leased, later, dead] =
         [Waiting, Waiting, Waiting, Dead].map(|state| consumer.message(cx.new_id(), state));
@@ -85,8 +88,9 @@ async fn three_leases(consumer: &Consumer, duration: Duration) -> Check<Vec<Leas
 
 async fn settle(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a batch of a lost lease, two running messages, and a message that the broker still has",
-        "settle_batch answers in another order, does not compare each token, or writes outside the transaction",
+        "a batch with a lost lease, two running messages, and a leased message that is still at the broker",
+        "`settle_batch` returns its results out of order, does not compare each token, or writes outside the \
+         transaction",
     );
     let mut leases = three_leases(consumer, LONG).await?;
     leases.push(consumer.lease(cx.new_id(), LONG).await?);
@@ -104,7 +108,7 @@ async fn settle(cx: &Context, consumer: &Consumer) -> Check {
     let mut tx = consumer.begin().await?;
     consumer.settle_batch(&mut tx, &leases, &expected).await?;
     let renewed = consumer.renew_batch(&leases[1..3], &[true; 2]).await;
-    renewed.because("renew_batch does not find messages that an open transaction has settled")?;
+    renewed.because("`renew_batch` does not find messages that an open transaction has settled")?;
     consumer.commit(tx).await?;
     consumer.expect_pending(leases[0].id, Running, 2).await?;
     for lease in &leases[1..] {
@@ -116,19 +120,19 @@ async fn settle(cx: &Context, consumer: &Consumer) -> Check {
         .and_then(|record| record.processed_at);
     expect(
         at > parked_at,
-        format!("a record later than {parked_at:?}"),
+        format!("a record with a timestamp later than {parked_at:?}"),
         format!("{at:?}"),
     )
-    .because("settle_batch does not set the time of the records")
+    .because("`settle_batch` does not update the records' timestamps")
 }
 
 async fn finish(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a batch in which one lease is lost is finished",
-        "finish_batch ignores a token, or does not commit",
+        "`finish_batch` on a batch in which one lease is lost",
+        "`finish_batch` ignores a token, or does not commit",
     );
     let leases = three_leases(consumer, LONG).await?;
-    cx.step("finished three messages");
+    cx.step("called `finish_batch` for three messages");
     consumer.store.finish_batch(&consumer.group, &leases).await?;
     consumer.expect_pending(leases[0].id, Running, 2).await?;
     consumer.expect_not_pending(leases[1].id).await?;
@@ -137,8 +141,8 @@ async fn finish(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn renew_and_release(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a batch of a lost lease and two expired ones",
-        "the answers are in another order, a token is not compared, or not every lease is changed",
+        "a batch with one lost lease and two expired leases",
+        "a batch method returns its results out of order, ignores a token, or does not update every lease",
     );
     let leases = three_leases(consumer, EXPIRED).await?;
     consumer.of_group("other").renew_batch(&leases, &[false; 3]).await?;

@@ -81,10 +81,12 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let outages = outages.load(Ordering::Relaxed);
     expect(
         outages < 3,
-        "Conflict or Busy for the loser of a race",
-        format!("{outages} errors that mean an outage"),
+        "Conflict or Busy for the call that loses a race",
+        format!("{outages} errors that signal an outage"),
     )
-    .because("a conflict is reported as Unavailable or OutcomeUnknown, so consumers wait for a server that works")
+    .because(
+        "the store reports a conflict as Unavailable or OutcomeUnknown, so consumers wait for a server that is working",
+    )
 }
 
 async fn race(
@@ -101,7 +103,7 @@ async fn race(
             "message {id}, after {history:?}, and then {:?} and {:?} at the same time",
             pair[0], pair[1]
         ),
-        "one of the two reads the message and writes it in two steps, without a lock and without a condition",
+        "one of the two calls reads the message and then writes it, without a lock or a condition on the write",
     );
     let lease = one.apply_history(history, no_lease(id)).await?;
     // If the first operation uses a transaction, delay the second so that it runs while that transaction is open.
@@ -150,7 +152,7 @@ async fn race(
     }
     expect(
         allowed.contains(&outcome),
-        format!("one of {allowed:?}"),
+        format!("one of the results that the calls give in either order: {allowed:?}"),
         format!("{outcome:?}"),
     )
 }

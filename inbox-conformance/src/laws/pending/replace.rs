@@ -40,8 +40,9 @@ async fn content(consumer: &Consumer) -> Check {
     let id = consumer.cx.new_id();
     let other = consumer.of_group("replace other");
     consumer.cx.case(
-        format!("message {id}, which has no record, and is stored and overwritten"),
-        "replace does not see its own transaction, keeps parts of the previous message, or ignores the group",
+        format!("message {id}, which has no record, and is stored and then overwritten with `replace`"),
+        "`replace` misses the writes of its own transaction, keeps fields of the previous message, or ignores the \
+         group",
     );
     other.park(&[other.message(id, Waiting)], Duration::ZERO).await?;
     let [first, second] = ["first", "second"].map(|text| {
@@ -83,8 +84,8 @@ async fn content(consumer: &Consumer) -> Check {
 
 async fn times(consumer: &Consumer) -> Check {
     consumer.cx.case(
-        "messages that are due after an hour, in the year 2090 and since 1970",
-        "the due time is wrong, or a take does not return the end of its lease as `available_at`",
+        "messages that are due in an hour, in the year 2090, and in 1970",
+        "`replace` stores the wrong due time, or `take` does not return the lease expiry as `available_at`",
     );
     let future = SystemTime::UNIX_EPOCH + Duration::from_secs(3_786_912_000);
     let ids = consumer.cx.new_ids(3);
@@ -109,7 +110,7 @@ fn expect_near(pending: &PendingMessage, time: SystemTime) -> Check {
     let is_near = pending.available_at.is_some_and(|at| range.contains(&at));
     expect(
         is_near,
-        format!("available at about {time:?}"),
+        format!("an `available_at` of about {time:?}"),
         format!("{:?}", pending.available_at),
     )
 }
@@ -119,8 +120,8 @@ async fn deletion(consumer: &Consumer, state: PendingState) -> Check {
     let id = queue[0].message.id;
     let next = queue[1].message.id;
     consumer.cx.case(
-        format!("message {id}, which is {state:?} and the first of its key, and is deleted"),
-        "replace leaves the lease valid, deletes the record, or does not let the next message of the key run",
+        format!("message {id}, which is {state:?} and first in line for its ordering key, and is then deleted"),
+        "`replace` leaves the lease valid, deletes the record, or does not unblock the ordering key's next message",
     );
     consumer.park(&queue, Duration::ZERO).await?;
     let lease = consumer.take_only(id, LONG).await?;
@@ -151,8 +152,11 @@ async fn untouchable(consumer: &Consumer) -> Check {
     let leased = consumer.cx.new_id();
     let own = consumer.cx.new_id();
     consumer.cx.case(
-        format!("message {leased}, which its broker still has, and message {own}, which the transaction has settled"),
-        "replace takes a leased or settled message for a pending one",
+        format!(
+            "message {leased}, which is leased and still at the broker, and message {own}, which this transaction has \
+             settled"
+        ),
+        "`replace` mistakes a leased or settled message for a waiting one",
     );
     consumer.lease(leased, LONG).await?;
     consumer.park(&[consumer.message(own, Waiting)], Duration::ZERO).await?;
@@ -174,8 +178,8 @@ async fn replace(
     new: Option<(&PendingMessage, Due)>,
     expected: Option<PendingState>,
 ) -> Check<Option<PendingMessage>> {
-    let by = new.map_or("nothing".into(), |(_, due)| format!("one that is due {due:?}"));
-    consumer.cx.step(format!("replaced message {id} by {by}"));
+    let by = new.map_or("nothing".into(), |(_, due)| format!("a message that is due {due:?}"));
+    consumer.cx.step(format!("replaced message {id} with {by}"));
     let previous = consumer.pending()?.replace(tx, &consumer.key(id), new).await?;
     match previous.as_ref().map(|previous| previous.state) {
         state if state == expected => Ok(previous),

@@ -23,7 +23,8 @@ async fn pending(cx: &Context, consumer: &Consumer) -> Check {
     let [waiting, running, dead, discarded, done, leased] = [(); 6].map(|()| cx.new_id());
     cx.case(
         "pending messages and a processed one, during a purge",
-        "a purge or forget deletes the record of a pending message, so a redelivery is new and processed again",
+        "`purge` or `forget` deletes the record of a pending message, so a redelivery counts as new and is processed \
+         again",
     );
     consumer
         .park(&[consumer.message(running, PendingState::Waiting)], Duration::ZERO)
@@ -51,17 +52,20 @@ async fn pending(cx: &Context, consumer: &Consumer) -> Check {
     if cx.fixture().cannot(Law::Purge).is_none() {
         for id in [done, discarded] {
             let found = consumer.find(id).await?;
-            expect(found.is_none(), "no record of a message that is not pending", "one")
-                .because("nothing is purged, or a discarded message keeps its record forever")?;
+            expect(
+                found.is_none(),
+                "no record for a message that is no longer pending",
+                "one",
+            )
+            .because("`purge` deletes nothing, or never deletes the record of a discarded message")?;
         }
-        consumer
-            .expect_not_pending(leased)
-            .await
-            .because("a lease is kept forever if its message is never redelivered")?;
+        consumer.expect_not_pending(leased).await.because(
+            "`purge` does not delete expired leases, so a lease stays forever unless its message is redelivered",
+        )?;
         consumer
             .expect_not_pending(discarded)
             .await
-            .because("a discarded message is kept forever")?;
+            .because("`purge` never deletes discarded messages")?;
     }
 
     consumer.change(Change::Discard(dead), true).await?;
@@ -73,8 +77,8 @@ async fn pending(cx: &Context, consumer: &Consumer) -> Check {
 async fn discarded_later(cx: &Context, consumer: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
-        format!("message {id}, discarded 2 hours after it was parked, and records purged after 1 hour"),
-        "the age of a discarded message counts from when it was parked",
+        format!("message {id}, discarded 2 hours after it was parked, and a purge of records older than 1 hour"),
+        "`purge` measures a discarded message's age from when it was parked, instead of from when it was discarded",
     );
     consumer
         .park(&[consumer.message(id, PendingState::Dead)], Duration::ZERO)

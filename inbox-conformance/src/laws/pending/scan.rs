@@ -42,7 +42,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     pages(cx, &one, &parked).await?;
     cx.case(
         "ordering keys with three, two and one waiting messages",
-        "a dead letter counts, or the first message is not the one that was parked first",
+        "the query counts dead letters, or does not report the earliest parked message as the first in line",
     );
     let store = one.pending()?;
     let [a, b] = [(ids[2], 3), (ids[1], 2)].map(|(first, length)| KeyQueue { first, length });
@@ -52,7 +52,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
         (Some("b"), 9, &[b]),
         (Some("c"), 9, &[]),
     ] {
-        cx.step(format!("asked for {limit} queues of the key {key:?}"));
+        cx.step(format!("asked for up to {limit} queues with the ordering key {key:?}"));
         expect_same(&cx.retry(|| store.queues(&one.group, key, limit)).await?, expected)?;
     }
     Ok(())
@@ -60,13 +60,13 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 async fn pages(cx: &Context, one: &Consumer, parked: &[PendingMessage]) -> Check {
     cx.case(
-        "eight messages, in pages of three",
-        "a page skips or repeats a message, or has the wrong content",
+        "eight messages, scanned in pages of three",
+        "`scan_pending` skips or repeats a message between pages, or returns the wrong content",
     );
     let store = one.pending()?;
     for (state, whole_below) in [(None, 1_000), (Some(Dead), 1_000), (Some(Waiting), 0)] {
         cx.step(format!(
-            "scanned the state {state:?}, with content below {whole_below} bytes"
+            "scanned messages in the state {state:?}, including the content of those below {whole_below} bytes"
         ));
         let mut scanned: Vec<Scanned> = Vec::new();
         for _ in 0..3 {
@@ -90,8 +90,8 @@ async fn pages(cx: &Context, one: &Consumer, parked: &[PendingMessage]) -> Check
             if scanned.is_whole {
                 expect(
                     message.size() < whole_below as usize,
-                    "no content of a large message",
-                    "a whole message",
+                    "a large message without its content",
+                    "a message with its content",
                 )?;
                 expect_same(&[(&got.headers, &got.payload)], &[(&message.headers, &message.payload)])?;
             }

@@ -38,7 +38,7 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, settled in a transaction that is rolled back, and then in one that commits"),
-        "the message is deleted outside the transaction, so it is lost if the transaction rolls back",
+        "`settle` deletes the message outside the transaction, so a rollback loses the message",
     );
     let lease = park_and_take(consumer, id, LONG).await?;
     let parked_at = processed_at(consumer, id).await?;
@@ -50,20 +50,26 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
         consumer.write_effect(&mut tx, id).await?;
         if commit {
             let renewed = consumer.change(Change::Renew(lease), true).await;
-            renewed.because("renew waits for the transaction that has settled the message, or does not find it")?;
+            renewed.because(
+                "`renew` waits for the transaction that has settled the message, or does not find the message",
+            )?;
             consumer.commit(tx).await?;
         } else {
             consumer.rollback(tx).await?;
         }
         consumer.change(Change::Renew(lease), !commit).await?;
         let at = processed_at(consumer, id).await?;
-        let expected = if commit { "a later time" } else { "the same time" };
+        let expected = if commit {
+            "a later timestamp"
+        } else {
+            "an unchanged timestamp"
+        };
         expect(
             if commit { at > parked_at } else { at == parked_at },
-            format!("{expected} in the record than when the message was parked, {parked_at:?}"),
+            format!("{expected} in the record, compared with {parked_at:?} when the message was parked"),
             format!("{at:?}"),
         )
-        .because("the record does not get the time of the transaction that settles the message")?;
+        .because("`settle` does not set the record's timestamp to the time of its transaction")?;
     }
     consumer.expect_not_pending(id).await?;
     consumer.expect_duplicate(id).await?;
@@ -76,20 +82,23 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
         format!("a token greater than {}", lease.token),
         again.token,
     )
-    .because("tokens start again after the message was deleted, so an old token becomes valid again")
+    .because("fencing tokens restart after the message is deleted, so an old token becomes valid again")
 }
 
 async fn while_others_take(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
-        format!("message {id}, settled in an open transaction after its lease ended, while another consumer takes it"),
-        "settle does not lock the message, and the commit does not notice that it was taken, so it is processed twice",
+        format!(
+            "message {id}, settled in an open transaction after its lease expired, while another consumer dequeues it"
+        ),
+        "`settle` does not lock the message, and `commit` misses that another consumer has dequeued it, so it is \
+         processed twice",
     );
     let lease = park_and_take(one, id, EXPIRED).await?;
     let mut tx = one.begin().await?;
     one.settle(&mut tx, lease, Some(PendingState::Running)).await?;
     one.write_effect(&mut tx, id).await?;
-    cx.step("another consumer took due messages");
+    cx.step("another consumer dequeued the due messages");
     let other = other.clone();
     let mut others = Tasks::start([async move { other.take(10, LONG).await }]);
     let mut taken = others.within(cx.head_start()).await?;
@@ -99,7 +108,7 @@ async fn while_others_take(cx: &Context, one: &Consumer, other: &Consumer) -> Ch
     let taken = taken.concat().len() as u64;
     expect(
         committed + taken == 1,
-        "either the commit succeeds, or the other consumer gets the message",
+        "either a successful commit or the other consumer getting the message, but not both",
         "both",
     )?;
     cx.expect_effects(id, committed).await
@@ -108,8 +117,8 @@ async fn while_others_take(cx: &Context, one: &Consumer, other: &Consumer) -> Ch
 async fn by_the_holder(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
-        format!("message {id}, whose lease ended and which another consumer has taken over"),
-        "the token is not compared, or stays valid after the lease was released",
+        format!("message {id}, whose lease expired and was taken over by another consumer"),
+        "`settle` does not compare the token, or a token stays valid after its lease is released",
     );
     let lost = park_and_take(one, id, EXPIRED).await?;
     let lease = other.take_only(id, LONG).await?;
@@ -124,8 +133,8 @@ async fn by_the_holder(cx: &Context, one: &Consumer, other: &Consumer) -> Check 
 
 async fn renewed_beside_a_handler(cx: &Context, consumer: &Consumer, commits: bool) -> Check {
     cx.case(
-        "a valid and a lost lease, which are renewed while the transaction of another message is open",
-        "a renewal that is left to the open transaction is never written, or its token is not compared",
+        "a valid lease and a lost lease, renewed while another message's transaction is open",
+        "the store defers a renewal to the open transaction and never writes it, or does not compare its token",
     );
     let lost = park_and_take(consumer, cx.new_id(), EXPIRED).await?;
     consumer.take_only(lost.id, LONG).await?;
@@ -150,8 +159,8 @@ async fn renewed_beside_a_handler(cx: &Context, consumer: &Consumer, commits: bo
 
 async fn renewed_in_time(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "two leases of an hour, which are renewed one after the other before they end",
-        "a lease that still lasts is not extended, or a renewal undoes another one",
+        "two one-hour leases that are renewed one after the other before they expire",
+        "`renew` does not extend an active lease, or one renewal undoes another",
     );
     let leases = [
         park_and_take(consumer, cx.new_id(), HOUR).await?,

@@ -58,7 +58,7 @@ async fn is_stored_whole(consumer: &Consumer, bytes: usize) -> Check<bool> {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, whose payload has {bytes} bytes"),
-        "the database cuts a large value, or cannot return it; it must store it whole, or refuse it",
+        "the database truncates a large value, or cannot return it; store the value in full, or return an error",
     );
     let mut sent = consumer.message(id, Waiting);
     sent.message.payload = b"0123456789\xff".repeat(bytes / 10);
@@ -74,7 +74,7 @@ async fn is_stored_whole(consumer: &Consumer, bytes: usize) -> Check<bool> {
             stored => Ok(stored.is_ok()),
         }
     };
-    cx.step("enqueued it, and looked it up");
+    cx.step("enqueued the message, and looked it up");
     let is_accepted = cx.retry(attempt).await?;
     let key = sent.key();
     if !is_accepted && cx.retry(|| store.find(&key)).await?.is_none() {
@@ -83,8 +83,8 @@ async fn is_stored_whole(consumer: &Consumer, bytes: usize) -> Check<bool> {
     let got = find(consumer, id).await?.message.payload;
     expect(
         got == sent.message.payload,
-        "the same payload, or an error",
-        format!("another one, of {} bytes", got.len()),
+        "the unchanged payload, or an error",
+        format!("a different payload of {} bytes", got.len()),
     )?;
     Ok(is_accepted)
 }
@@ -94,7 +94,7 @@ fn start_case(consumer: &Consumer, operation: Operation, part: &str, bytes: usiz
     let method = consumer.method_for(operation);
     consumer.cx.case(
         format!("message {id}, whose {part} has {bytes} bytes"),
-        format!("`{method}`, or the method that reads, cuts or changes a long {part}"),
+        format!("`{method}`, or the method that reads the result back, truncates or changes a long {part}"),
     );
     id
 }
@@ -121,8 +121,8 @@ async fn error(consumer: &Consumer, operation: Operation, bytes: usize) -> Check
     let found = find(consumer, id).await?.error;
     expect(
         found == text,
-        "the same error",
-        format!("another one, of {} bytes", found.len()),
+        "the unchanged error text",
+        format!("a different payload of {} bytes", found.len()),
     )
 }
 
@@ -150,15 +150,15 @@ async fn content(consumer: &Consumer, operation: Operation, bytes: usize) -> Che
         }
         _ => consumer.park_all(&[(&sent[0], NOW)]).await?,
     }
-    cx.step("stored it, and took it");
+    cx.step("stored the message, and dequeued it");
     let taken = consumer.take_batch(inbox_core::Take::new(1, LONG)).await?.pop();
     let sent = &sent[0].message;
     let got = taken.ok_or_else(|| Problem::new("a due message", "none"))?.message;
     let is_same = (&got.payload, &got.headers) == (&sent.payload, &sent.headers);
     expect(
         is_same,
-        "the same payload and headers",
-        format!("others, with a payload of {} bytes", got.payload.len()),
+        "the unchanged payload and headers",
+        format!("different content, with a payload of {} bytes", got.payload.len()),
     )
 }
 

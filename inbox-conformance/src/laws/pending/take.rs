@@ -22,8 +22,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn due(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let [now, now_too, later, dead, in_other_group] = [(); 5].map(|()| cx.new_id());
     cx.case(
-        "messages that are due now, in an hour, and never, and one of another group",
-        "take ignores the state, the time or the group, or does not lease what it returns",
+        "messages that are due now, in an hour and never, and a message of another group",
+        "`take` ignores the state, the due time or the group, or does not lease what it returns",
     );
     let waiting = |id| one.message(id, PendingState::Waiting);
     one.park(&[waiting(now), waiting(now_too)], Duration::ZERO).await?;
@@ -37,15 +37,18 @@ async fn due(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         )
         .await?;
 
-    cx.step("took at most one message");
+    cx.step("dequeued at most one message");
     let first = one.take(1, LONG).await?;
     expect(first.len() == 1, "one message", first.len())?;
     expect(
         first[0].state == PendingState::Waiting,
-        "its previous state, Waiting",
+        "the state before the dequeue, Waiting",
         format!("{:?}", first[0].state),
     )
-    .because("take returns the new state, so consumers run every message alone, as after a crash")?;
+    .because(
+        "`take` returns the new state instead of the previous one, so consumers isolate every message as if it had \
+         crashed",
+    )?;
     let first = first[0].message.id;
     let second = if first == now { now_too } else { now };
     other.take_only(second, LONG).await?;
@@ -60,7 +63,7 @@ async fn due(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     }
     one.take_only(later, LONG)
         .await
-        .because("the consumer's clock decides what is due")?;
+        .because("`take` uses the consumer's clock instead of the database's to decide what is due")?;
     Ok(())
 }
 
@@ -68,7 +71,8 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
     let [waiting, waiting_too, interrupted] = [(); 3].map(|()| cx.new_id());
     cx.case(
         format!("two waiting messages, and message {interrupted}, whose last run was interrupted"),
-        "a message that crashes its process is returned with others, or after them, so they fail with it",
+        "`take` does not return an interrupted message first and alone, so other messages fail with it if it crashes \
+         again",
     );
     let messages = [waiting, waiting_too].map(|id| consumer.message(id, PendingState::Waiting));
     consumer.park(&messages, Duration::ZERO).await?;
@@ -82,22 +86,22 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
         "attempts 1 and 2",
         format!("{} and {}", first.attempt, second.attempt),
     )
-    .because("interrupted runs are not counted, so a message that crashes its process is retried forever")?;
+    .because("`take` does not count interrupted runs, so a message that crashes its process is retried forever")?;
     expect(
         second.token > first.token,
         format!("a token greater than {}", first.token),
         second.token,
     )
-    .because("the token does not grow, so it does not distinguish two holders")?;
+    .because("the fencing token does not increase, so it cannot distinguish two lease holders")?;
 
     consumer.take_these(&[waiting, waiting_too], EXPIRED).await?;
-    cx.step("took the two messages after their leases ended, with a limit of 10");
+    cx.step("dequeued up to 10 messages after both leases expired");
     for _ in 0..2 {
         let taken = consumer.take(10, LONG).await?;
-        expect(taken.len() == 1, "one message alone", taken.len())?;
+        expect(taken.len() == 1, "exactly one message", taken.len())?;
         expect(
             taken[0].state == PendingState::Running,
-            "its previous state, Running",
+            "the state before the dequeue, Running",
             format!("{:?}", taken[0].state),
         )?;
     }
@@ -108,10 +112,10 @@ async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let ids = cx.new_ids(cx.scale(24, 600));
     cx.case(
         format!(
-            "{} due messages, and 6 consumers that take them at the same time",
+            "{} due messages, and 6 consumers that dequeue them at the same time",
             ids.len()
         ),
-        "take looks for due messages and leases them in two steps, without a lock",
+        "`take` selects due messages and then leases them, without a lock",
     );
     let state = |index| {
         if index % 4 == 0 {
@@ -131,7 +135,7 @@ async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     taken.sort_unstable();
     expect(
         taken == ids,
-        "each message taken once",
+        "each message to be dequeued exactly once",
         format!("{} messages", taken.len()),
     )
 }

@@ -27,7 +27,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn in_order(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "12 due messages with one ordering key",
-        "a batch is parked or returned in another order, or a limit is ignored",
+        "the store parks or returns a batch out of order, or `take_batch` ignores a limit",
     );
     let ids = park(consumer, "a", &[NOW; 12]).await?;
     let mut rest = &ids[..];
@@ -40,7 +40,7 @@ async fn in_order(cx: &Context, consumer: &Consumer) -> Check {
         let leases = take_start_of(consumer, &rest[..max_taken], take).await?;
         take_start_of(consumer, &[], all(LONG))
             .await
-            .because("running messages do not block later ones")?;
+            .because("running messages do not block later messages with their ordering key")?;
         consumer.settle_all(&leases).await?;
         rest = &rest[leases.len()..];
     }
@@ -50,20 +50,20 @@ async fn in_order(cx: &Context, consumer: &Consumer) -> Check {
 async fn without_a_gap(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "five messages with one ordering key, of which the third is not due",
-        "messages behind the first are taken although they, or one before them, are not due",
+        "`take_batch` returns later messages of an ordering key although they, or an earlier one, are not due",
     );
     let ids = park(consumer, "a", &[NOW, NOW, HOUR, NOW, NOW]).await?;
     drain(consumer, &ids[..2]).await?;
     consumer.change(Change::Discard(ids[2]), true).await?;
     drain(consumer, &ids[3..])
         .await
-        .because("a discarded message still blocks later ones")
+        .because("a discarded message still blocks later messages with its ordering key")
 }
 
 async fn after_a_failure(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "four messages with one ordering key, of which the first fails",
-        "released messages overtake the failed one, or are never returned again",
+        "the released messages overtake the failed one, or `take_batch` never returns them again",
     );
     let ids = park(consumer, "a", &[NOW; 4]).await?;
     let leases = take_start_of(consumer, &ids, all(LONG)).await?;
@@ -87,7 +87,7 @@ async fn after_a_failure(cx: &Context, consumer: &Consumer) -> Check {
 async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "four messages with one ordering key, whose leases have expired",
-        "an interrupted message is returned with others, before an earlier one, or never",
+        "`take_batch` returns an interrupted message together with others, ahead of an earlier message, or not at all",
     );
     let ids = park(consumer, "a", &[NOW; 4]).await?;
     let expired = take_start_of(consumer, &ids[..3], Take::new(3, EXPIRED).per_key(3)).await?;
@@ -101,8 +101,8 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn interrupted_follower(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a waiting message, and behind it one that may crash its process",
-        "only the first message of a key is isolated if it was interrupted",
+        "a waiting message, followed by a message that may have crashed its process",
+        "`take_batch` isolates an interrupted message only if it is first in line for its ordering key",
     );
     let mut messages = consumer.messages(&[Some("a"); 2]);
     messages[1].state = PendingState::Running;
@@ -116,14 +116,14 @@ async fn interrupted_follower(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
-        "several ordering keys with four messages each, and 6 consumers that take them at the same time",
-        "a consumer skips the locked first message of a key, and takes those behind it",
+        "several ordering keys with four messages each, and 6 consumers that dequeue them at the same time",
+        "`take_batch` skips an ordering key's locked first message, and returns the messages behind it",
     );
     let mut queues = Vec::new();
     for key in 0..cx.scale(6, 60) {
         queues.push(park(one, &key.to_string(), &[NOW; 4]).await?);
     }
-    cx.step("took batches until none was left");
+    cx.step("dequeued batches until no message was left");
     let takers = [one, other].into_iter().cycle().take(6).cloned();
     let mut batches = Tasks::start(takers.map(take_all)).join().await?.concat();
     batches.extend(take_all(one.clone()).await?);
@@ -133,7 +133,7 @@ async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         parts.retain(|part| !part.is_empty());
         expect(
             matches!(&parts[..], [part] if queue.starts_with(part)),
-            format!("one batch with the start of {}", list(&queue)),
+            format!("one batch with the first messages of {}", list(&queue)),
             format!("{parts:?}"),
         )?;
     }
@@ -144,7 +144,7 @@ async fn take_all(consumer: Consumer) -> Check<Vec<Vec<MessageId>>> {
     let mut batches = Vec::new();
     loop {
         let taken = consumer.take_batch(Take::new(5, LONG).per_key(3)).await?;
-        expect(taken.len() <= 5, "at most 5 messages", taken.len()).because("the limit is ignored")?;
+        expect(taken.len() <= 5, "at most 5 messages", taken.len()).because("`take_batch` ignores the limit")?;
         if taken.is_empty() {
             return Ok(batches);
         }
@@ -172,12 +172,12 @@ async fn park(consumer: &Consumer, key: &str, delays: &[Duration]) -> Check<Vec<
 
 /// Dequeues a batch and checks that it is a prefix of `ids`. The batch may be empty only if `ids` is empty.
 async fn take_start_of(consumer: &Consumer, ids: &[MessageId], take: Take) -> Check<Vec<Lease>> {
-    consumer.cx.step(format!("took a batch with {take:?}"));
+    consumer.cx.step(format!("called `take_batch` with {take:?}"));
     let taken = consumer.take_batch(take).await?;
     let got: Vec<MessageId> = taken.iter().map(|taken| taken.message.id).collect();
     expect(
         ids.starts_with(&got) && got.is_empty() == ids.is_empty(),
-        format!("the start of {}", list(ids)),
+        format!("the first messages of {}", list(ids)),
         list(&got),
     )?;
     Ok(taken.iter().map(|taken| taken.message.lease()).collect())

@@ -65,25 +65,25 @@ pub(crate) async fn law(cx: &Context) -> Check {
 
 async fn race(one: &Consumer, other: Consumer, stage: Stage, indexes: [usize; 2]) -> Check {
     let cx = &one.cx;
-    let names = indexes.map(|index| ["a set", "a cancel", "a consumer's step"][index]);
+    let names = indexes.map(|index| ["setting the timer", "canceling the timer", "processing the timer"][index]);
     cx.case(
         format!(
-            "a timer in the stage {stage:?}, and {} that overlaps {}",
+            "a timer in the stage {stage:?}, where {} overlaps with {}",
             names[1], names[0]
         ),
-        "replace does not take turns with another replace, a take or a settle",
+        "`replace` is not serialized with a concurrent `replace`, `take` or `settle`",
     );
     let old = cx.new_id();
     let step = prepare(one, stage, old).await?;
     let actions = indexes.map(|index| [Action::Set(cx.new_id()), Action::Cancel, step.clone()][index].clone());
 
-    cx.step(format!("began {}", names[0]));
+    cx.step(format!("started {}", names[0]));
     let open = cx.retry(|| begin(one, &actions[0])).await?;
-    cx.step(format!("another consumer did {}", names[1]));
+    cx.step(format!("another consumer started {} too", names[1]));
     let second = actions[1].clone();
     let mut competitor = Tasks::start([async move { act(&other, &second).await }]);
     let mut results = competitor.within(cx.head_start()).await?;
-    cx.step(format!("ended {}, or repeated it after a conflict", names[0]));
+    cx.step(format!("finished {}, with a retry after any conflict", names[0]));
     let first = match end(one, open).await {
         Err(error) if error.is_retryable() => act(one, &actions[0]).await?,
         first => first?,
@@ -91,7 +91,9 @@ async fn race(one: &Consumer, other: Consumer, stage: Stage, indexes: [usize; 2]
     results.extend(competitor.join().await?);
     results.insert(0, first);
 
-    cx.step(format!("got the answers {results:?}, and processed all that was left"));
+    cx.step(format!(
+        "got the results {results:?}, and processed all remaining messages"
+    ));
     finish(one, &results, &step).await?;
     verify(cx, (stage != Stage::NotSet).then_some(old), &actions, &results).await
 }
@@ -138,7 +140,7 @@ async fn finish(consumer: &Consumer, results: &[ActionResult], step: &Action) ->
     for group in [&consumer.group, &slots.group] {
         let store = consumer.pending()?;
         let left = consumer.cx.retry(|| store.list_pending(group, None, None, 10)).await?;
-        expect(left.is_empty(), "that nothing is left", format!("{left:?}"))?;
+        expect(left.is_empty(), "no remaining pending message", format!("{left:?}"))?;
     }
     Ok(())
 }
@@ -166,13 +168,16 @@ async fn verify(cx: &Context, old: Option<MessageId>, actions: &[Action], result
             .count()
     };
     let cancelled = count(Cancellation::Cancelled) + count(Cancellation::Interrupted);
-    let expected = format!("that {cancelled} of {} settings have no effect", settings.len());
+    let expected = format!(
+        "{cancelled} of the {} timers that were set to have no effect",
+        settings.len()
+    );
     expect(without_effect == cancelled, expected, without_effect)?;
     let is_taken = results.iter().any(|result| matches!(result, ActionResult::Taken(_)));
     if is_taken || actions.iter().any(|action| matches!(action, Action::Run(_))) {
         expect(
             count(Cancellation::Cancelled) == 0,
-            "Interrupted for a message that a consumer has had",
+            "Interrupted for a message that a consumer has already dequeued",
             "Cancelled",
         )?;
     }

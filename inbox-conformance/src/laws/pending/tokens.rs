@@ -50,15 +50,15 @@ pub(crate) async fn law(cx: &Context) -> Check {
         let consumer = consumer.of_group(&format!("tokens {number}"));
         let id = cx.new_id();
         cx.case(
-            format!("message {id} with its lease from {gain:?}, after {loss:?}"),
+            format!("message {id}, leased through {gain:?}, after losing that lease through {loss:?}"),
             UNKNOWN_CAUSE,
         );
         let lost = consumer.apply_history(gain, no_lease(id)).await?;
         consumer.apply_history(loss, lost).await?;
-        expect_rejected(&consumer, lost, &excluded, "accepts a token that is out of date").await?;
+        expect_rejected(&consumer, lost, &excluded, "accepts a stale fencing token").await?;
     }
 
-    cx.case("a running message, and tokens that it has never had", UNKNOWN_CAUSE);
+    cx.case("a running message, and fencing tokens that it never had", UNKNOWN_CAUSE);
     let lease = consumer.apply_history(&[PARK, Take], no_lease(cx.new_id())).await?;
     for token in [lease.token + 1, lease.token ^ (1 << 32)] {
         expect_rejected(
@@ -73,7 +73,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let id = cx.new_id();
     expect_rejected(&consumer, Lease { id, ..lease }, &excluded, "ignores the id").await?;
     let kept = consumer.settle_all(&[lease]).await;
-    kept.because("one of these calls has ended the lease of another message")?;
+    kept.because("one of these calls ended the lease of another message")?;
 
     if can_test(Law::Changes, cx) {
         revisions(&consumer.of_group("dead"), &[Take, Fail(None)], &excluded).await?;
@@ -100,13 +100,23 @@ async fn expect_rejected(consumer: &Consumer, lease: Lease, excluded: &ExcludedO
         let method = consumer.method_for(operation);
         let cause = format!("`{method}` {mistake}");
         cx.step(format!(
-            "{operation:?} with `{method}` for {key}, with the token {}",
+            "ran {operation:?} with `{method}` for {key}, using the token {}",
             lease.token
         ));
         let succeeded = consumer.perform_with_retries(operation, lease).await?.succeeded;
-        expect(!succeeded, "that the lease is not valid", "that it is").because(&cause)?;
+        expect(
+            !succeeded,
+            "the store to reject the lease",
+            "a call that accepted the lease",
+        )
+        .because(&cause)?;
         let after = cx.retry(read).await?;
-        expect(after == before, format!("{before:?}, as before"), format!("{after:?}")).because(&cause)?;
+        expect(
+            after == before,
+            format!("the unchanged state {before:?}"),
+            format!("{after:?}"),
+        )
+        .because(&cause)?;
     }
     Ok(())
 }
@@ -119,7 +129,9 @@ async fn revisions(consumer: &Consumer, round: &[Operation], excluded: &Excluded
     let cx = &consumer.cx;
     let lease = no_lease(consumer.cx.new_id());
     cx.case(
-        format!("a message that was shown after {round:?}, and has done the same again"),
+        format!(
+            "a message that an operator listed after {round:?}, and that has gone through those operations again since"
+        ),
         UNKNOWN_CAUSE,
     );
     consumer.apply_history(&[&[PARK], round].concat(), lease).await?;
@@ -130,13 +142,13 @@ async fn revisions(consumer: &Consumer, round: &[Operation], excluded: &Excluded
     changes.extend((!excluded.contains(Restore)).then_some(PendingChange::Restore));
     for wanted in changes.into_iter().filter(|wanted| wanted.applies_to(&shown)) {
         let rejected = change(consumer, wanted, &[Revision::from(&shown)], &[false]).await;
-        rejected.because("`change_batch` accepts a token that is out of date")?;
+        rejected.because("`change_batch` accepts a stale fencing token")?;
     }
     if !excluded.contains(Repair) {
         let store = consumer.pending()?;
-        cx.step("repaired it");
+        cx.step("called `repair`");
         let is_repaired = cx.retry(|| store.repair(&shown)).await?;
-        expect(!is_repaired, "false", true).because("`repair` accepts a token that is out of date")?;
+        expect(!is_repaired, "false", true).because("`repair` accepts a stale fencing token")?;
     }
     consumer.expect_pending(lease.id, shown.state, 1).await.map(drop)
 }

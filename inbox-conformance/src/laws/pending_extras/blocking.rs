@@ -29,12 +29,12 @@ enum Decision {
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("blocking").await?;
     cx.case(
-        "a store that should block keys",
+        "a store whose dead letters can block their ordering key",
         "`can_block_keys` is not implemented or not forwarded",
     );
     recommend(
         one.pending()?.can_block_keys(),
-        "that `can_block_keys` returns true",
+        "`can_block_keys` to return true",
         false,
     )?;
     let decisions = [
@@ -53,7 +53,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
         let consumer = one.of_group(&format!("blocking {number}"));
         cx.case(
             format!("a dead letter with the error {error:?} that blocks two messages, and then {decision:?}"),
-            "the dead letter does not hold its key, or a method does not treat it as a dead letter",
+            "the dead letter does not block its ordering key, or a method does not treat it as a dead letter",
         );
         let ids = block(&consumer, is_parked, error).await?;
         if number < 4 {
@@ -83,7 +83,9 @@ async fn block(consumer: &Consumer, is_parked: bool, error: &str) -> Check<Vec<M
         let lease = consumer.take_only(messages[0].message.id, LONG).await?;
         let store = consumer.pending()?;
         let key = messages[0].key();
-        consumer.cx.step("let the first message block its key");
+        consumer
+            .cx
+            .step("made the first message a dead letter that blocks its ordering key");
         let blocked = consumer.cx.retry(|| store.block(&key, lease.token, error)).await?;
         expect_same(&[blocked], &[true])?;
         consumer.change(Change::Block(lease), false).await?;
@@ -120,7 +122,8 @@ async fn expect_listed(consumer: &Consumer, ids: &[MessageId], error: &str) -> C
     ];
     for (state, expected) in lists {
         cx.step(format!(
-            "listed and scanned the state {state:?}, for ids, states, `blocks_key` and due times"
+            "listed and scanned the messages in the state {state:?}, and compared their ids, states, `blocks_key` and \
+             due times"
         ));
         let listed = cx.retry(|| store.list_pending(group, state, None, 10)).await?;
         let scanned = cx
@@ -139,7 +142,7 @@ async fn expect_listed(consumer: &Consumer, ids: &[MessageId], error: &str) -> C
         &[(1, 2, Some(found.created_at))],
     )?;
     for key in [None, Some("a")] {
-        cx.step(format!("asked for the queues of the key {key:?}"));
+        cx.step(format!("asked for the queues with the ordering key {key:?}"));
         let queue = KeyQueue {
             first: ids[0],
             length: 3,
@@ -156,7 +159,7 @@ async fn expect_kept(consumer: &Consumer, id: MessageId) -> Check {
     let mut as_waiting = [Revision::from(&find(consumer, id, Dead, true).await?)];
     as_waiting[0].state = Waiting;
     as_waiting[0].token = None;
-    cx.step("discarded it if it is waiting");
+    cx.step("tried to discard the dead letter with a change that applies only to waiting messages");
     let changed = cx.retry(|| store.change_batch(&consumer.group, PendingChange::Discard, &as_waiting));
     expect_same(&changed.await?, &[false])?;
     consumer.try_advance_clock(400 * LONG).await?;
@@ -174,7 +177,7 @@ async fn decide(consumer: &Consumer, ids: &[MessageId], decision: Decision) -> C
         Decision::Retry => consumer.change(Change::Retry(id), true).await?,
         Decision::Discard => consumer.change(Change::Discard(id), true).await?,
         Decision::Batch(change) => {
-            cx.step(format!("{} it with change_batch", change.past_tense()));
+            cx.step(format!("{} the dead letter with `change_batch`", change.past_tense()));
             let shown = [Revision::from(&shown)];
             expect_same(
                 &cx.retry(|| store.change_batch(&consumer.group, change, &shown)).await?,
@@ -182,7 +185,7 @@ async fn decide(consumer: &Consumer, ids: &[MessageId], decision: Decision) -> C
             )?;
         }
         Decision::Repair => {
-            cx.step("repaired it");
+            cx.step("called `repair`");
             match store.repair(&shown).await {
                 Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
                 repaired => expect_same(&[repaired?], &[true])?,
@@ -197,19 +200,21 @@ async fn decide(consumer: &Consumer, ids: &[MessageId], decision: Decision) -> C
         let lease = consumer
             .take_only(id, LONG)
             .await
-            .because("a retried dead letter loses its place")?;
+            .because("a retried dead letter loses its position in the queue of its ordering key")?;
         consumer.change(Change::Fail(lease, None), true).await?;
         find(consumer, id, Dead, false).await?;
     }
     drain(consumer, &ids[1..])
         .await
-        .because("the key stays blocked after the dead letter has stopped blocking it")
+        .because("the ordering key stays blocked after the dead letter is retried or discarded")
 }
 
 async fn nothing_to_block(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "dead letters without a key and without later messages, and a waiting message, all with `blocks_key`",
-        "`blocks_key` has an effect in another state, or a dead letter counts only if messages wait behind it",
+        "a dead letter without an ordering key, one without later messages, and a waiting message, all with \
+         `blocks_key` set",
+        "`blocks_key` affects a message that is not dead, or the store reports it only if messages wait behind the \
+         dead letter",
     );
     let mut messages = consumer.messages(&[None, Some("alone"), Some("waiting"), None]);
     for (message, state) in messages.iter_mut().zip([Dead, Dead, Waiting, Waiting]) {
@@ -231,7 +236,7 @@ async fn nothing_to_block(cx: &Context, consumer: &Consumer) -> Check {
     let counts = cx.retry(|| store.count_pending(&consumer.group)).await?;
     expect_same(&[(counts.dead, counts.waiting, counts.oldest_waiting)], &[(3, 0, None)])?;
     let mut tx = consumer.begin().await?;
-    cx.step("looked for blocked ordering keys");
+    cx.step("called `blocked_keys`");
     let keys = ["alone", "waiting", ""].map(String::from);
     expect_same(&store.blocked_keys(&mut tx, &consumer.group, &keys).await?, &keys[..1])?;
     consumer.rollback(tx).await

@@ -15,15 +15,19 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("enqueue_failed").await?;
     for (method, count) in [("enqueue", 1), ("enqueue_batch", 3)] {
         cx.case(
-            format!("a call of {method} that fails because of a lease, another enqueue, and a commit"),
-            "the claim stays if its message is not parked, and the commit does not check `unfinished_enqueues`",
+            format!(
+                "a call of `{method}` that fails because the message is leased, followed by another enqueue and a \
+                 commit"
+            ),
+            "the record stays in the transaction although its message was not parked, and `commit` does not check \
+             `unfinished_enqueues`",
         );
         let consumer = consumer.of_group(method);
         let store = &consumer.store;
         let mut messages = consumer.messages(&vec![None; count]);
         let lease = consumer.lease(messages[count / 2].message.id, LONG).await?;
         let mut tx = consumer.begin().await?;
-        cx.step(format!("called {method}, and ignored its error"));
+        cx.step(format!("called `{method}`, and ignored its error"));
         let batch: Vec<_> = messages.iter().map(|message| (message, Duration::ZERO)).collect();
         let result = match batch[..] {
             [(message, delay)] => store.enqueue(&mut tx, message, delay).await.map(drop),
@@ -39,8 +43,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
             let row = consumer.find_pending(id).await?;
             let is_waiting = row.is_some_and(|row| row.state == PendingState::Waiting);
             let is_whole = consumer.find(id).await?.is_some() == is_waiting;
-            let expected = "no record without its message, nor the reverse";
-            recommend(is_whole, expected, format!("only one of them for message {id}"))?;
+            let expected = "no record without its message, and no message without its record";
+            recommend(is_whole, expected, format!("only one of the two for message {id}"))?;
         }
         consumer.change(Change::Release(lease), true).await?;
         for message in &messages {

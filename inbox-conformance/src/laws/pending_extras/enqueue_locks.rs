@@ -11,14 +11,15 @@ use crate::laws::pending::enqueue_batch::try_enqueue_batch;
 use crate::laws::required::batches::is_deadlock;
 use crate::pending::LONG;
 
-const EXPECTED: &str = "that a batch locks its ids in ascending order";
+const EXPECTED: &str = "a batch that locks its ids in ascending order";
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("enqueue_locks").await?;
     let other = cx.consumer("enqueue_locks").await?;
     cx.case(
-        "a transaction that enqueues two ids in ascending order, and between them a batch with both in descending order",
-        "enqueue_batch locks the ids in the order of the batch",
+        "a transaction that enqueues two ids in ascending order, while another enqueues both as a batch in descending \
+         order",
+        "`enqueue_batch` locks the ids in batch order instead of ascending order",
     );
     let ids = cx.new_ids(2);
     let [low, high] = [ids[0], ids[1]].map(|id| one.message(id, PendingState::Waiting));

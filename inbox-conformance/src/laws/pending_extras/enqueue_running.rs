@@ -17,14 +17,14 @@ pub(crate) async fn law(cx: &Context) -> Check {
         let id = messages[0].message.id;
         cx.case(
             format!("message {id}, enqueued again while an open transaction has settled it"),
-            "enqueue needs a lock on the record or the row that settle holds, or overlooks the record",
+            "`enqueue` waits for a lock that `settle` holds, or misses the existing record",
         );
         enqueue(&one, &messages[0]).await?;
         let lease = one.take_only(id, LONG).await?;
         let mut tx = one.begin().await?;
         one.settle(&mut tx, lease, Some(PendingState::Running)).await?;
         let method = if in_batch { "enqueue_batch" } else { "enqueue" };
-        cx.step(format!("another consumer enqueued it with {method}"));
+        cx.step(format!("another consumer enqueued the message with `{method}`"));
         let other = other.clone();
         let mut competitor = Tasks::start([async move {
             if in_batch {
@@ -43,7 +43,11 @@ pub(crate) async fn law(cx: &Context) -> Check {
         results.extend(competitor.join().await?);
         expect_same(&results.concat(), &[Ok(Enqueued::Duplicate)])?;
         one.expect_not_pending(id).await?;
-        recommend(!has_waited, "Duplicate at once", "it only after the handler's commit")?;
+        recommend(
+            !has_waited,
+            "Duplicate without waiting",
+            "Duplicate only after the handler had committed",
+        )?;
     }
     Ok(())
 }

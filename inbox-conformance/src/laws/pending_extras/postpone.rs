@@ -12,8 +12,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let brought = bring_forward(cx).await?;
     let consumer = cx.consumer("postpone").await?;
     cx.case(
-        "a batch of a lost lease and two running messages, of which one has a follower",
-        "postpone_batch ignores a token, the group, the delay or the reason, or counts the attempt; or bring_forward does nothing",
+        "a batch with a lost lease and two running messages, one of which has a later message with its ordering key",
+        "`postpone_batch` ignores a token, the group, the delay or the reason, or counts the attempt; or \
+         `bring_forward` does nothing",
     );
     let messages = consumer.messages(&[None, None, Some("a"), Some("a")]);
     let ids = ids_of(&messages);
@@ -41,7 +42,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let attempts = found.message.attempt;
     recommend(
         attempts == 0,
-        "that a postponed attempt does not count",
+        "a postponed run not to count as an attempt",
         format!("{attempts} attempt(s)"),
     )?;
     // `brought` is out of three postponed messages. Require only what the default `bring_forward` does: it skips the
@@ -50,7 +51,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let min_expected = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
     recommend(
         brought >= min_expected,
-        "that postponed messages are brought forward",
+        "`bring_forward` to make postponed messages due",
         brought,
     )
 }
@@ -62,8 +63,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn bring_forward(cx: &Context) -> Check<usize> {
     let consumer = cx.consumer("bring forward").await?;
     cx.case(
-        "postponed messages beside a scheduled one, a failed one, and a follower",
-        "bring_forward ignores the group, the reason, the earliest time or the limit, or resets attempts",
+        "postponed messages, a scheduled message, a failed message, and a later message with the same ordering key",
+        "`bring_forward` ignores the group, the reason, the earliest time or the limit, or resets the attempts",
     );
     let mut messages = consumer.messages(&[None, Some("a"), None, None, None, Some("a")]);
     for message in &mut messages[..3] {
@@ -79,7 +80,7 @@ async fn bring_forward(cx: &Context) -> Check<usize> {
 
     let store = consumer.pending()?;
     let bring = async |group, from, limit| {
-        cx.step(format!("brought at most {limit} forward"));
+        cx.step(format!("called `bring_forward` with a limit of {limit}"));
         cx.retry(|| store.bring_forward(group, POSTPONED, from, limit)).await
     };
     let other = consumer.of_group("other");
@@ -109,7 +110,7 @@ async fn bring_forward(cx: &Context) -> Check<usize> {
     bring(&consumer.group, SystemTime::UNIX_EPOCH, 9).await?;
     let again = ids_of(&consumer.take(9, LONG).await?);
     let is_taken_twice = ids_of(&taken).iter().any(|id| again.contains(id));
-    expect(!is_taken_twice, "no message that is running", "one")
+    expect(!is_taken_twice, "no change to a running message", "one")
         .because("`bring_forward` ignores the state, and ends a lease")?;
     Ok(taken.len())
 }

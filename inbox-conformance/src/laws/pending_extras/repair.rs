@@ -15,8 +15,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let id = cx.new_id();
     cx.needs_method(consumer.pending()?.repair(&consumer.message(id, Dead)).await)?;
     cx.case(
-        format!("message {id}, which dies, is repaired, and is processed"),
-        "the token is not compared, or the message is parked again",
+        format!("message {id}, which becomes a dead letter, is repaired, and is then processed"),
+        "`repair` does not compare the token, or parks the message again instead of updating it",
     );
     let queue = [id, cx.new_id()].map(|id| {
         let mut pending = consumer.message(id, Waiting);
@@ -53,9 +53,13 @@ async fn repair(consumer: &Consumer, repaired: &PendingMessage, expected: bool) 
     let store = consumer.pending()?;
     let state = repaired.state;
     let token = repaired.message.token;
-    consumer
-        .cx
-        .step(format!("repaired it if it is {state:?} with token {token}"));
+    consumer.cx.step(format!(
+        "called `repair`, expecting the state {state:?} and the token {token}"
+    ));
     let is_repaired = consumer.cx.retry(|| store.repair(repaired)).await?;
-    expect(is_repaired == expected, expected.to_string(), is_repaired)
+    expect(
+        is_repaired == expected,
+        format!("`repair` to return {expected}"),
+        is_repaired,
+    )
 }

@@ -13,7 +13,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let id = cx.new_id();
     cx.case(
         "a dead letter that is discarded and restored",
-        "the discard changes its token, or it does not become a dead letter",
+        "`discard` changes the message's token, or restoring does not make the message a dead letter again",
     );
     consumer.park(&[consumer.message(id, Dead)], HOUR).await?;
     let before = consumer.expect_pending(id, Dead, 0).await?;

@@ -18,8 +18,11 @@ pub(crate) async fn law(cx: &Context) -> Check {
         .enumerate()
     {
         cx.case(
-            format!("five payloads of {SIZE} bytes with the ordering key {key:?}, and takes of {bytes} bytes"),
-            "the limit is ignored, counts compressed bytes, or applies after the messages are leased",
+            format!(
+                "five payloads of {SIZE} bytes with the ordering key {key:?}, dequeued with a limit of {bytes} bytes"
+            ),
+            "`take_batch` ignores the byte limit, counts compressed bytes, or applies the limit after the messages \
+             are leased",
         );
         let consumer = one.of_group(&format!("take_bytes {number}"));
         let mut messages = consumer.messages(&[key; 5]);
@@ -29,7 +32,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
         consumer.park(&messages, Duration::ZERO).await?;
         let mut rest = ids_of(&messages);
         while !rest.is_empty() {
-            cx.step("took a batch");
+            cx.step("called `take_batch`");
             let taken = consumer
                 .take_batch(Take::new(10, LONG).per_key(10).bytes(bytes))
                 .await?;
@@ -38,7 +41,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
             let leases = leases_of(&taken);
             expect(
                 leases.iter().all(|lease| lease.attempt == 1),
-                "first attempts",
+                "only messages on their first attempt",
                 format!("{leases:?}"),
             )?;
             if key.is_some() {
@@ -56,7 +59,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     }
     recommend(
         excess.is_none(),
-        "that a take ends at `Take::bytes`",
+        "`take_batch` to stop at `Take::bytes`",
         excess.unwrap_or_default(),
     )
 }

@@ -11,17 +11,17 @@ use crate::pending::{EXPIRED, LONG, ids_of, leases_of, list};
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("take_together").await?;
     cx.case(
-        "a batch whose leases have expired, a waiting message, and a take that needs no isolation",
-        "`Take::isolates_interrupted` is ignored, at least for the messages behind the first of a key",
+        "a batch whose leases have expired, a waiting message, and a dequeue with `isolates_interrupted(false)`",
+        "`take_batch` ignores `Take::isolates_interrupted`, at least for the later messages of an ordering key",
     );
     let messages = consumer.messages(&[None, Some("a"), Some("b"), Some("a"), None, Some("a"), Some("b"), None]);
     let take = |lease| Take::new(20, lease).per_key(10).isolates_interrupted(false);
     consumer.park(&messages[..7], Duration::ZERO).await?;
-    cx.step("took a batch for no time");
+    cx.step("dequeued a batch with leases that expire immediately");
     let expired = leases_of(&consumer.take_batch(take(EXPIRED)).await?);
     consumer.park(&messages[7..], Duration::ZERO).await?;
 
-    cx.step("took a batch");
+    cx.step("called `take_batch`");
     let taken = consumer.take_batch(take(LONG)).await?;
     expect(!taken.is_empty(), "at least one message", "none")?;
     for key in ["a", "b"] {
@@ -33,7 +33,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
         });
         expect(
             all.starts_with(&got),
-            format!("the start of {}", list(&all)),
+            format!("the first messages of {}", list(&all)),
             list(&got),
         )?;
     }
@@ -47,7 +47,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     consumer.settle_all(&leases_of(&taken)).await?;
     recommend(
         taken.len() >= cx.clamp_batch(expired.len() + 1),
-        "one take for interrupted and waiting messages",
+        "one batch with both the interrupted and the waiting messages",
         format!("{} of {} messages", taken.len(), expired.len() + 1),
     )
 }

@@ -3,6 +3,7 @@
 use inbox_core::{Error, ErrorKind};
 
 use crate::context::{Check, Context, describe, expect};
+use crate::gap::Hook;
 
 /// Names for a table or key prefix that are malicious, unusual or invalid.
 const NAMES: &[&str] = &[
@@ -29,11 +30,11 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let long = "n".repeat(300);
     for &name in NAMES.iter().chain([&&*long]) {
         cx.case(
-            format!("a store with the name {name:?}"),
-            "the name is neither checked nor quoted in statements",
+            format!("a store with the table name or key prefix {name:?}"),
+            "the store neither validates nor quotes the name before using it in statements",
         );
         let connected = match cx.fixture().connect_named(name).await {
-            None => return Ok(()),
+            None => return Err(cx.cannot_verify(Hook::ConnectNamed, "a table name is executed as part of a statement")),
             Some(Ok(store)) => store.setup().await.map(|()| store),
             Some(Err(error)) => Err(error),
         };
@@ -57,7 +58,7 @@ fn expect_rejected(name: &str, error: &Error) -> Check {
     let shown = text.contains(&head) || text.contains(escaped.trim_matches('"'));
     expect(
         error.kind() == ErrorKind::InvalidInput && shown,
-        "a store that works, or an error of the kind \"invalid input\" that shows the name",
+        "a working store, or an `ErrorKind::InvalidInput` error whose message contains the name",
         describe(error),
     )
 }

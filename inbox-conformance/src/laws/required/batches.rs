@@ -15,7 +15,10 @@ pub(crate) async fn law(cx: &Context) -> Check {
 }
 
 async fn empty(cx: &Context, consumer: &Consumer) -> Check {
-    cx.case("an empty batch", "the store runs a statement without any rows");
+    cx.case(
+        "an empty batch",
+        "`try_claim_batch` builds an invalid statement for an empty batch; return early instead",
+    );
     let mut tx = consumer.begin().await?;
     let claims = consumer.claim_batch(&mut tx, &[]).await?;
     expect_claims(&claims, [])?;
@@ -26,10 +29,11 @@ async fn mixed(cx: &Context, consumer: &Consumer) -> Check {
     let ids = cx.new_ids(cx.clamp_batch(20));
     cx.case(
         format!(
-            "a batch of {} messages, of which every third was processed before",
+            "a batch of {} messages, every third of which was processed before",
             ids.len()
         ),
-        "the answers are in the database's order instead of the batch's, so the wrong messages are skipped",
+        "`try_claim_batch` returns its results in the database's order instead of batch order, so the wrong messages \
+         are skipped",
     );
     let done: Vec<MessageId> = ids.iter().copied().step_by(3).collect();
     consumer.process_all(&done).await?;
@@ -50,7 +54,7 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
     let ids = cx.new_ids(cx.clamp_batch(cx.scale(5_000, 50_000)));
     cx.case(
         format!("a batch of {} messages", ids.len()),
-        "the statement has a limit, such as the number of parameters; split the batch, or reject it with \
+        "the statement exceeds a database limit, such as the number of parameters; split the batch, or reject it with \
          `InvalidInput`",
     );
     let batch: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
@@ -65,8 +69,8 @@ async fn large(cx: &Context, consumer: &Consumer) -> Check {
         let wrong = claims.iter().filter(|claim| claim_name(claim) != expected).count();
         expect(
             wrong == 0,
-            format!("{expected} for each"),
-            format!("another answer for {wrong}"),
+            format!("{expected} for every message"),
+            format!("a different result for {wrong} messages"),
         )?;
         consumer.commit(tx).await?;
     }
@@ -80,7 +84,7 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
             "two consumers that process the same batches of {} messages at once",
             cx.clamp_batch(30)
         ),
-        "the store locks messages in a different order than the batch's, or looks for records before it inserts them",
+        "`try_claim_batch` does not lock the ids in batch order, or checks for records and then inserts them",
     );
     for _ in 0..cx.scale(10, 300) {
         let ids = cx.new_ids(cx.clamp_batch(30));
@@ -88,7 +92,7 @@ async fn overlapping(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         let committed: usize = Tasks::start(tasks).join().await?.into_iter().sum();
         expect(
             committed == ids.len(),
-            "each message committed by one of the two",
+            "each message to be committed by exactly one of the two consumers",
             format!("{committed} commits"),
         )?;
     }
@@ -109,7 +113,7 @@ async fn process_batch(consumer: Consumer, mut ids: Vec<MessageId>) -> Check<usi
             // one.
             Err(error) if !error.is_retryable() || is_deadlock(&consumer.cx, &error) => {
                 return Err(Problem::new(
-                    "answers or a retryable error, and no deadlock",
+                    "claim results or a retryable error, but no deadlock",
                     describe(&error),
                 ));
             }

@@ -2,12 +2,19 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::{MessageId, Purge};
+use inbox_core::{ErrorKind, MessageId, Purge};
 
 use crate::consumer::Consumer;
-use crate::context::{Check, Context, Problem, expect};
+use crate::context::{Because, Check, Context, Problem, expect};
+use crate::gap::Hook;
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
+
+const RISK: &str = "a consumer with a wrong clock purges records too early, so effects are repeated";
+
+const SHIFTED_TIMES: &str = "`Fixture::advance_clock` shifts the stored times instead of moving the database's clock, \
+                             so this is not a bug in the store. Move the clock, or return a reason for `Law::Clock` \
+                             from `Fixture::cannot`";
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let before = cx.new_id();
@@ -15,7 +22,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let after = cx.new_id();
     cx.case(
         "messages claimed before and after the database's clock advances by 2 hours",
-        "a record's time, or the cutoff of a purge, comes from the consumer's clock; or the time is that of the commit",
+        "a record's timestamp or a purge's cutoff comes from the consumer's clock, or the timestamp is taken at \
+         commit instead of at the claim. Also check that `Fixture::advance_clock` moves the clock that the store \
+         reads",
     );
     let consumer = cx.consumer("clock").await?;
     consumer.process_all(&[before]).await?;
@@ -23,8 +32,21 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, during).await?;
     cx.step("advanced the database's clock by 2 hours");
-    consumer.store.fixture.advance_clock(2 * HOUR).await?;
+    match consumer.store.fixture.advance_clock(2 * HOUR).await {
+        Err(error) if error.kind() == ErrorKind::Unsupported => {
+            consumer.rollback(tx).await?;
+            return Err(cx.cannot_verify(Hook::AdvanceClock, RISK));
+        }
+        advanced => advanced?,
+    }
     consumer.commit(tx).await?;
+    let shift = first - hours_ahead(&consumer, before).await?;
+    expect(
+        shift < 1.5,
+        format!("the record of message {before} to keep its timestamp"),
+        format!("a timestamp that is {shift:.1} h earlier"),
+    )
+    .because(SHIFTED_TIMES)?;
     consumer.process_all(&[after]).await?;
     // The database's clock may differ from ours, so measure each record relative to the first one. The test in
     // `time.rs` checks that the two clocks agree.
@@ -32,8 +54,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
         let advanced = hours_ahead(&consumer, id).await? - first;
         expect(
             (advanced - hours).abs() < 0.5,
-            format!("message {id} was claimed {hours} h after the first one, by the database's clock"),
-            format!("{advanced:.1} h"),
+            format!("the record of message {id} to be {hours} h newer than the first record"),
+            format!("a difference of {advanced:.1} h"),
         )?;
     }
 
@@ -42,7 +64,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     while consumer.purge_step(&mut purge).await?.more && purge.cursor.is_some() {}
     for (id, kept) in [(before, false), (during, false), (after, true)] {
         let found = consumer.find(id).await?.is_some();
-        expect(found == kept, format!("the record of message {id} kept: {kept}"), found)?;
+        let describe = |exists| format!("{} record of message {id}", if exists { "the" } else { "no" });
+        expect(found == kept, describe(kept), describe(found))?;
     }
     Ok(())
 }
@@ -51,7 +74,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn hours_ahead(consumer: &Consumer, id: MessageId) -> Check<f64> {
     let record = consumer.find(id).await?;
     let Some(at) = record.and_then(|record| record.processed_at) else {
-        return Err(Problem::new("a record with a time", "none"));
+        return Err(Problem::new("a record with a timestamp", "none"));
     };
     let seconds = match at.duration_since(SystemTime::now()) {
         Ok(ahead) => ahead.as_secs_f64(),

@@ -4,7 +4,17 @@
 use inbox_core::EarlyEnd;
 
 use crate::consumer::Consumer;
-use crate::context::{Check, Context, Problem, effect_of, expect};
+use crate::context::{Check, Context, Problem, UNKNOWN_CAUSE, effect_of, expect};
+use crate::gap::Hook;
+
+const RISK: &str = "after a handler's own COMMIT or ROLLBACK, a message is lost or its effect is repeated";
+
+pub(super) const NOT_NOTICED: &str = "the store does not notice that the handler has ended its transaction, so later \
+                                      writes are no longer atomic with the record. Set a savepoint in `begin`, and \
+                                      check that it still exists in `commit` and `rollback`";
+
+const WRONG_EARLY_END: &str = "the `EarlyEnd` in the store's error does not match what was stored, which loses the \
+                               message or repeats its effect. Without proof, use `Error::with_possible_effects`";
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("early end").await?;
@@ -20,19 +30,16 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn ended(cx: &Context, consumer: &Consumer, other: &Consumer, commits: bool, writes_afterwards: bool) -> Check {
     let id = cx.new_id();
     cx.case(
-        format!("message {id}, whose handler ends the transaction"),
-        "the early end is guessed; report it only with proof, because a wrong one loses the message or repeats its effect",
+        format!("message {id}, whose handler ends the transaction itself"),
+        UNKNOWN_CAUSE,
     );
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, id).await?;
     consumer.write_effect(&mut tx, id).await?;
-    cx.step("ended the transaction with a statement");
+    cx.step("ended the transaction with the handler's own statement, such as COMMIT");
     if !consumer.store.fixture.end_in_handler(&mut tx).await? {
         consumer.rollback(tx).await?;
-        return cx.needs(
-            false,
-            "`Fixture::end_in_handler` returns `false`, so no handler has ended its transaction",
-        );
+        return Err(cx.cannot_verify(Hook::EndInHandler, RISK));
     }
     let mut written = 1;
     if writes_afterwards {
@@ -40,22 +47,23 @@ async fn ended(cx: &Context, consumer: &Consumer, other: &Consumer, commits: boo
         written += u64::from(consumer.write_effect(&mut tx, id).await.is_ok());
     }
     let ended = if commits {
-        cx.step("called commit");
+        cx.step("called `commit`");
         consumer.store.commit(tx).await
     } else {
-        cx.step("called rollback");
+        cx.step("called `rollback`");
         consumer.store.rollback(tx).await
     };
     let Err(error) = ended else {
-        return Err(Problem::new("an error", "Ok"));
+        return Err(Problem::new("an `ErrorKind::TransactionEnded` error", "Ok").because(NOT_NOTICED));
     };
     // The handler ended the transaction itself, and the error may say whether by commit or by rollback. A store need
     // not know, and then there is nothing more to check.
     let Some(end) = error.early_end() else { return Ok(()) };
 
     cx.step(format!(
-        "the store reported {end:?}; another consumer looked for the record and the effects"
+        "the store reported `EarlyEnd::{end:?}`; another consumer looked up the record and counted the effects"
     ));
+    cx.log().likely_cause = WRONG_EARLY_END.into();
     let has_record = other.find(id).await?.is_some();
     let describe = |has_record| if has_record { "a record" } else { "no record" };
     expect(

@@ -13,7 +13,30 @@ pub(crate) async fn law(cx: &Context) -> Check {
             stored_once(cx, &first, stored).await?;
         }
     }
+    for consumer in consumer.with_both_methods() {
+        in_two_groups(cx, &consumer).await?;
+    }
     in_a_batch(cx, &consumer).await
+}
+
+async fn in_two_groups(cx: &Context, consumer: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, claimed in two groups with different fingerprints, and then claimed again in both"),
+        "a duplicate claim reads the record by message id alone, so it can return another group's fingerprint",
+    );
+    let groups = ["one", "another"].map(|name| (consumer.of_group(name), id.with_payload(name)));
+    for (group, delivery) in &groups {
+        let mut tx = group.begin().await?;
+        group.claim_new(&mut tx, *delivery).await?;
+        group.commit(tx).await?;
+    }
+    for (group, delivery) in &groups {
+        let mut tx = group.begin().await?;
+        expect_reported(&group.claim(&mut tx, *delivery).await?, delivery.fingerprint())?;
+        group.rollback(tx).await?;
+    }
+    Ok(())
 }
 
 async fn stored_once(cx: &Context, first: &Consumer, stored: Option<Fingerprint>) -> Check {
@@ -51,7 +74,7 @@ async fn in_a_batch(cx: &Context, consumer: &Consumer) -> Check {
         .collect();
     cx.case(
         "a batch of three messages with different payloads",
-        "the fingerprints are stored in another order than the ids",
+        "`try_claim_batch` stores or returns the fingerprints in a different order than the ids",
     );
     for _ in 0..2 {
         let mut tx = consumer.begin().await?;

@@ -16,11 +16,11 @@ pub(crate) async fn law(cx: &Context) -> Check {
         let id = cx.new_id();
         cx.case(
             format!("message {id}, claimed and committed"),
-            "commit returns Ok but stores nothing, or other connections do not see the record",
+            "`commit` returns Ok but stores nothing, or other connections cannot see the record",
         );
         let found = consumer.find(id).await?;
-        expect(found.is_none(), "no record yet", "a record")
-            .because("fixtures share their records, but each fixture needs its own empty place")?;
+        expect(found.is_none(), "no record before the first claim", "a record")
+            .because("the fixtures share a table, but each fixture must create its own empty namespace")?;
         let mut tx = consumer.begin().await?;
         consumer.claim_new(&mut tx, id).await?;
         consumer.commit(tx).await?;
@@ -34,13 +34,13 @@ pub(crate) async fn law(cx: &Context) -> Check {
         let times = [here, there, record.processed_at];
         expect(
             here.is_some() && times == [here; 3],
-            "the same time with each Duplicate and in the record",
+            "one timestamp in both Duplicate results and in the record",
             format!(
                 "{:?} microseconds since 1970",
                 times.map(|time| Some(to_ticks(time?, MICROSECOND)))
             ),
         )
-        .because("a duplicate overwrites the record (an upsert), or the time is not stored")?;
+        .because("a duplicate claim overwrites the record (an upsert), or the store does not save the timestamp")?;
         expect(record.key == consumer.key(id), consumer.key(id).to_string(), record.key)?;
     }
     Ok(())

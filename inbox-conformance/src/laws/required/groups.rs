@@ -66,7 +66,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
         let keys = groups.iter().map(|group| (consumer.of_group(group), id));
         distinct(
             cx,
-            format!("message {id} of {} similar groups", groups.len()),
+            format!("message {id} in {} groups with similar names", groups.len()),
             keys.collect(),
         )
         .await?;
@@ -82,14 +82,14 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn distinct(cx: &Context, case: String, keys: Vec<(Consumer, MessageId)>) -> Check {
     cx.case(
         case,
-        "different keys share a record, because the key does not contain the group, or because a column ignores case \
-         or trailing spaces, or cuts long values",
+        "different keys share a record, because the unique key omits the group, or because a column ignores case or \
+         trailing spaces, or truncates long values",
     );
     let store = &keys[0].0;
     for expected in ["New", "Duplicate"] {
         for batch in cx.batches(&keys) {
             let mut tx = store.begin().await?;
-            cx.step(format!("claimed {} of them", batch.len()));
+            cx.step(format!("claimed {} of the messages", batch.len()));
             for (consumer, id) in batch {
                 let claim = claim_name(&consumer.try_claim(&mut tx, (*id).into()).await?);
                 expect(

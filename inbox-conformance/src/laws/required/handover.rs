@@ -1,9 +1,14 @@
 //! Tests that while a claim can still roll back, no other claim of that message returns `Duplicate`.
 
+use std::time::Duration;
+
 use inbox_core::Claim;
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
+
+/// The longest time for which the test keeps a claim open so that another claim runs into its lock timeout.
+pub(crate) const MAX_HOLD: Duration = Duration::from_secs(20);
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("handover").await?;
@@ -13,19 +18,54 @@ pub(crate) async fn law(cx: &Context) -> Check {
             hand_over(cx, one, &other, ending).await?;
         }
     }
-    Ok(())
+    beyond_the_lock_timeout(cx, &one, &other).await
+}
+
+/// Keeps a claim open until a second claim gives up waiting. This takes seconds, so it runs only for a database with a
+/// server, and only if the store's timeout is short enough.
+async fn beyond_the_lock_timeout(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
+    let hold = other.store.longest_wait().saturating_mul(2);
+    if cx.fixture().server_address().is_none() || hold > MAX_HOLD {
+        return Ok(());
+    }
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, claimed in a transaction that stays open for longer than the lock timeout"),
+        "`try_claim` treats a lock timeout as a duplicate, so the message is lost if the first claim rolls back. \
+         Return InFlight or `ErrorKind::Busy`",
+    );
+    let mut tx = one.begin().await?;
+    one.claim_new(&mut tx, id).await?;
+    cx.step("another consumer claimed the message");
+    let other = other.clone();
+    let second_claim = async move {
+        let Ok(mut tx) = other.store.begin().await else {
+            return Ok(false);
+        };
+        let claim = other.try_claim(&mut tx, id.into()).await;
+        Ok(claim.is_ok_and(|claim| claim.is_duplicate()))
+    };
+    let is_duplicate = Tasks::start([second_claim]).within(hold).await?.contains(&true);
+    expect(
+        !is_duplicate,
+        "the other consumer to wait, or to get InFlight or an error",
+        "Duplicate",
+    )?;
+    // Ignore rollback errors, because the database may have ended such a long transaction itself.
+    let _ = one.store.rollback(tx).await;
+    one.expect_new(id).await
 }
 
 async fn hand_over(cx: &Context, one: &Consumer, other: &Consumer, ending: &str) -> Check {
     let id = cx.new_id();
     cx.case(
-        format!("message {id}, claimed in an open transaction while others process it"),
-        "Duplicate is returned for an uncommitted claim, so the message is lost if that claim rolls back",
+        format!("message {id}, claimed in an open transaction while other consumers process it"),
+        "`try_claim` returns Duplicate for an uncommitted claim, so the message is lost if that claim rolls back",
     );
     let mut tx = one.begin().await?;
     one.claim_new(&mut tx, id).await?;
     one.write_effect(&mut tx, id).await?;
-    cx.step("3 other consumers began to process the message");
+    cx.step("3 other consumers started to process the message");
     let mut others = Tasks::start((0..3).map(|_| {
         let other = other.clone();
         async move { other.process(id).await }
@@ -35,7 +75,11 @@ async fn hand_over(cx: &Context, one: &Consumer, other: &Consumer, ending: &str)
     // conflicts only at commit lets one of them get `New` and commit before us. `Duplicate` is then correct for the
     // rest.
     let early_duplicate = claims.iter().any(Claim::is_duplicate) && !claims.iter().any(Claim::is_new);
-    expect(!early_duplicate, "they wait, or get InFlight", "Duplicate")?;
+    expect(
+        !early_duplicate,
+        "the other consumers to wait, or to get InFlight",
+        "Duplicate",
+    )?;
 
     cx.step(format!("the transaction was {ending}"));
     let mut committed = 0;
@@ -49,9 +93,9 @@ async fn hand_over(cx: &Context, one: &Consumer, other: &Consumer, ending: &str)
     committed += claims.iter().filter(|claim| claim.is_new()).count();
     expect(
         committed == 1,
-        "exactly one consumer commits the message",
-        format!("{committed} did"),
+        "exactly one consumer to commit the message",
+        format!("{committed} consumers committed"),
     )
-    .because("a waiting claim does not look for the record again after the other transaction has ended")?;
+    .because("a claim that had to wait does not check for the record again after the other transaction ends")?;
     cx.expect_effects(id, 1).await
 }

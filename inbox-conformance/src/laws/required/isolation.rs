@@ -4,23 +4,42 @@ use inbox_core::Delivery;
 
 use crate::consumer::{Consumer, race};
 use crate::context::{Check, Context, Tasks};
+use crate::fixture::UNNAMED_LEVEL;
+use crate::gap::{Hook, detect_default};
+
+const RISK: &str = "at another isolation level, a claim misses a record and the effect is repeated";
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("isolation").await?;
     let other = cx.consumer("isolation").await?;
-    for level in cx.fixture().isolation_levels() {
+    let levels = cx.fixture().isolation_levels();
+    note_gaps(cx, &one, &levels).await?;
+    for level in levels {
         for method in 0..2 {
             let [one, other] =
                 [&one, &other].map(|consumer| consumer.at_isolation(&level).with_both_methods()[method].clone());
             cx.case(
-                format!("4 consumers at once, at isolation level {level:?}"),
-                "the claim looks for a record in an old snapshot, and there is no unique key",
+                format!("4 consumers that process one message at once, at isolation level {level:?}"),
+                "`try_claim` checks for a record in an old snapshot, and no unique key prevents a second insert",
             );
             for _ in 0..cx.scale(5, 100) {
                 let consumers = [&one, &other, &one, &other].map(Clone::clone);
                 race(consumers.to_vec(), cx.new_id()).await?;
             }
             after_its_snapshot(cx, &one, &other, &level).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn note_gaps(cx: &Context, consumer: &Consumer, levels: &[String]) -> Check {
+    if levels.is_empty() || levels == [UNNAMED_LEVEL] {
+        cx.note_gap(Hook::IsolationLevels, RISK);
+    } else if let [first, _, ..] = levels {
+        let (tx, ignores_level) = detect_default(consumer.at_isolation(first).begin()).await;
+        consumer.rollback(tx?).await?;
+        if ignores_level {
+            cx.note_gap(Hook::BeginAt, RISK);
         }
     }
     Ok(())
@@ -33,10 +52,10 @@ async fn after_its_snapshot(cx: &Context, one: &Consumer, other: &Consumer, leve
     let id = cx.new_id();
     cx.case(
         format!(
-            "message {id}, committed while a transaction at isolation level {level:?} is open, which then claims it"
+            "message {id}, which another consumer commits after a transaction at isolation level {level:?} has started"
         ),
-        "the claim looks for a record in an old snapshot, or reports the serialization failure with a kind that is not \
-         retryable",
+        "`try_claim` checks for a record in an old snapshot, or reports a serialization failure with an error kind \
+         that is not retryable",
     );
     let mut tx = one.begin().await?;
     one.claim_new(&mut tx, seen).await?;

@@ -3,16 +3,20 @@
 
 use inbox_core::{Claim, Error, ErrorKind, MessageId, Result};
 
+use crate::applicability::is_embedded;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Problem, UNKNOWN_CAUSE, describe, effect_of, expect};
 use crate::erased::Tx;
+use crate::gap::Hook;
 use crate::proxy::{Cut, Loss, Proxy};
 
-const NO_ADDRESS: &str = "the fixture names no server, so cut connections were not tested; if there is one, use \
-                          `Fixture::server_address` or `KeyValueFixture::on_server`";
+const RISK: &str = "after a broken connection, half of a transaction is stored, or a lost commit is acked";
 
 /// The maximum number of effects per transaction. We limit it because each effect costs a round trip.
 const MAX_EFFECTS: usize = 130;
+
+/// An upper bound on the number of requests that one claim sends.
+const MAX_CLAIM_REQUESTS: usize = 5;
 
 /// The size of a test transaction. It claims `messages` messages and makes `early_effects` handler writes before we
 /// start trying to cut its connection.
@@ -36,7 +40,8 @@ struct Network {
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let Some(server) = cx.fixture().server_address() else {
-        return cx.needs(false, NO_ADDRESS);
+        cx.needs(!is_embedded(cx).await?, "the database is embedded")?;
+        return Err(cx.cannot_verify(Hook::ServerAddress, RISK));
     };
     cx.case("a store that connects through a proxy", UNKNOWN_CAUSE);
     let direct = cx.consumer("network").await?;
@@ -60,10 +65,42 @@ pub(crate) async fn law(cx: &Context) -> Check {
             network.cut_each_request(shape, loss).await?;
         }
     }
+    for consumer in network.behind_proxy.with_both_methods() {
+        network.cut_during_claim(&consumer).await?;
+    }
     Ok(())
 }
 
 impl Network {
+    /// Cuts the connection at each request of a claim. The message is new, so the result must never be `Duplicate`.
+    async fn cut_during_claim(&self, consumer: &Consumer) -> Check {
+        let cx = &consumer.cx;
+        for after_requests in 0..MAX_CLAIM_REQUESTS {
+            let (id, number) = (cx.new_id(), after_requests + 1);
+            cx.case(
+                format!("message {id}, whose connection breaks during its claim"),
+                "the claim treats a failed statement as a duplicate, so an outage loses messages. Return the error",
+            );
+            let mut tx = consumer.begin().await?;
+            cx.step(format!(
+                "claimed the message with {}; the proxy dropped request {number}",
+                consumer.method()
+            ));
+            let loss = Loss::Request;
+            self.proxy.plan(Cut { after_requests, loss });
+            let claim = consumer.try_claim(&mut tx, id.into()).await;
+            let is_cut = self.proxy.cancel_cut().is_none();
+            // Ignore rollback errors, because the connection may be gone.
+            let _ = consumer.store.rollback(tx).await;
+            let is_duplicate = claim.is_ok_and(|claim| claim.is_duplicate());
+            expect(!is_duplicate, "an error, New or InFlight", "Duplicate")?;
+            if !is_cut {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Finds a large transaction that the store accepts, by halving the size until a commit succeeds. This ignores the
     /// store's stated batch limit, because a store that accepts a larger transaction must still commit it atomically.
     async fn largest(&self) -> Check<Shape> {
@@ -97,21 +134,25 @@ impl Network {
     async fn cut_each_request(&self, shape: Shape, loss: Loss) -> Check {
         let cx = &self.direct.cx;
         let moment = match loss {
-            Loss::Request => "before the server has received",
+            Loss::Request => "before the server received",
             Loss::EndOfRequest => "in the middle of",
-            Loss::Response => "after the server has received",
+            Loss::Response => "after the server received",
         };
         for after_requests in 0..shape.max_requests {
             let ids = cx.new_ids(shape.messages);
             let number = after_requests + 1;
             cx.case(
-                format!("a transaction of {} message(s), whose connection breaks", ids.len()),
+                format!("a transaction with {} message(s) whose connection breaks", ids.len()),
                 UNKNOWN_CAUSE,
             );
-            cx.step(format!("claimed them, and wrote {} effect(s)", shape.early_effects));
+            cx.step(format!(
+                "claimed the messages, and wrote {} effect(s)",
+                shape.early_effects
+            ));
             let tx = cx.retry(|| self.begin(shape, &ids)).await?;
             cx.step(format!(
-                "wrote {} more, and committed; the connection was cut {moment} request {number} of this step",
+                "wrote {} more effect(s) and committed; the proxy cut the connection {moment} request {number} of \
+                 this step",
                 shape.late_effects
             ));
             self.proxy.plan(Cut { after_requests, loss });
@@ -119,9 +160,9 @@ impl Network {
             let is_cut = self.proxy.cancel_cut().is_none();
             self.verify(shape, &ids, result).await?;
             if !is_cut {
-                return expect(after_requests > 0, "a request through the proxy", "none").because(
-                    "the store bypasses the proxy, as a driver does that discovers nodes; or commit does not wait for \
-                     the server",
+                return expect(after_requests > 0, "at least one request through the proxy", "none").because(
+                    "the store bypasses the proxy, for example because its driver discovers cluster nodes; or \
+                     `commit` does not wait for the server",
                 );
             }
         }
@@ -148,7 +189,7 @@ impl Network {
             if let Err(error) = store.fixture.write_effect(&mut tx, &effect_of(first)).await {
                 // Ignore rollback errors, because the connection is already gone.
                 let _ = store.rollback(tx).await;
-                return Err(Error::new(ErrorKind::Unavailable, "an effect has failed").with_source(error));
+                return Err(Error::new(ErrorKind::Unavailable, "writing an effect failed").with_source(error));
             }
         }
         store.commit(tx).await
@@ -164,22 +205,34 @@ impl Network {
         let written = (shape.early_effects + shape.late_effects) as u64;
         let found = format!("{records} of {} records, and {effects} of {written} effects", ids.len());
 
-        expect(effects <= written, "each effect at most once", &found)
-            .because("the store or its driver sends a request again that the server has carried out")?;
+        expect(effects <= written, "each effect to be stored at most once", &found)
+            .because("the store or its driver resends a request that the server has already executed")?;
         let is_stored = (records, effects) == (ids.len(), written);
-        expect(is_stored || (records, effects) == (0, 0), "all or nothing", &found)
-            .because("a transaction is committed in pieces, or goes on after its connection is replaced")?;
+        expect(
+            is_stored || (records, effects) == (0, 0),
+            "either the whole transaction or none of it to be stored",
+            &found,
+        )
+        .because("the transaction is committed in pieces, or continues on a new connection after the old one broke")?;
         match result {
-            Ok(()) => expect(is_stored, "all, after Ok", found)
-                .because("commit returns Ok although its outcome is unknown; return `OutcomeUnknown`"),
-            Err(error) if is_stored => expect(
-                error.kind() == ErrorKind::OutcomeUnknown,
-                "nothing, after that error",
+            Ok(()) => expect(
+                is_stored,
+                "the whole transaction to be stored, because `commit` returned Ok",
                 found,
             )
-            .because("a commit without an answer counts as rolled back; return `OutcomeUnknown`"),
-            Err(error) => expect(error.is_retryable(), "a retryable error", description)
-                .because("a broken connection is neither `Unavailable` nor `OutcomeUnknown`, so it uses an attempt"),
+            .because("`commit` returns Ok although its outcome is unknown; return `ErrorKind::OutcomeUnknown`"),
+            Err(error) if is_stored => expect(
+                error.kind() == ErrorKind::OutcomeUnknown,
+                "nothing to be stored, because the error says that the commit failed",
+                found,
+            )
+            .because(
+                "the store assumes that a commit without a reply was rolled back; return `ErrorKind::OutcomeUnknown`",
+            ),
+            Err(error) => expect(error.is_retryable(), "a retryable error", description).because(
+                "the store reports a broken connection as neither `Unavailable` nor `OutcomeUnknown`, so an outage \
+                 uses up the message's attempts",
+            ),
         }
     }
 
@@ -203,7 +256,7 @@ async fn claim(consumer: &Consumer, ids: &[MessageId]) -> Result<(Tx, Vec<Claim>
         consumer.store.rollback(tx).await?;
         return Err(Error::new(
             ErrorKind::InFlight,
-            "the broken transaction still has its claims",
+            "the transaction with the broken connection still holds its claims",
         ));
     }
     Ok((tx, claims))

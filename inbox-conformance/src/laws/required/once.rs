@@ -9,9 +9,9 @@ pub(crate) async fn law(cx: &Context) -> Check {
         connected.push(cx.consumer("once").await?);
     }
     cx.case(
-        "many consumers at once",
-        "the store looks for a record before it inserts one, and there is no unique key; or a commit that loses the \
-         race returns Ok",
+        "many consumers that process one message at once",
+        "`try_claim` checks for a record and then inserts one, instead of relying on a unique key; or a commit that \
+         loses the race returns Ok",
     );
     for _ in 0..cx.scale(5, 100) {
         for method in 0..2 {

@@ -6,8 +6,13 @@ use std::task::Poll;
 
 use inbox_core::{Delivery, ErrorKind};
 
+use super::early_end::NOT_NOTICED;
+use crate::Law;
+use crate::applicability::{can_test, is_embedded};
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Problem, describe};
+use crate::erased::Tx;
+use crate::gap::{Hook, detect_default};
 
 /// An upper bound on the number of polls that any store call needs to finish.
 const MAX_POLLS: usize = 40;
@@ -31,7 +36,7 @@ async fn ended(cx: &Context, consumer: &Consumer, ending: &str) -> Check {
     cx.case(
         format!("message {id}, claimed in a transaction that is {ending}"),
         "the claim is written outside the transaction, dropping the transaction commits it, or a cache or lock \
-         remembers it",
+         outlives the transaction",
     );
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, id).await?;
@@ -40,9 +45,23 @@ async fn ended(cx: &Context, consumer: &Consumer, ending: &str) -> Check {
     match ending {
         "rolled back" => consumer.store.rollback(tx).await?,
         "dropped" => drop(tx),
-        _ => consumer.store.fixture.sever(tx).await?,
+        _ => sever(cx, consumer, tx).await?,
     }
     consumer.expect_new(id).await
+}
+
+async fn sever(cx: &Context, consumer: &Consumer, tx: Tx) -> Check {
+    let (severed, was_only_dropped) = detect_default(consumer.store.fixture.sever(tx)).await;
+    severed?;
+    // The `network` test also breaks connections, so `sever` matters only if that test is unverified.
+    let is_network_unverified = can_test(Law::Network, cx) && cx.fixture().server_address().is_none();
+    if was_only_dropped && is_network_unverified && !is_embedded(cx).await? {
+        cx.note_gap(
+            Hook::Sever,
+            "a claim survives a lost connection, so its message is never processed",
+        );
+    }
+    Ok(())
 }
 
 /// Tests cancel safety by dropping a claim's future after one poll, then after two polls, and so on.
@@ -50,11 +69,11 @@ async fn cancelled_claim(cx: &Context, consumer: &Consumer) -> Check {
     for polls in 1..=MAX_POLLS {
         let id = cx.new_id();
         cx.case(
-            format!("message {id}, whose claim is cancelled"),
-            "a claim that is dropped halfway leaves a lock or a running statement behind",
+            format!("message {id}, whose claim is canceled"),
+            "dropping a claim's future leaves a lock or a running statement behind",
         );
         let mut tx = consumer.begin().await?;
-        cx.step(format!("dropped the future of the claim after {polls} poll(s)"));
+        cx.step(format!("dropped the claim's future after {polls} poll(s)"));
         let finished = poll_at_most(polls, consumer.try_claim(&mut tx, Delivery::new(id)))
             .await
             .is_some();
@@ -71,12 +90,12 @@ async fn cancelled_claim(cx: &Context, consumer: &Consumer) -> Check {
 async fn cancelled_while_waiting(cx: &Context, consumer: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
-        format!("message {id}, claimed while another consumer waits for it and is cancelled"),
-        "a claim that is dropped while it waits stays in a queue, or gets the lock later",
+        format!("message {id}, claimed while a second consumer waits for it and is then canceled"),
+        "a claim that is dropped while it waits stays in the lock's queue, or acquires the lock later",
     );
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, id).await?;
-    cx.step("another consumer claimed the message, and was dropped");
+    cx.step("another consumer started to claim the message, and its future was dropped");
     let waiting = async {
         let mut tx = consumer.store.begin().await?;
         let _claim = consumer.try_claim(&mut tx, Delivery::new(id)).await?;
@@ -90,10 +109,11 @@ async fn cancelled_while_waiting(cx: &Context, consumer: &Consumer) -> Check {
 async fn cancelled_begin(cx: &Context, consumer: &Consumer) -> Check {
     for polls in 1..=MAX_POLLS {
         cx.case(
-            "a transaction whose begin is cancelled",
-            "a transaction stays open on a pooled connection, and the next one that uses it is never committed",
+            "a call of `begin` that is canceled",
+            "a canceled `begin` returns its connection to the pool with an open transaction, so later work on it is \
+             never committed",
         );
-        cx.step(format!("dropped the future of begin after {polls} poll(s)"));
+        cx.step(format!("dropped the future of `begin` after {polls} poll(s)"));
         let finished = poll_at_most(polls, consumer.store.begin()).await.is_some();
         consumer.expect_new(cx.new_id()).await?;
         if finished {
@@ -107,7 +127,7 @@ async fn dropped_after_its_store(cx: &Context, consumer: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, claimed in a transaction that is dropped after its store"),
-        "the transaction can only roll back while its store exists",
+        "a dropped transaction only rolls back while its store still exists",
     );
     let leaving = cx.consumer("rollback").await?;
     let mut tx = leaving.begin().await?;
@@ -119,29 +139,30 @@ async fn dropped_after_its_store(cx: &Context, consumer: &Consumer) -> Check {
 }
 
 /// Checks that `commit` and `rollback` return `TransactionEnded` if the handler has already run its own `COMMIT`.
-/// Passes trivially if handlers cannot do that.
 async fn ended_by_the_handler(cx: &Context, consumer: &Consumer) -> Check {
     for commit in [true, false] {
         let id = cx.new_id();
         cx.case(
             format!("message {id}, whose handler ends the transaction itself"),
-            "the store does not notice that its transaction has ended, so whatever follows a handler's COMMIT is no \
-             longer atomic",
+            NOT_NOTICED,
         );
         let mut tx = consumer.begin().await?;
         consumer.claim_new(&mut tx, id).await?;
-        cx.step("ended the transaction with a statement");
+        cx.step("ended the transaction with the handler's own statement, such as COMMIT");
         if !consumer.store.fixture.end_in_handler(&mut tx).await? {
+            if can_test(Law::EarlyEnd, cx) {
+                cx.note_gap(Hook::EndInHandler, "a handler's own COMMIT or ROLLBACK goes unnoticed");
+            }
             return consumer.rollback(tx).await;
         }
         let ended = if commit {
-            cx.step("called commit");
+            cx.step("called `commit`");
             consumer.store.commit(tx).await
         } else {
-            cx.step("called rollback");
+            cx.step("called `rollback`");
             consumer.store.rollback(tx).await
         };
-        let expected = "an error of the kind \"transaction ended\"";
+        let expected = "an `ErrorKind::TransactionEnded` error";
         match ended {
             Err(error) if error.kind() == ErrorKind::TransactionEnded => {}
             Err(error) => return Err(Problem::new(expected, describe(&error))),

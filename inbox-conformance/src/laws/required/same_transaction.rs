@@ -10,7 +10,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
             let id = cx.new_id();
             cx.case(
                 format!("message {id}, claimed twice in one transaction"),
-                "the store looks only at committed records, or mistakes the transaction's own claim for another \
+                "`try_claim` sees only committed records, or mistakes the transaction's own claim for another \
                  consumer's",
             );
             let mut tx = consumer.begin().await?;
@@ -25,7 +25,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let ids = cx.new_ids(3);
     cx.case(
         format!("message {}, claimed alone and then in a batch of three", ids[1]),
-        "the batch looks only at committed records, or its answers are in another order",
+        "`try_claim_batch` sees only committed records, or returns its results out of order",
     );
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, ids[1]).await?;

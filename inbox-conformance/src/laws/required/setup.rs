@@ -14,7 +14,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     }
     let id = cx.new_id();
     cx.case(
-        "10 consumers that run setup at once",
+        "10 consumers that call `setup` at once",
         "`CREATE TABLE IF NOT EXISTS` can fail if several processes run it at the same time; take a lock first",
     );
     let mut consumers = Vec::new();
@@ -28,22 +28,26 @@ pub(crate) async fn law(cx: &Context) -> Check {
     consumer.expect_new(id).await?;
 
     cx.case(
-        format!("message {id}, processed before setup runs again"),
-        "setup deletes existing records",
+        format!("message {id}, processed before `setup` runs again"),
+        "`setup` deletes existing records",
     );
     consumer.store.setup().await?;
     consumer.expect_duplicate(id).await?;
-    cx.step("called ready and check");
+    cx.step("called `ready` and `check`");
     cx.retry(|| consumer.store.ready()).await?;
     let health = consumer.store.check().await?;
-    expect(health.is_healthy(), "a healthy store after setup", &health)
+    expect(
+        health.is_healthy(),
+        "`check` to report a healthy store after `setup`",
+        &health,
+    )
 }
 
 /// Uses a store before setup. It must either work, or fail with a schema error that mentions `setup`.
 async fn without_setup(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a store without setup",
-        "a missing table is reported as a duplicate, or as an error that does not mention `setup`",
+        "a store whose `setup` has not run",
+        "the store reports a missing table as a duplicate, or with an error that does not mention `setup`",
     );
     cx.step("claimed a message");
     let claimed = async {
@@ -53,13 +57,13 @@ async fn without_setup(cx: &Context, consumer: &Consumer) -> Check {
         Ok::<_, Error>(claim)
     };
     let claimed = claimed.await;
-    cx.step("called check");
+    cx.step("called `check`");
     let healthy = consumer.store.check().await?.is_healthy();
     match claimed {
         Ok(claim) => expect(
             claim.is_new() && healthy,
-            "New and a healthy store, if no setup is needed",
-            "another answer",
+            "an `ErrorKind::Schema` error, or New and a healthy `check` if the store needs no setup",
+            "a claim that is not New, or an unhealthy `check`",
         ),
         Err(error) => {
             let mut errors = vec![error];
@@ -69,11 +73,11 @@ async fn without_setup(cx: &Context, consumer: &Consumer) -> Check {
                 let names_setup = error.kind() == ErrorKind::Schema && error.to_string().contains("setup");
                 expect(
                     names_setup,
-                    "an error of the kind \"schema\" that mentions `setup`",
+                    "an `ErrorKind::Schema` error that mentions `setup`",
                     describe(&error),
                 )?;
             }
-            expect(!healthy, "a check that reports the same", "a healthy store")
+            expect(!healthy, "`check` to report the missing table too", "a healthy store")
         }
     }
 }

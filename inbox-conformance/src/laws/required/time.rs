@@ -18,12 +18,12 @@ const SECOND: Duration = Duration::from_secs(1);
 const MAX_OFFSET: Duration = Duration::from_secs(10 * 60);
 
 pub(crate) const COARSE_CLOCK: &str =
-    "the store's clock moves in whole seconds or other coarse steps, but leases and purges need milliseconds";
+    "the store's clock advances in whole seconds or other coarse steps, but leases and purges need milliseconds";
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("time").await?;
     cx.case(
-        "the times of new records, compared with this machine's clock",
+        "the timestamps of new records, compared with this machine's clock",
         UNKNOWN_CAUSE,
     );
     offset(&consumer).await?;
@@ -34,7 +34,12 @@ pub(crate) async fn law(cx: &Context) -> Check {
         speed(&consumer, tick).await?;
     }
     let is_too_coarse = is_coarse && consumer.store.pending().is_some();
-    expect(!is_too_coarse, "a time that changes each millisecond", "coarser steps").because(COARSE_CLOCK)
+    expect(
+        !is_too_coarse,
+        "timestamps with millisecond precision",
+        "coarser timestamps",
+    )
+    .because(COARSE_CLOCK)
 }
 
 async fn offset(consumer: &Consumer) -> Check {
@@ -47,7 +52,7 @@ async fn offset(consumer: &Consumer) -> Check {
         "a difference of at most ten minutes",
         format!("{seconds:+} seconds"),
     )
-    .because("the store's clock shows local time instead of UTC, is read in the wrong unit, or is not set")
+    .because("the store's clock uses local time instead of UTC, is read in the wrong unit, or is set incorrectly")
 }
 
 async fn speed(consumer: &Consumer, tick: Duration) -> Check {
@@ -60,7 +65,7 @@ async fn speed(consumer: &Consumer, tick: Duration) -> Check {
     let allowed = min_elapsed.mul_f64(0.95).saturating_sub(tick)..outer.elapsed().mul_f64(1.05) + tick;
     expect(
         allowed.contains(&passed),
-        format!("{allowed:.2?} between two records"),
+        format!("{allowed:.2?} between the timestamps of two records"),
         format!("{passed:.2?}"),
     )
     .because("the store's clock runs at the wrong speed, or stands still because it is read only once")

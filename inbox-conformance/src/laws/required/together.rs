@@ -19,14 +19,14 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn committed(cx: &Context, consumer: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
-        format!("message {id}, claimed, with an effect"),
-        "the claim is written on another connection, or commits by itself; if the effect then fails, the message is \
-         lost",
+        format!("message {id}, claimed in a transaction that also writes an effect"),
+        "the claim is written on another connection or commits by itself, so the message is lost if its handler then \
+         fails",
     );
     let mut tx = consumer.begin().await?;
     consumer.claim_new(&mut tx, id).await?;
     consumer.write_effect(&mut tx, id).await?;
-    cx.step("another consumer looked for the record and the effect before the commit");
+    cx.step("another consumer looked up the record and the effect before the commit");
     let lookup = {
         let other = other.clone();
         async move {
@@ -51,8 +51,9 @@ async fn rolled_back(cx: &Context, consumer: &Consumer, other: &Consumer) -> Che
     for effect_first in [false, true] {
         let id = cx.new_id();
         cx.case(
-            format!("message {id}, claimed, with an effect, and rolled back"),
-            "the claim commits what was written before it, or the rollback undoes only one of the two",
+            format!("message {id}, claimed in a transaction that writes an effect and rolls back"),
+            "the claim commits the transaction's earlier writes, or the rollback undoes only the record or only the \
+             effect",
         );
         let mut tx = consumer.begin().await?;
         if effect_first {
@@ -71,7 +72,7 @@ async fn rolled_back(cx: &Context, consumer: &Consumer, other: &Consumer) -> Che
 /// Checks that another consumer sees the message's deduplication record and the handler's write if `both` is `true`,
 /// and neither of them otherwise.
 async fn expect_both(cx: &Context, other: &Consumer, id: inbox_core::MessageId, both: bool) -> Check {
-    cx.step("another consumer looked for the record and the effect");
+    cx.step("another consumer looked up the record and the effect");
     let record = other.find(id).await?.is_some();
     let expected = if both { "a record" } else { "no record" };
     let got = if record { "a record" } else { "no record" };
@@ -85,17 +86,17 @@ async fn cancelled_commit(cx: &Context, consumer: &Consumer) -> Check {
     for polls in 1..=40 {
         let id = cx.new_id();
         cx.case(
-            format!("message {id}, whose commit is cancelled"),
+            format!("message {id}, whose commit is canceled"),
             "the record and the effect are committed in two steps",
         );
         let mut tx = consumer.begin().await?;
         consumer.claim_new(&mut tx, id).await?;
         consumer.write_effect(&mut tx, id).await?;
-        cx.step(format!("dropped the future of commit after {polls} poll(s)"));
+        cx.step(format!("dropped the future of `commit` after {polls} poll(s)"));
         let finished = poll_at_most(polls, consumer.store.commit(tx)).await.is_some();
         cx.step("processed the message again");
         let claim: Claim = consumer.process(id).await?;
-        cx.step(format!("the answer was {}", claim_name(&claim)));
+        cx.step(format!("the claim returned {}", claim_name(&claim)));
         cx.expect_effects(id, 1).await?;
         if finished {
             break;

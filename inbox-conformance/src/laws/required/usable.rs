@@ -6,8 +6,8 @@ use crate::consumer::Consumer;
 use crate::context::{Check, Context, Tasks};
 use crate::erased::Tx;
 
-const CAUSE: &str = "the claim broke or ended the transaction, for example with a unique violation, with a lock \
-                     timeout without a savepoint, or with a rollback of the whole transaction";
+const CAUSE: &str = "the claim aborted or ended the transaction, for example through a unique violation, a lock \
+                     timeout without a savepoint, or a full rollback";
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("usable").await?;
@@ -23,7 +23,10 @@ async fn after_duplicate(cx: &Context, consumer: &Consumer) -> Check {
     let done = cx.new_id();
     let before = cx.new_id();
     let after = cx.new_id();
-    cx.case(format!("message {done}, claimed again between two new messages"), CAUSE);
+    cx.case(
+        format!("message {done}, claimed as a duplicate between two new messages in one transaction"),
+        CAUSE,
+    );
     consumer.process_all(&[done]).await?;
     let mut tx = consumer.begin().await?;
     claim_and_write(consumer, &mut tx, before).await?;
@@ -38,12 +41,15 @@ async fn after_in_flight(cx: &Context, one: &Consumer, other: Consumer) -> Check
     let held = cx.new_id();
     let after = cx.new_id();
     cx.case(
-        format!("message {held}, claimed while it is in flight, and then message {after} in the same transaction"),
+        format!(
+            "message {held}, claimed while another transaction holds it, followed by message {after} in the same \
+             transaction"
+        ),
         CAUSE,
     );
     let mut tx = one.begin().await?;
     one.claim_new(&mut tx, held).await?;
-    cx.step("another consumer claimed it too");
+    cx.step("another consumer claimed the message too");
     let claim = {
         let other = other.clone();
         async move {

@@ -13,8 +13,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("count_old").await?;
     cx.needs_method(consumer.store.count_old(&consumer.group, HOUR).await)?;
     cx.case(
-        "three records of a group, and one of another",
-        "the age or the group is ignored",
+        "three records in one group, and one in another",
+        "`count_old` ignores the age or the group",
     );
     let ids = cx.new_ids(3);
     consumer.process_all(&ids).await?;
@@ -22,14 +22,14 @@ pub(crate) async fn law(cx: &Context) -> Check {
     expect_old(&consumer, HOUR, 0).await?;
     expect_old(&consumer, Duration::ZERO, 3).await?;
     let kept = consumer.expect_records(&ids, 3).await;
-    kept.because("counting deletes the records")?;
+    kept.because("`count_old` deletes the records that it counts")?;
     if consumer.store.pending().is_none() || cx.fixture().cannot(Law::Retention).is_some() {
         return Ok(());
     }
 
     cx.case(
         "three records, and a dead letter that is then discarded",
-        "the count does not treat the record of a pending message as a purge does",
+        "`count_old` and `purge` treat the record of a pending message differently",
     );
     let dead = cx.new_id();
     let message = consumer.message(dead, PendingState::Dead);

@@ -13,15 +13,15 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("ages").await?;
     cx.needs_method(consumer.store.record_ages(&consumer.group).await)?;
     cx.case(
-        "records of two groups, some hours apart",
-        "records of other groups are included, or the ages come from the consumer's clock",
+        "records in two groups, created some hours apart",
+        "`record_ages` includes records of other groups, or uses the consumer's clock",
     );
     let other = consumer.of_group("Ages");
     other.process_all(&[cx.new_id()]).await?;
     let none = ages(&consumer).await?;
     expect(
         none == RecordAges::default(),
-        "zero without records",
+        "ages of zero for a group without records",
         format!("{none:?}"),
     )?;
     expect_hours(&other, 0, 0).await?;
@@ -44,7 +44,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
 async fn dead_letters(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "a processed message between two dead letters",
-        "the record of a pending message counts as the oldest, although no purge can delete it",
+        "`record_ages` reports a pending message's record as the oldest, although no purge can delete it",
     );
     let dead = || [consumer.message(cx.new_id(), PendingState::Dead)];
     consumer.park(&dead(), Duration::ZERO).await?;
@@ -55,13 +55,13 @@ async fn dead_letters(cx: &Context, consumer: &Consumer) -> Check {
     expect_hours(consumer, 1, 1).await?;
     consumer.park(&dead(), Duration::ZERO).await?;
     let checked = expect_hours(consumer, 1, 0).await;
-    checked.because("the record of a pending message does not count as the newest")
+    checked.because("`record_ages` ignores pending messages when it finds the newest record")
 }
 
 async fn ages(consumer: &Consumer) -> Check<RecordAges> {
     let cx = &consumer.cx;
     let group = &consumer.group;
-    cx.step(format!("asked for the ages of the records of group {group}"));
+    cx.step(format!("called `record_ages` for group {group}"));
     cx.retry(|| consumer.store.record_ages(group)).await
 }
 
@@ -79,7 +79,7 @@ async fn expect_hours(consumer: &Consumer, oldest: u32, newest: u32) -> Check {
     )?;
     expect(
         is_near(ages.oldest, oldest) && is_near(ages.newest, newest),
-        format!("the oldest is {oldest} h old, and the newest {newest} h"),
+        format!("an oldest record of {oldest} h and a newest record of {newest} h"),
         format!("{ages:?}"),
     )
 }

@@ -14,8 +14,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     cx.needs_method(consumer.store.count_records(&consumer.group).await)?;
     let other = consumer.of_group("Statistics");
     cx.case(
-        "a group with records, one with a leased message, and one with both",
-        "a group without records is missing, or the groups are in no order",
+        "a group with records, a group with only a leased message, and a group with both",
+        "`groups` omits a group without records, or does not sort the groups",
     );
     let old = cx.new_ids(7);
     consumer.process_all(&old).await?;
@@ -42,8 +42,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     )?;
 
     cx.case(
-        "7 records of a group, and later 3 more",
-        "records of other groups are counted, or the age is wrong",
+        "7 records in one group, and later 3 more",
+        "`count_records` includes records of other groups, or computes their ages incorrectly",
     );
     let counts = count(&consumer, &[7]).await?;
     let mut oldest = None;
@@ -53,7 +53,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     }
     expect(
         counts.oldest == oldest,
-        format!("the time of the oldest record, {oldest:?}"),
+        format!("the timestamp of the oldest record, {oldest:?}"),
         format!("{:?}", counts.oldest),
     )?;
     count(&consumer.of_group("none"), &[0]).await?;
@@ -81,9 +81,10 @@ async fn count(consumer: &Consumer, per_minute: &[u64]) -> Check<RecordCounts> {
     expect(counts.total == total, format!("{total} records"), counts.total)?;
     expect(
         counts.per_minute == expected,
-        format!("{expected:?} by minute"),
+        format!("the counts per minute {expected:?}"),
         format!("{:?}", counts.per_minute),
     )?;
-    expect(!counts.is_estimate, "exact numbers", "estimates").because("the store estimates small numbers")?;
+    expect(!counts.is_estimate, "exact counts", "estimates")
+        .because("`count_records` returns an estimate for a small number of records")?;
     Ok(counts)
 }

@@ -19,7 +19,10 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let consumer = cx.consumer("model").await?;
     let excluded = consumer.excluded_operations().await?;
     for (number, script) in SCRIPTS.into_iter().enumerate() {
-        cx.case("two groups with the same ids, which take the same steps", UNKNOWN_CAUSE);
+        cx.case(
+            "two groups with the same message ids that go through the same operations",
+            UNKNOWN_CAUSE,
+        );
         let ids = cx.new_ids(script.iter().map(|(index, _)| index + 1).max().unwrap_or(1));
         let mut run = Run::new(&consumer, &format!("tour {number}"), &ids, &excluded).await?;
         for (turn, &(index, operation)) in script.iter().enumerate() {
@@ -29,7 +32,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
         }
     }
     for seed in 0..cx.scale(1, 30) {
-        cx.case(format!("the sequence with the seed {seed}"), UNKNOWN_CAUSE);
+        cx.case(format!("the random sequence with seed {seed}"), UNKNOWN_CAUSE);
         let ids = cx.new_ids(3);
         let mut run = Run::new(&consumer, &format!("seed {seed}"), &ids, &excluded).await?;
         run.at_random(seed as u64, cx.scale(60, 240)).await?;
@@ -146,11 +149,7 @@ impl<'r> Run<'r> {
             return Ok(());
         }
         let method = store.consumer.method_for(operation);
-        let stale = if age == 0 {
-            ""
-        } else {
-            ", with its lease before the last"
-        };
+        let stale = if age == 0 { "" } else { ", using its previous lease" };
         self.cx.step(format!(
             "{operation:?} with `{method}` for {}{stale}",
             store.consumer.key(id)
@@ -159,7 +158,11 @@ impl<'r> Run<'r> {
         tokio::time::sleep(Duration::from_millis(1)).await;
         let expected = model.perform(operation, id, age).await?;
         let got = store.perform(operation, id, age).await?;
-        expect(got == expected, format!("the answer and the attempts {expected}"), got)?;
+        expect(
+            got == expected,
+            format!("the result and the attempt counts of the in-memory store, {expected}"),
+            got,
+        )?;
 
         let [first, second] = &mut self.groups;
         let previous = tokio::try_join!(Box::pin(first.read()), Box::pin(second.read()))?;
@@ -169,7 +172,9 @@ impl<'r> Run<'r> {
             if index == group {
                 compared?;
             } else {
-                compared.because(&format!("`{method}`, or the method that reads, ignores the group"))?;
+                compared.because(&format!(
+                    "`{method}`, or the method that reads the result back, ignores the group"
+                ))?;
             }
         }
         Ok(())

@@ -65,9 +65,9 @@ impl View {
             if !is_right {
                 let FieldId { method, field, .. } = name;
                 let owner = name.message.map_or("the group".into(), |id| format!("message {id}"));
-                let expected = format!("as the {field} of {owner}, {}", expected.describe());
+                let expected = format!("the {field} of {owner} to be {}", expected.describe());
                 let cause =
-                    format!("`{last_method}` leaves the wrong {field}, or `{method}` does not return what is stored");
+                    format!("`{last_method}` stores the wrong {field}, or `{method}` does not return what is stored");
                 return Err(Problem::new(expected, got.describe()).because(cause));
             }
         }
@@ -120,13 +120,13 @@ impl Fields<'_> {
         let soon = self.start + Duration::from_millis(TOLERANCE_MILLIS);
         let is_due = pending.state == PendingState::Waiting && pending.available_at.is_some_and(|at| at < soon);
         self.time(
-            "due time or end of the lease",
+            "due time or lease expiry",
             if is_due { Some(self.start) } else { pending.available_at },
         );
         if pending.state == PendingState::Leased {
             return;
         }
-        self.time("time of creation", Some(pending.created_at));
+        self.time("creation time", Some(pending.created_at));
         self.text("error", &pending.error);
         self.text("ordering key", &pending.ordering_key);
         self.text("`blocks_key`", pending.blocks_key && pending.ordering_key.is_some());
@@ -134,7 +134,7 @@ impl Fields<'_> {
             "original id, subject or origin",
             [&message.original_id, &message.subject, &message.origin],
         );
-        self.text("time of publication", message.published_at);
+        self.text("publication time", message.published_at);
         if is_whole {
             self.text("headers", &message.headers);
             self.text("payload", String::from_utf8_lossy(&message.payload));
@@ -200,7 +200,7 @@ impl Reader {
         let mut fields = self.fields(view, "find", Some(id));
         fields.text("record", record.as_ref().map(|record| &record.key));
         if let Some(record) = record {
-            fields.time("time of the record", record.processed_at);
+            fields.time("record timestamp", record.processed_at);
             if can_test(Law::Fingerprint, &self.consumer.cx) {
                 fields.text("fingerprint", record.fingerprint);
             }

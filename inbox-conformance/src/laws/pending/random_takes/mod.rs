@@ -24,8 +24,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let consumers = [cx.consumer("random").await?, cx.consumer("random").await?];
     for seed in 1..=cx.scale(4, 150) {
         cx.case(
-            format!("random steps with the seed {seed}"),
-            "a step does not change the message as its method says, or a lease is valid for too long or too short",
+            format!("random operations with seed {seed}"),
+            "a method does not change the message as documented, or a lease expires too early or too late",
         );
         let [one, other] = consumers
             .each_ref()
@@ -135,7 +135,8 @@ impl Run {
             ..
         } = take;
         consumer.cx.step(format!(
-            "took up to {limit}, {per_key} per key, for {lease:?}, with isolates_interrupted({isolates_interrupted})"
+            "dequeued up to {limit} messages, {per_key} per ordering key, for {lease:?}, with \
+             isolates_interrupted({isolates_interrupted})"
         ));
         let taken = if take == Take::new(limit, lease) {
             consumer.take(limit, lease).await?

@@ -87,32 +87,32 @@ impl Model {
             .collect();
         require(
             rows.len() == ids.len() && ids.len() <= take.limit as usize,
-            "only pending messages, within the limit",
-            "a settled message returns, or the group or the limit is ignored",
+            "only pending messages, and no more than the limit",
+            "`take` returns a settled message, or ignores the group or the limit",
         )?;
         for row in &rows {
             require(
                 self.queue(row).iter().all(|row| row.state != State::Held),
-                "no message of a key that has a holder",
-                "a key gets two holders, because take does not look at all of its leases",
+                "no message whose ordering key another consumer holds",
+                "two consumers hold one ordering key, because `take` does not check all of the key's leases",
             )?;
             let of_key = rows.iter().filter(|other| other.shares_key_with(row));
             let of_key: Vec<MessageId> = of_key.map(|row| row.id).collect();
             require(
                 self.available(row).starts_with(&of_key) && of_key.len() <= take.per_key as usize,
-                "of each key, its first due messages in order, within the limit",
-                "a message overtakes an earlier one with its key, or is not due",
+                "the first due messages of each ordering key, in order, and no more than the limit",
+                "a message overtakes an earlier one with its ordering key, or `take` returns a message that is not due",
             )?;
             require(
                 !take.isolates_interrupted || row.state != State::Expired || ids.len() == 1,
-                "an interrupted message alone",
-                "a message whose lease has expired is returned with others",
+                "an interrupted message in a batch of its own",
+                "`take` returns a message whose lease has expired together with other messages",
             )?;
         }
         require(
             !ids.is_empty() || self.rows.iter().all(|row| self.available(row).is_empty()),
-            "the first message of a free key",
-            "a key is not handed over to its next message after one of the last steps",
+            "the first message of a free ordering key",
+            "one of the last steps freed an ordering key, but did not make the key's next message available",
         )
     }
 
