@@ -4,18 +4,18 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use inbox_conformance::{Fixture, Law, async_trait};
-use inbox_core::{Error, ErrorKind, Result};
-use inbox_mongodb::mongodb::bson::doc;
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
+use inbox_mongodb::mongodb::bson::{Bson, doc};
 use inbox_mongodb::{MongoInbox, MongoTx, mongodb};
 
 use crate::place::{PATIENCE, Place, open, write_effect};
 
 mod replica_set {
-    inbox_conformance::laws!(crate::place::Place::in_replica_set().await);
+    inbox_conformance::laws!(strict: crate::place::Place::in_replica_set().await);
 }
 
 mod cluster {
-    inbox_conformance::laws!(crate::place::Place::in_cluster().await);
+    inbox_conformance::laws!(strict: crate::place::Place::in_cluster().await);
 }
 
 /// The laws run a transaction again if its error is retryable.
@@ -62,6 +62,39 @@ impl Fixture for Place {
 
     fn promises(&self, law: Law) -> bool {
         law != Law::Listen
+    }
+
+    fn isolation_levels(&self) -> Vec<String> {
+        vec!["snapshot".into()]
+    }
+
+    async fn fail_statement(&self, _: &MongoInbox, tx: &mut MongoTx) -> Result<bool> {
+        // The server rejects an array as an id.
+        Ok(tx.collection("effects").insert_one(doc! { "_id": [1] }).await.is_err())
+    }
+
+    /// Loads the data of the first release that supported MongoDB.
+    async fn make_older(&self) -> Result<Option<Key>> {
+        for line in include_str!("../fixtures/6abc485.ndjson").lines() {
+            let command = Bson::try_from(serde_json::from_str::<serde_json::Value>(line).unwrap()).unwrap();
+            let command = command.as_document().unwrap().clone();
+            // The other commands create their collection if necessary, and a cluster already has a sharded one.
+            if !command.contains_key("create") {
+                self.database.run_command(command).await.unwrap();
+            }
+        }
+        let record = self
+            .collection("inbox_events")
+            .find_one(doc! {})
+            .await
+            .unwrap()
+            .unwrap();
+        let key = record.get_document("_id").unwrap();
+        let Some(Bson::Binary(id)) = key.get("id") else {
+            panic!("no id in {record}")
+        };
+        let id = MessageId::new(id.to_uuid().unwrap().to_string())?;
+        Ok(Some(Key::new(ConsumerGroup::new(key.get_str("group").unwrap())?, id)))
     }
 
     async fn end_in_handler(&self, _: &MongoInbox, tx: &mut MongoTx) -> Result<bool> {

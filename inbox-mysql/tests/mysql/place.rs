@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime};
 
 use inbox_conformance::{Fixture, Law};
-use inbox_core::{Error, ErrorKind, Result, Transactions, async_trait};
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, Transactions, async_trait};
 use inbox_mysql::{MySqlInbox, MySqlTx, sqlx};
 use inbox_test_servers::unique_name;
 use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
@@ -20,6 +20,8 @@ pub(crate) struct Place {
     observer: MySqlInbox,
     /// How far the server's clock is ahead, in microseconds.
     ahead: Arc<AtomicU64>,
+    /// Whether the store uses XA transactions on this server. Only the store can end those.
+    uses_xa: bool,
 }
 
 fn failed(error: sqlx::Error) -> Error {
@@ -33,10 +35,10 @@ async fn set_clock(connection: &mut MySqlConnection, ahead: u64) -> sqlx::Result
     raw_sql(AssertSqlSafe(sql)).execute(connection).await.map(drop)
 }
 
-/// Returns whether only the store can end the transaction.
-async fn is_xa(tx: &mut MySqlTx) -> Result<bool> {
+async fn uses_xa(url: &str) -> bool {
+    let mut connection = MySqlConnection::connect(url).await.unwrap();
     let ask = raw_sql("SELECT 0 /*M! OR NOT (@@log_bin OR @@wsrep_on) */");
-    Ok(ask.fetch_one(&mut **tx).await.map_err(failed)?.get_unchecked(0))
+    ask.fetch_one(&mut connection).await.unwrap().get_unchecked(0)
 }
 
 impl Place {
@@ -58,6 +60,7 @@ impl Place {
             nodes,
             stores: AtomicUsize::new(0),
             ahead: Arc::default(),
+            uses_xa: uses_xa(&urls[0]).await,
         }
     }
 
@@ -114,6 +117,11 @@ impl Fixture for Place {
         Ok(row.get::<i64, _>(0).unsigned_abs())
     }
 
+    fn cannot(&self, law: Law) -> Option<String> {
+        (law == Law::EarlyEnd && self.uses_xa)
+            .then(|| "the server rejects COMMIT and ROLLBACK in an XA transaction".into())
+    }
+
     fn promises(&self, law: Law) -> bool {
         law != Law::Listen
     }
@@ -132,8 +140,22 @@ impl Fixture for Place {
         killed.map(drop).map_err(failed)
     }
 
+    async fn fail_statement(&self, _store: &MySqlInbox, tx: &mut MySqlTx) -> Result<bool> {
+        let insert = raw_sql("INSERT INTO effects (id) VALUES ((SELECT 'one row' UNION SELECT 'too many'))");
+        Ok(insert.execute(&mut **tx).await.is_err())
+    }
+
+    async fn make_older(&self) -> Result<Option<Key>> {
+        let dump = raw_sql(include_str!("../fixtures/version-2.sql"));
+        dump.execute(self.observer.pool()).await.map_err(failed)?;
+        Ok(Some(Key::new(
+            ConsumerGroup::new("billing")?,
+            MessageId::new("00c057e3-d1db-45c3-b503-c0f1c4ec5f4c")?,
+        )))
+    }
+
     async fn end_in_handler(&self, _store: &MySqlInbox, tx: &mut MySqlTx) -> Result<bool> {
-        if is_xa(tx).await? {
+        if self.uses_xa {
             return Ok(false);
         }
         raw_sql("COMMIT").execute(&mut **tx).await.map(|_| true).map_err(failed)
@@ -154,7 +176,7 @@ impl Fixture for Place {
     async fn begin_at(&self, store: &MySqlInbox, level: &str) -> Result<MySqlTx> {
         let mut tx = store.begin().await?;
         // The level of an XA transaction stays. The laws also run on a server without XA.
-        if is_xa(&mut tx).await? {
+        if self.uses_xa {
             return Ok(tx);
         }
         let sql = format!("ROLLBACK; SET TRANSACTION ISOLATION LEVEL {level}; START TRANSACTION; SAVEPOINT inbox");

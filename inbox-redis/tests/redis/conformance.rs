@@ -1,12 +1,12 @@
 use std::net::{SocketAddr, ToSocketAddrs};
 
 use inbox_conformance::{Fixture, Law};
-use inbox_core::{Result, async_trait};
+use inbox_core::{ConsumerGroup, Key, Result, async_trait};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::with_address;
 
-use crate::{Database, address};
+use crate::{Database, address, id};
 
 #[async_trait]
 impl Fixture for Database {
@@ -41,6 +41,7 @@ impl Fixture for Database {
         let reason = match law {
             Law::Purge => "Redis deletes each record after its time to live, so a purge does nothing",
             Law::Clock => "records have a time to live, which the server counts; no clocks are compared",
+            Law::EarlyEnd => "a handler only queues commands, and the store sends MULTI and EXEC at commit",
             _ => return None,
         };
         Some(reason.into())
@@ -48,6 +49,25 @@ impl Fixture for Database {
 
     fn promises(&self, law: Law) -> bool {
         law != Law::RecordAges
+    }
+
+    fn isolation_levels(&self) -> Vec<String> {
+        vec!["MULTI and EXEC".into()]
+    }
+
+    async fn fail_statement(&self, _store: &RedisInbox, tx: &mut RedisTx) -> Result<bool> {
+        // Redis queues this command, fails it during EXEC, and still runs the others.
+        tx.pipe().incr(self.effect("invalid"), "not a number");
+        Ok(true)
+    }
+
+    /// Writes a record in the format of schema version 1.
+    async fn make_older(&self) -> Result<Option<Key>> {
+        let id = id("older");
+        let key = format!("{}:{{{id}}}:billing:{id}", self.prefix);
+        let record = "2026-12-25T00:48:58.038Z claim=78faa8a509f044c68b8901a8ac8c1013";
+        self.run::<()>(cmd("SETEX").arg((key, 3_600, record))).await;
+        Ok(Some(Key::new(ConsumerGroup::new("billing")?, id)))
     }
 
     async fn sever(&self, _store: &RedisInbox, mut tx: RedisTx) -> Result<()> {
@@ -62,4 +82,4 @@ impl Fixture for Database {
     }
 }
 
-inbox_conformance::laws!(Database::new().await);
+inbox_conformance::laws!(strict: Database::new().await);

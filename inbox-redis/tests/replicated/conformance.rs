@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_conformance::{Fixture, Law};
-use inbox_core::{Result, async_trait};
+use inbox_core::{ConsumerGroup, Key, MessageId, Result, async_trait};
 use inbox_redis::redis::cmd;
 use inbox_redis::{Builder, RedisInbox, RedisTx, Servers, WaitFor};
 use inbox_test_servers::{Redis, RedisCluster, RedisSentinel, unique_name};
@@ -17,6 +17,8 @@ const REPLICA: WaitFor = WaitFor::Replicas {
 };
 
 struct Deployment {
+    /// The hash tag of all keys, without its braces.
+    tag: String,
     builder: Builder,
     servers: Servers,
     observer: RedisInbox,
@@ -41,7 +43,37 @@ impl Fixture for Deployment {
     }
 
     fn cannot(&self, law: Law) -> Option<String> {
-        matches!(law, Law::Purge | Law::Clock).then(|| "Redis deletes each record after its time to live".into())
+        let reason = match law {
+            Law::Purge | Law::Clock => "Redis deletes each record after its time to live",
+            Law::EarlyEnd => "a handler only queues commands, and the store sends MULTI and EXEC at commit",
+            Law::Network => "with Sentinel or a cluster, the store discovers nodes and would bypass the suite's proxy",
+            _ => return None,
+        };
+        Some(reason.into())
+    }
+
+    fn isolation_levels(&self) -> Vec<String> {
+        vec!["MULTI and EXEC".into()]
+    }
+
+    async fn fail_statement(&self, store: &RedisInbox, tx: &mut RedisTx) -> Result<bool> {
+        // Redis queues this command, fails it during EXEC, and still runs the others.
+        tx.pipe().incr(store.tagged("invalid"), "not a number");
+        Ok(true)
+    }
+
+    /// Writes a record in the format of schema version 1.
+    async fn make_older(&self) -> Result<Option<Key>> {
+        let id = MessageId::new("older")?;
+        let key = format!("inbox:{{{}}}:billing:{id}", self.tag);
+        let record = "2026-12-25T00:48:58.038Z claim=78faa8a509f044c68b8901a8ac8c1013";
+        let () = query(&self.observer, cmd("SETEX").arg((key, 3_600, record))).await;
+        Ok(Some(Key::new(ConsumerGroup::new("billing")?, id)))
+    }
+
+    async fn connect_named(&self, name: &str) -> Option<Result<RedisInbox>> {
+        let builder = self.builder.clone().prefix(format!("{{{}}}:inbox:{name}", self.tag));
+        Some(builder.connect_to(&self.servers).await)
     }
 
     async fn sever(&self, _store: &RedisInbox, mut tx: RedisTx) -> Result<()> {
@@ -53,20 +85,22 @@ impl Fixture for Deployment {
 
 async fn assert_conforming(url: &str, wait_for: WaitFor) {
     let report = inbox_conformance::run(async || {
+        let tag = unique_name();
         let builder = RedisInbox::builder()
-            .prefix(format!("{{{}}}:inbox", unique_name()))
+            .prefix(format!("{{{tag}}}:inbox"))
             .timeout(MINUTE)
             .wait_for(wait_for);
         let servers = url.parse().unwrap();
         let observer = builder.clone().connect_to(&servers).await.unwrap();
         Deployment {
+            tag,
             builder,
             servers,
             observer,
         }
     });
     let report = report.await;
-    assert!(report.is_conforming(), "{report}");
+    assert!(report.is_verified(), "{report}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

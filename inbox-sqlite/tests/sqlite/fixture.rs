@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_conformance::{Fixture, Law};
-use inbox_core::{Error, ErrorKind, Result, async_trait};
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, async_trait};
 use inbox_sqlite::rusqlite::functions::FunctionFlags;
 use inbox_sqlite::rusqlite::{self, Connection};
 use inbox_sqlite::{Builder, SqliteInbox, SqliteTx};
@@ -64,6 +64,30 @@ impl Fixture for SqliteFixture {
     /// SQLite has no notifications, and a transaction waits for the write lock before it can enqueue.
     fn promises(&self, law: Law) -> bool {
         !matches!(law, Law::Listen | Law::EnqueueRunning)
+    }
+
+    fn cannot(&self, law: Law) -> Option<String> {
+        (law == Law::Network).then(|| "SQLite is embedded".into())
+    }
+
+    fn isolation_levels(&self) -> Vec<String> {
+        vec!["SERIALIZABLE".into()]
+    }
+
+    async fn fail_statement(&self, _store: &SqliteInbox, tx: &mut SqliteTx) -> Result<bool> {
+        // `OR ROLLBACK` is the worst case, because the failure also undoes the claim and the earlier effects.
+        Ok(tx.execute("INSERT OR ROLLBACK INTO effects VALUES (NULL)", []).is_err())
+    }
+
+    async fn make_older(&self) -> Result<Option<Key>> {
+        self.database
+            .connect()
+            .execute_batch(include_str!("../fixtures/v1.sql"))
+            .unwrap();
+        Ok(Some(Key::new(
+            ConsumerGroup::new("billing")?,
+            MessageId::new("00c057e3-d1db-45c3-b503-c0f1c4ec5f4c")?,
+        )))
     }
 
     async fn end_in_handler(&self, _store: &SqliteInbox, tx: &mut SqliteTx) -> Result<bool> {

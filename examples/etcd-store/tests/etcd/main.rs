@@ -7,7 +7,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use etcd_store::Etcd;
-use inbox_conformance::{KeyValueFixture, kill_test};
+use inbox_conformance::{KeyValueFixture, Law, kill_test};
 use inbox_core::{BoxError, ErrorKind, Inbox, MessageId};
 use inbox_key_value::KeyValueInbox;
 use inbox_test_servers::{EtcdNode, unique_name};
@@ -25,10 +25,18 @@ fn fixture(name: String) -> KeyValueFixture {
         let prefix = format!("{name}/");
         async move { Etcd::connect(&[address.to_string()], &prefix).await }
     })
+    .not_applicable(
+        Law::FailedStatement,
+        "writes are buffered, and sent in one request at commit",
+    )
+    .not_applicable(
+        Law::EarlyEnd,
+        "a handler only borrows the transaction, so it cannot end it",
+    )
 }
 
 mod laws {
-    inbox_conformance::laws!(super::fixture(super::unique_name()));
+    inbox_conformance::laws!(strict: super::fixture(super::unique_name()));
 }
 
 #[test]

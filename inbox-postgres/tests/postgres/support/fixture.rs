@@ -6,7 +6,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use inbox_conformance::{Fixture, Law};
-use inbox_core::{BoxError, Error, ErrorKind, Result, Transactions, Upkeep, WaitPolicy, async_trait};
+use inbox_core::{
+    BoxError, ConsumerGroup, Error, ErrorKind, Key, MessageId, Result, Transactions, Upkeep, WaitPolicy, async_trait,
+};
 use inbox_postgres::{PostgresInbox, PostgresTx, sqlx};
 use inbox_test_servers::{PgBouncer, unique_name, with_address};
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -157,6 +159,11 @@ impl<D: Driver> Fixture for Schema<D> {
         Ok(row.get::<i64, _>(0).unsigned_abs())
     }
 
+    fn cannot(&self, law: Law) -> Option<String> {
+        let is_set_up = law == Law::Upgrade && self.setting.has_two_phase_triggers;
+        is_set_up.then(|| "an administrator owns the tables, so the application's setup cannot migrate them".into())
+    }
+
     fn promises(&self, law: Law) -> bool {
         match law {
             Law::Listen => D::CAN_LISTEN && self.pooler.is_none(),
@@ -174,6 +181,20 @@ impl<D: Driver> Fixture for Schema<D> {
         end().fetch_one(&self.plain).await.map_err(failed)?;
         while end().fetch_optional(&self.plain).await.map_err(failed)?.is_some() {}
         Ok(())
+    }
+
+    async fn fail_statement(&self, _store: &PostgresInbox<D>, tx: &mut PostgresTx<D>) -> Result<bool> {
+        Ok(D::run(tx, "SELECT 1 / 0").await.is_err())
+    }
+
+    async fn make_older(&self) -> Result<Option<Key>> {
+        let dump = include_str!("../../fixtures/version-1.sql");
+        let sql = format!("SET LOCAL ROLE {}; {dump}", self.name);
+        raw_sql(AssertSqlSafe(sql)).execute(&self.plain).await.map_err(failed)?;
+        Ok(Some(Key::new(
+            ConsumerGroup::new("billing")?,
+            MessageId::new("e519b160-7c2d-400e-b105-586b05b70328")?,
+        )))
     }
 
     async fn end_in_handler(&self, _store: &PostgresInbox<D>, tx: &mut PostgresTx<D>) -> Result<bool> {
