@@ -9,7 +9,7 @@ use inbox::BoxError;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
-const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/data/order-deliveries.ndjson");
+const SAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../data/order-deliveries.ndjson");
 
 /// Some editors on Windows begin a file with this character.
 const BYTE_ORDER_MARK: char = '\u{feff}';
