@@ -62,7 +62,7 @@ impl CallTimeout {
         let remedy = "check the server, or allow more time with --timeout";
         Error::new(
             kind,
-            format!("the store gave no answer within {limit}{consequence}; {remedy}"),
+            format!("the store sent no response within {limit}{consequence}; {remedy}"),
         )
     }
 }

@@ -50,7 +50,7 @@ fn expect_ends(store: &Store, commands: &[(&str, &str, i32)]) {
                 assert_eq!(ran.code, Some(code), "{command}: {ran:?}");
                 // Redis has a time limit of its own, which can end first on a busy machine.
                 assert!(
-                    ran.stderr.contains("no answer within") || store.is_redis(),
+                    ran.stderr.contains("no response within") || store.is_redis(),
                     "{command}: {ran:?}"
                 );
             });

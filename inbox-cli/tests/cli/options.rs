@@ -56,7 +56,7 @@ fn timeout_also_limits_connecting() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     for scheme in ["postgres", "mysql", "redis"] {
         let store = Store::new(format!("{scheme}://{}/0", silent.local_addr().unwrap()));
-        store.shell("stats --timeout 1s").fails(1, "no answer within 1s");
+        store.shell("stats --timeout 1s").fails(1, "no response within 1s");
     }
 }
 
