@@ -71,7 +71,7 @@ pub fn main_with<S: Transactions + Upkeep + Pending>(open: impl AsyncFnOnce(&str
                 ));
             }
             let text = options.global.store()?;
-            let text = text.ok_or_else(|| Failure::usage("no store is given; set INBOX_STORE or --store"))?;
+            let text = text.ok_or_else(|| Failure::usage("no store specified; set INBOX_STORE or --store"))?;
             Ok(open(&text).await?)
         };
         let store = opened

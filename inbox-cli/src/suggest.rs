@@ -77,6 +77,13 @@ fn absolute(path: &Path) -> String {
     absolute.as_deref().unwrap_or(path).display().to_string()
 }
 
+/// Returns whether the URL parameter with this name may hold a password or another secret.
+pub(crate) fn is_secret_parameter(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let parts = ["pass", "pwd", "secret", "token", "authmechanismproperties"];
+    parts.iter().any(|part| name.contains(part))
+}
+
 /// Quotes a URL for the shell, replacing its passwords with references to shell variables.
 fn without_passwords(url: &str) -> String {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
@@ -99,10 +106,7 @@ fn without_passwords(url: &str) -> String {
                 .to_ascii_lowercase();
             if name == "password" {
                 secrets.push((value, PASSWORD));
-            } else if ["pass", "pwd", "secret", "token", "authmechanismproperties"]
-                .iter()
-                .any(|part| name.contains(part))
-            {
+            } else if is_secret_parameter(&name) {
                 secrets.push((value, OTHER_PASSWORD));
             }
         }

@@ -1,6 +1,9 @@
 //! Opens the built-in store that a URL selects. Error messages never contain the URL or its password.
 
+mod ignored;
 mod location;
+mod mongodb_url;
+mod parameters;
 mod run;
 mod tls;
 
@@ -60,7 +63,7 @@ impl DriverTimeouts {
     ) -> Result<T> {
         let timeout = self.connect;
         let connected = tokio::time::timeout(timeout, connect).await;
-        connected.map_err(|_| connect_failure(store_name, address, &format!("no answer within {timeout:?}"), remedy))
+        connected.map_err(|_| connect_failure(store_name, address, &format!("no response within {timeout:?}"), remedy))
     }
 }
 
@@ -208,7 +211,8 @@ pub(crate) async fn open_redis(
     shards.map_err(|error: Error| match error.downcast_ref::<redis::RedisError>() {
         Some(cause) if error.kind() != ErrorKind::InvalidInput => {
             let may_be_tls = cause.is_io_error() && !cause.is_connection_refusal();
-            connect_failure("Redis", &address, cause, remedy.filter(|_| may_be_tls))
+            let remedy = tls.handshake_remedy(cause).filter(|_| may_be_tls);
+            connect_failure("Redis", &address, cause, remedy.as_deref())
         }
         _ => error.into(),
     })
@@ -216,7 +220,7 @@ pub(crate) async fn open_redis(
 
 pub(crate) async fn open_mongodb(url: &str, collection: Option<&str>, timeouts: DriverTimeouts) -> Result<MongoInbox> {
     let connect = async {
-        let mut options = MongoInbox::parse_url(url).await?;
+        let mut options = mongodb_url::parse(url).await?;
         options.app_name.get_or_insert_with(|| "inbox".into());
         // Let the driver time out before we do, because its error says what is wrong with each server.
         options
@@ -231,8 +235,8 @@ pub(crate) async fn open_mongodb(url: &str, collection: Option<&str>, timeouts: 
 }
 
 async fn mongodb_script(url: &str, collection: Option<&str>) -> Result<String> {
-    let name = MongoInbox::parse_url(url).await?.default_database;
-    let name = name.ok_or_else(|| Failure::usage("the URL names no database; use mongodb://HOST/DATABASE"))?;
+    let name = mongodb_url::parse(url).await?.default_database;
+    let name = name.ok_or_else(|| Failure::usage("the URL has no database name; use mongodb://HOST/DATABASE"))?;
     // Give the client no hosts. Otherwise it would connect in the background, and we only need to print a script.
     let client = Client::with_options(ClientOptions::builder().hosts(Vec::new()).build());
     let client = client.map_err(|error| Failure::new(code::FAILED, error.to_string()))?;

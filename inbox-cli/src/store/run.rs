@@ -2,6 +2,7 @@
 
 use serde_json::json;
 
+use super::location::StoreUrl;
 use super::tls::TlsReport;
 use super::{DriverTimeouts, Location, open_mongodb, open_mysql, open_postgres, open_redis, open_sqlite};
 use crate::args::{Command, Options};
@@ -11,9 +12,13 @@ use crate::suggest::Suggester;
 use crate::{adjust_exit_code, run_on, with_change_log};
 
 pub(crate) async fn run_on_builtin(options: &Options) -> Result<()> {
-    let location = options.global.store().and_then(|url| Location::parse(url.as_deref()));
-    let (location, tls) = location.map_err(|failure| adjust_exit_code(&options.command, failure))?;
-    for warning in &tls.warnings {
+    let url = options.global.store().and_then(|url| StoreUrl::parse(url.as_deref()));
+    let StoreUrl {
+        location,
+        tls,
+        warnings,
+    } = url.map_err(|failure| adjust_exit_code(&options.command, failure))?;
+    for warning in warnings {
         note(&format!("warning: {warning}"));
     }
     let file = match &location {
@@ -33,7 +38,7 @@ async fn open_and_run(location: Location, tls: &TlsReport, options: &Options, su
     let has_functions = matches!(&options.command, Command::Setup(setup) if setup.sql_functions);
     if has_functions && !matches!(location, Location::Postgres(_)) {
         return Err(Failure::usage(
-            "only PostgreSQL has SQL functions; leave --sql-functions out",
+            "only PostgreSQL has SQL functions; remove --sql-functions",
         ));
     }
     match (&options.command, location) {

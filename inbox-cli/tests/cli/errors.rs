@@ -70,10 +70,14 @@ fn wrong_values_are_explained() {
 #[test]
 fn wrong_stores_are_explained() {
     let fails = |url: &str, code, text| Store::new(url.into()).run(["stats"]).fails(code, text);
-    fails("", 2, "no store is given; set INBOX_STORE or --store");
-    fails("oracle://host/db", 2, "this kind of store is unknown; use postgres://");
+    fails("", 2, "no store specified; set INBOX_STORE or --store");
+    fails(
+        "oracle://host/db",
+        2,
+        "invalid store URL: unknown scheme; use postgres://",
+    );
     fails("postgres://host:port/db", 2, "invalid port number");
-    fails("sqlite:", 2, "the path of the SQLite database is missing");
+    fails("sqlite:", 2, "the SQLite URL has no path");
     fails(
         "postgres://127.0.0.1:1/db",
         1,

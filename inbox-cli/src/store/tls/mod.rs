@@ -8,49 +8,64 @@
 //! - If the URL also has our driver's own parameter, such as `sslmode`, that parameter wins.
 //! - We warn about every parameter that we do not fully honor.
 
+mod advice;
+mod certificate;
 mod mode;
 mod mysql;
-mod parameters;
 mod postgres;
 mod redis;
 
+use std::error::Error;
+
+pub(super) use self::advice::Driver;
+use self::certificate::CertificateProblem;
 pub(super) use self::mysql::configure_mysql;
-use self::parameters::Parameter;
 pub(super) use self::postgres::configure_postgres;
 pub(super) use self::redis::translate_redis;
+use super::parameters::Parameter;
 
-/// Warnings about a URL's TLS parameters, and advice to show if the connection fails.
+/// How a URL's TLS parameters were applied, and advice to show if the connection fails.
 #[derive(Default)]
 pub(crate) struct TlsReport {
-    /// Warnings about parameters that we do not fully honor. They never include values, which may be secrets.
-    pub(super) warnings: Vec<String>,
+    /// A warning that the connection is less secure than a parameter asks for.
+    pub(super) shortfall: Option<String>,
     /// The certificate and key files that sqlx reads. An I/O error from sqlx does not name the file, so we keep this
     /// list to find out which file is unreadable.
     files: Vec<Parameter>,
-    /// Advice to show the user if the handshake fails. `None` if the connection never uses TLS.
-    remedy: Option<&'static str>,
+    /// The driver that performs the handshake. `None` if the connection never uses TLS.
+    driver: Option<Driver>,
     /// Advice to show the user if sqlx cannot use the client certificate. `None` if the URL names no client
     /// certificate.
     certificate_remedy: Option<String>,
 }
 
 impl TlsReport {
-    pub(super) const fn remedy(&self) -> Option<&'static str> {
-        self.remedy
+    /// Returns general advice for a failed handshake, or `None` if the connection never uses TLS.
+    pub(super) fn remedy(&self) -> Option<&'static str> {
+        self.driver.map(Driver::handshake_advice)
+    }
+
+    /// Like [`remedy`](Self::remedy), but gives specific advice if `error` is about an unsupported server certificate.
+    pub(super) fn handshake_remedy(&self, error: &(dyn Error + 'static)) -> Option<String> {
+        let driver = self.driver?;
+        Some(match CertificateProblem::find(error) {
+            Some(problem) => driver.certificate_advice(problem),
+            None => driver.handshake_advice().into(),
+        })
     }
 
     /// Returns advice for the user if a connection error from sqlx looks like a TLS problem.
     pub(super) fn remedy_for(&self, error: &sqlx::Error) -> Option<String> {
         match error {
             // The client certificate's key is missing or malformed.
-            sqlx::Error::Configuration(_) => self.certificate_remedy.clone().or(self.remedy.map(Into::into)),
+            sqlx::Error::Configuration(_) => self.certificate_remedy.clone().or(self.remedy().map(Into::into)),
             // sqlx uses this variant both for a server without TLS and for a client certificate that rustls rejects.
             sqlx::Error::Tls(_) => Some(match &self.certificate_remedy {
-                Some(certificate_remedy) => format!("{certificate_remedy}; also {}", self.remedy?),
-                None => self.remedy?.into(),
+                Some(certificate_remedy) => format!("{certificate_remedy}; also {}", self.remedy()?),
+                None => self.remedy()?.into(),
             }),
             // This is how rustls reports a failed handshake.
-            sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::InvalidData => self.remedy.map(Into::into),
+            sqlx::Error::Io(error) if error.kind() == std::io::ErrorKind::InvalidData => self.handshake_remedy(error),
             sqlx::Error::Io(error) => {
                 let fails_alike =
                     |file: &&Parameter| std::fs::read(&file.value).is_err_and(|other| other.kind() == error.kind());
@@ -66,7 +81,7 @@ impl TlsReport {
 /// a v1 client certificate as an "invalid peer certificate", which sounds like a problem with the server.
 fn client_certificate_remedy(certificate: &Parameter) -> String {
     let file = certificate.file_name();
-    format!("check that the client certificate {file} is X.509 v3 and comes with its unencrypted key")
+    format!("check that the client certificate {file} is X.509 v3, and that the URL also names its unencrypted key")
 }
 
 #[cfg(test)]
@@ -75,14 +90,15 @@ mod tests {
     use sqlx::postgres::{PgConnectOptions, PgSslMode};
 
     use super::*;
+    use crate::store::parameters::Parameters;
 
     fn mysql(query: &str) -> TlsReport {
-        configure_mysql(MySqlConnectOptions::new(), query, "mysql").1
+        configure_mysql(MySqlConnectOptions::new(), &mut Parameters::new(query), "mysql").1
     }
 
     fn postgres(query: &str) -> TlsReport {
         let options = PgConnectOptions::new().host("db").ssl_mode(PgSslMode::Prefer);
-        configure_postgres(options, query, false).1
+        configure_postgres(options, &mut Parameters::new(query), false).1
     }
 
     #[test]
@@ -118,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_lone_sslcert_on_mysql_is_taken_for_a_ca() {
+    fn only_mysql_sslcert_without_a_key_suggests_ssl_ca() {
         for (report, is_ca) in [
             (mysql("sslaccept=strict&sslcert=a"), true),
             (mysql("sslcert=a&sslkey=b"), false),

@@ -1,6 +1,7 @@
 //! TLS modes, and the mode that each URL parameter asks for.
 
-use super::parameters::Parameter;
+use super::Driver;
+use crate::store::parameters::Parameter;
 use crate::text::echo;
 
 /// The TLS modes that PostgreSQL and MySQL share, from the weakest to the strongest.
@@ -39,24 +40,16 @@ impl Demand {
 
     /// Returns the demand for a URL parameter that names a CA file. It enforces nothing, but can cause a warning.
     ///
-    /// sqlx ignores the CA file unless the TLS mode verifies certificates, so we warn below `VerifyCa`.
-    ///
-    /// `is_translated` means that the mode came from another client's parameter. Other clients trust only the named CA,
-    /// but sqlx also trusts the system's CAs. In `VerifyCa` mode, sqlx would thus accept a public certificate for any
-    /// host. In that case, we warn below `VerifyFull`, which also checks the host name.
-    pub(super) fn of_ca_file(parameter: &Parameter, is_translated: bool) -> Self {
-        let expected = if is_translated {
-            Mode::VerifyFull
-        } else {
-            Mode::VerifyCa
-        };
-        Self::new(parameter, Mode::Off).expecting(expected)
+    /// sqlx ignores the CA file unless the TLS mode verifies certificates. Even then, it also trusts the system's CAs,
+    /// while other clients trust only the named CA. In `VerifyCa` mode, sqlx would thus accept a public certificate for
+    /// any host. We therefore warn below `VerifyFull`, which also checks the host name.
+    pub(super) fn of_ca_file(parameter: &Parameter) -> Self {
+        Self::new(parameter, Mode::Off).expecting(Mode::VerifyFull)
     }
 }
 
-/// Returns a warning if a URL parameter asks for stricter TLS than the connection's `actual` mode. `our_spelling` is
-/// the URL syntax that the warning recommends instead.
-pub(super) fn shortfall(demands: &[Demand], actual: Mode, our_spelling: &str) -> Option<String> {
+/// Returns a warning if a URL parameter asks for stricter TLS than the connection's `actual` mode.
+pub(super) fn shortfall(demands: &[Demand], actual: Mode, driver: Driver) -> Option<String> {
     let unmet = demands.iter().find(|demand| demand.expected > actual)?;
     let gap = match actual {
         Mode::Off => "the connection is not encrypted",
@@ -65,5 +58,6 @@ pub(super) fn shortfall(demands: &[Demand], actual: Mode, our_spelling: &str) ->
         Mode::VerifyCa | Mode::VerifyFull => "the host name is not verified, and the system's CAs are trusted",
     };
     let name = echo(&unmet.parameter);
-    Some(format!("despite `{name}` in the store URL, {gap}; use {our_spelling}"))
+    let syntax = driver.verified_tls_syntax();
+    Some(format!("despite `{name}` in the store URL, {gap}; use {syntax}"))
 }

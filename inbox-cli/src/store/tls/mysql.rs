@@ -4,38 +4,31 @@ use serde::Deserialize;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 
 use super::mode::{Demand, Mode, shortfall};
-use super::parameters::{Parameter, Parameters, flag, fold};
-use super::{TlsReport, client_certificate_remedy};
-
-const OUR_SPELLING: &str = "`ssl-mode=verify_identity`, with `ssl-ca=FILE` for a private CA";
-
-const REMEDY: &str = "check that the server offers TLS with a certificate for this host name; name a private CA with \
-                      `ssl-ca=FILE` and a client certificate with `ssl-cert=FILE&ssl-key=FILE`, or choose a weaker \
-                      `ssl-mode`";
+use super::{Driver, TlsReport, client_certificate_remedy};
+use crate::store::parameters::{Parameter, Parameters, flag, fold};
 
 /// Applies the TLS parameters that sqlx does not understand to `options`.
 ///
 /// - `options`: what sqlx has parsed from the URL.
-/// - `query`: the URL's query string.
+/// - `parameters`: the URL's parameters. The TLS parameters that are applied are removed.
 /// - `scheme`: the URL's original scheme, such as `mysql+pymysql`.
 pub(crate) fn configure_mysql(
     mut options: MySqlConnectOptions,
-    query: &str,
+    parameters: &mut Parameters,
     scheme: &str,
 ) -> (MySqlConnectOptions, TlsReport) {
-    let mut parameters = Parameters::new(query);
     let has_own_mode = parameters.take_own(&["sslmode", "ssl-mode"]).is_some();
     parameters.take_own(&["tls-sni-servername"]);
-    let own_files = Files::take_own(&mut parameters);
-    let files = Files::take_translated(&mut parameters);
+    let own_files = Files::take_own(parameters);
+    let files = Files::take_translated(parameters);
 
-    let explicit = take_mode(&mut parameters);
+    let explicit = take_mode(parameters);
     let implied = [
-        take_jdbc_flags(&mut parameters, scheme),
-        take_python_flags(&mut parameters, &files, own_files.ca.is_some(), scheme),
-        take_prisma(&mut parameters),
-        take_node(&mut parameters),
-        take_go(&mut parameters),
+        take_jdbc_flags(parameters, scheme),
+        take_python_flags(parameters, &files, own_files.ca.is_some(), scheme),
+        take_prisma(parameters),
+        take_node(parameters),
+        take_go(parameters),
     ];
     let mut demands: Vec<Demand> = implied.into_iter().flatten().collect();
     // In every tool, an explicit mode overrides the flags.
@@ -52,24 +45,22 @@ pub(crate) fn configure_mysql(
     let is_off = actual == Mode::Off || mode == Some(Mode::Off);
     let files = if is_off { own_files } else { own_files.or(files) };
     if !is_off {
-        demands.extend(files.ca.iter().map(|ca| Demand::of_ca_file(ca, mode.is_some())));
+        demands.extend(files.ca.iter().map(Demand::of_ca_file));
         // A client certificate would come with a key. A certificate without a key may be from a Prisma URL, in which
         // `sslcert` names the CA file and turns TLS on. Warn as we would for a CA file.
         let lone_certificate = files.certificate.iter().filter(|_| files.key.is_none());
-        demands.extend(lone_certificate.map(|file| Demand::of_ca_file(file, false)));
+        demands.extend(lone_certificate.map(|file| Demand::of_ca_file(file).expecting(Mode::VerifyCa)));
         // Given a client certificate, some drivers require TLS, while others still fall back to plaintext. We allow the
         // fallback, but warn about it.
         let expect_tls = |file| Demand::new(file, Mode::Prefer).expecting(Mode::Require);
         demands.extend(files.certificate.iter().map(expect_tls));
     }
-    let mut warnings = Vec::from_iter(shortfall(&demands, actual, OUR_SPELLING));
-    warnings.extend(parameters.into_warnings(OUR_SPELLING));
     let options = files.apply(options);
     let report = TlsReport {
-        warnings,
+        shortfall: shortfall(&demands, actual, Driver::MySql),
         certificate_remedy: files.certificate_remedy(),
         files: [files.certificate, files.key, files.ca].into_iter().flatten().collect(),
-        remedy: (actual > Mode::Off).then_some(REMEDY),
+        driver: (actual > Mode::Off).then_some(Driver::MySql),
     };
     (options, report)
 }
@@ -118,7 +109,7 @@ impl Files {
     fn certificate_remedy(&self) -> Option<String> {
         let certificate = self.certificate.as_ref()?;
         Some(if certificate.name == "sslcert" && self.key.is_none() {
-            "rename `sslcert` to `ssl-ca` if it names the CA, as it does for Prisma, or add `ssl-key=FILE`".into()
+            "rename `sslcert` to `ssl-ca` if it names the CA, as in Prisma URLs; otherwise add `ssl-key=FILE`".into()
         } else {
             client_certificate_remedy(certificate)
         })
@@ -281,21 +272,25 @@ const fn to_driver(mode: Mode) -> MySqlSslMode {
 mod tests {
     use super::Mode::{Off, Prefer, Require, VerifyCa, VerifyFull};
     use super::*;
+    use crate::store::ignored::{self, Target};
 
-    /// `url` is `SCHEME?QUERY`.
-    fn configure(url: &str) -> (Mode, TlsReport) {
+    /// `url` is `SCHEME?QUERY`. Also returns the warnings about ignored parameters.
+    fn configure(url: &str) -> (Mode, TlsReport, Vec<String>) {
         let (scheme, query) = url.split_once('?').unwrap();
         let options = format!("mysql://db/shop?{query}").parse().unwrap();
-        let (options, report) = configure_mysql(options, query, scheme);
-        (from_driver(options.get_ssl_mode()), report)
+        let mut parameters = Parameters::new(query);
+        let (options, report) = configure_mysql(options, &mut parameters, scheme);
+        let ignored = ignored::warnings(parameters, Target::MySql);
+        (from_driver(options.get_ssl_mode()), report, ignored)
     }
 
     fn check(url: &str, expected: Mode, warns_about: Option<&str>) {
-        let (mode, report) = configure(url);
+        let (mode, report, ignored) = configure(url);
         assert_eq!(mode, expected, "{url}");
         let names: Vec<_> = report
-            .warnings
+            .shortfall
             .iter()
+            .chain(&ignored)
             .filter_map(|text| text.split('`').nth(1))
             .collect();
         assert_eq!(names, warns_about.as_slice(), "{url}");
@@ -325,7 +320,12 @@ mod tests {
             ("?ssl-mode=required&sslMode=VERIFY_IDENTITY", Require, Some("sslMode")),
             ("?ssl-mode=verify_identity&sslMode=DISABLED", VerifyFull, None),
             ("?ssl-mode=disabled&ssl-ca=a", Off, None),
-            ("?ssl-mode=verify_ca&ssl-ca=a&tls-sni-servername=b", VerifyCa, None),
+            ("?ssl-mode=verify_ca&ssl-ca=a", VerifyCa, Some("ssl-ca")),
+            (
+                "?ssl-mode=verify_identity&ssl-ca=a&tls-sni-servername=b",
+                VerifyFull,
+                None,
+            ),
             ("?ssl-ca=a", Prefer, Some("ssl-ca")),
             ("?useSSL=true", Prefer, None),
             ("mariadb?useSSL=true", Prefer, Some("useSSL")),
@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     fn own_files_win_and_disabled_tls_needs_none() {
-        let (_, report) = configure("?ssl-ca=own&ssl_ca=other&ssl_cert=both");
+        let (_, report, _) = configure("?ssl-ca=own&ssl_ca=other&ssl_cert=both");
         let paths: Vec<_> = report.files.iter().map(|file| &file.value).collect();
         assert_eq!(paths, ["both", "both", "own"]);
         assert!(configure("?ssl_mode=DISABLED&ssl_ca=a&ssl_cert=b").1.files.is_empty());

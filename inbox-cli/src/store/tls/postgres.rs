@@ -3,23 +3,16 @@
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 
 use super::mode::{Demand, Mode, shortfall};
-use super::parameters::{Parameters, flag, fold};
-use super::{TlsReport, client_certificate_remedy};
-
-const OUR_SPELLING: &str = "`sslmode=verify-full`, with `sslrootcert=FILE` for a private CA";
-
-const REMEDY: &str = "check that the server offers TLS with a certificate for this host name; name a private CA with \
-                      `sslrootcert=FILE` and a client certificate with `sslcert=FILE&sslkey=FILE`, or choose a weaker \
-                      `sslmode`";
+use super::{Driver, TlsReport, client_certificate_remedy};
+use crate::store::parameters::{Parameters, flag, fold};
 
 /// Applies the TLS parameters that sqlx does not understand to `options`. sqlx has already filled `options` from the
-/// URL and the environment. `query` is the URL's query string.
+/// URL and the environment. Removes the TLS parameters that are applied from `parameters`.
 pub(crate) fn configure_postgres(
     mut options: PgConnectOptions,
-    query: &str,
+    parameters: &mut Parameters,
     is_jdbc: bool,
 ) -> (PgConnectOptions, TlsReport) {
-    let mut parameters = Parameters::new(query);
     let has_own_mode = parameters.take_own(&["sslmode", "ssl-mode"]).is_some();
     let ca = parameters.take_own(&["sslrootcert", "ssl-root-cert", "ssl-ca"]);
     let certificate = parameters.take_own(&["sslcert", "ssl-cert"]);
@@ -27,7 +20,7 @@ pub(crate) fn configure_postgres(
 
     // Ignore the `ssl` parameter on a Unix socket, as other PostgreSQL clients do. The server rejects TLS there.
     let is_socket = options.get_socket().is_some() || options.get_host().starts_with('/');
-    let demand = take_ssl(&mut parameters, is_jdbc).filter(|_| !is_socket);
+    let demand = take_ssl(parameters, is_jdbc).filter(|_| !is_socket);
     let mut actual = from_driver(options.get_ssl_mode());
     let mode = demand.as_ref().map(|demand| demand.mode).filter(|_| !has_own_mode);
     if let Some(mode) = mode.filter(|mode| *mode > actual) {
@@ -37,18 +30,22 @@ pub(crate) fn configure_postgres(
 
     let mut demands = Vec::from_iter(demand);
     let is_off = is_socket || actual == Mode::Off || mode == Some(Mode::Off);
-    demands.extend(
-        ca.iter()
-            .filter(|_| !is_off)
-            .map(|ca| Demand::of_ca_file(ca, mode.is_some())),
-    );
-    let mut warnings = Vec::from_iter(shortfall(&demands, actual, OUR_SPELLING));
-    warnings.extend(parameters.into_warnings(OUR_SPELLING));
+    let ca_file = match ca {
+        // For libpq, this value is not a file. It selects the system's CAs, and requires `verify-full`.
+        Some(ca) if ca.name == "sslrootcert" && ca.value == "system" => {
+            // sqlx always trusts the system's CAs, but cannot unset the file. Replace it with an empty list.
+            options = options.ssl_root_cert_from_pem(Vec::new());
+            demands.extend((!is_socket).then(|| Demand::of_ca_file(&ca)));
+            None
+        }
+        file => file,
+    };
+    demands.extend(ca_file.iter().filter(|_| !is_off).map(Demand::of_ca_file));
     let report = TlsReport {
-        warnings,
+        shortfall: shortfall(&demands, actual, Driver::Postgres),
         certificate_remedy: certificate.as_ref().map(client_certificate_remedy),
-        files: [certificate, key, ca].into_iter().flatten().collect(),
-        remedy: (actual > Mode::Off).then_some(REMEDY),
+        files: [certificate, key, ca_file].into_iter().flatten().collect(),
+        driver: (actual > Mode::Off).then_some(Driver::Postgres),
     };
     (options, report)
 }
@@ -103,6 +100,7 @@ const fn to_driver(mode: Mode) -> PgSslMode {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::ignored::{self, Target};
 
     #[test]
     fn parameters_set_the_mode_or_cause_a_warning() {
@@ -110,7 +108,7 @@ mod tests {
         // `before` is the mode that sqlx itself parsed from the URL or `PGSSLMODE`. `after` is the expected mode once
         // we have translated the other parameters.
         for (url, before, after, warns_about) in [
-            ("?application_name=a", Prefer, Prefer, None),
+            ("?statement-cache-capacity=1", Prefer, Prefer, None),
             ("?ssl=false", Prefer, Prefer, None),
             ("?ssl=disable&sslrootcert=a", Prefer, Prefer, None),
             ("?sslmode=disable&sslrootcert=a", Off, Off, None),
@@ -138,7 +136,17 @@ mod tests {
             ("?sslmode=disable&ssl=require", Off, Off, Some("ssl")),
             ("?sslmode=require&sslrootcert=a", Require, Require, Some("sslrootcert")),
             ("?sslrootcert=a", Prefer, Prefer, Some("sslrootcert")),
-            ("?sslmode=verify-ca&sslrootcert=a", VerifyCa, VerifyCa, None),
+            (
+                "?sslmode=verify-ca&sslrootcert=a",
+                VerifyCa,
+                VerifyCa,
+                Some("sslrootcert"),
+            ),
+            ("?sslmode=verify-ca", VerifyCa, VerifyCa, None),
+            ("?sslrootcert=system", VerifyFull, VerifyFull, None),
+            ("?sslrootcert=system", VerifyCa, VerifyCa, Some("sslrootcert")),
+            ("?sslrootcert=system", Prefer, Prefer, Some("sslrootcert")),
+            ("?sslrootcert=system", Off, Off, Some("sslrootcert")),
             ("?sslmode=require&sslaccept=strict", Require, Require, Some("sslaccept")),
             ("?sslMode=require", Prefer, Prefer, Some("sslMode")),
             ("?ssl=always", Prefer, Prefer, Some("ssl")),
@@ -146,11 +154,14 @@ mod tests {
         ] {
             let (tool, query) = url.split_once('?').unwrap();
             let options = PgConnectOptions::new().host("db").ssl_mode(to_driver(before));
-            let (options, report) = configure_postgres(options, query, tool == "jdbc");
+            let mut parameters = Parameters::new(query);
+            let (options, report) = configure_postgres(options, &mut parameters, tool == "jdbc");
+            let ignored = ignored::warnings(parameters, Target::Postgres);
             assert_eq!(from_driver(options.get_ssl_mode()), after, "{url}");
             let names: Vec<_> = report
-                .warnings
+                .shortfall
                 .iter()
+                .chain(&ignored)
                 .filter_map(|text| text.split('`').nth(1))
                 .collect();
             assert_eq!(names, warns_about.as_slice(), "{url}");
@@ -160,8 +171,10 @@ mod tests {
     #[test]
     fn unix_socket_needs_no_tls() {
         let options = PgConnectOptions::new().socket("/run/db").ssl_mode(PgSslMode::Prefer);
-        let (options, report) = configure_postgres(options, "ssl=require", false);
+        let mut parameters = Parameters::new("ssl=require");
+        let (options, report) = configure_postgres(options, &mut parameters, false);
         assert_eq!(from_driver(options.get_ssl_mode()), Mode::Prefer);
-        assert!(report.warnings.is_empty());
+        assert_eq!(report.shortfall, None);
+        assert_eq!(parameters.into_ignored().count(), 0);
     }
 }

@@ -1,20 +1,15 @@
 //! The TLS parameters of redis-py and other Redis clients.
 
-use super::TlsReport;
-use super::parameters::{Parameters, flag, fold};
+use super::{Driver, TlsReport};
+use crate::store::parameters::{Parameters, flag, fold};
 
 /// The URL parameters for certificate and key files. The Redis store understands these without translation.
 const FILES: [&str; 3] = ["ssl_ca_certs", "ssl_certfile", "ssl_keyfile"];
 
-const OUR_SPELLING: &str = "`rediss://`, which always verifies the server, with `ssl_ca_certs=FILE` for a private CA";
-
-const REMEDY: &str = "check that this port offers TLS with a certificate for this host name; name a private CA with \
-                      `ssl_ca_certs=FILE` and a client certificate with `ssl_certfile=FILE&ssl_keyfile=FILE`";
-
 /// Rewrites the URL `SCHEME:REST` for the Redis store. For example, `ssl=true` changes the scheme to `rediss`.
-pub(crate) fn translate_redis(scheme: &str, rest: &str) -> (String, TlsReport) {
+/// Removes the TLS parameters that are applied from `parameters`.
+pub(crate) fn translate_redis(scheme: &str, rest: &str, parameters: &mut Parameters) -> (String, TlsReport) {
     let (address, query) = rest.split_once('?').unwrap_or((rest, ""));
-    let mut parameters = Parameters::new(query.split('#').next().unwrap_or_default());
     parameters.take_own(&FILES);
     let (protocol, topology) = scheme.split_at(scheme.find('+').unwrap_or(scheme.len()));
     let flags = match topology {
@@ -43,10 +38,8 @@ pub(crate) fn translate_redis(scheme: &str, rest: &str) -> (String, TlsReport) {
         parameters.take("ssl_check_hostname", |value| flag(value).filter(|is_on| *is_on));
     }
     let report = TlsReport {
-        warnings: parameters.into_warnings(OUR_SPELLING).collect(),
-        files: Vec::new(),
-        remedy: uses_tls.then_some(REMEDY),
-        certificate_remedy: None,
+        driver: uses_tls.then_some(Driver::Redis),
+        ..TlsReport::default()
     };
     (url, report)
 }
@@ -54,6 +47,7 @@ pub(crate) fn translate_redis(scheme: &str, rest: &str) -> (String, TlsReport) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::store::ignored::{self, Target};
 
     #[test]
     fn parameters_set_the_scheme_or_cause_a_warning() {
@@ -73,11 +67,14 @@ mod tests {
             ("redis+unix:///socket?ssl=true", "redis+unix", Some("ssl")),
         ] {
             let (scheme, rest) = url.split_once(':').unwrap();
-            let (translated, report) = translate_redis(scheme, rest);
+            let mut parameters = Parameters::new(rest.split_once('?').unwrap().1);
+            let (translated, report) = translate_redis(scheme, rest, &mut parameters);
+            let ignored = ignored::warnings(parameters, Target::redis(scheme, rest));
             assert_eq!(translated, format!("{expected_scheme}:{rest}"));
             let names: Vec<_> = report
-                .warnings
+                .shortfall
                 .iter()
+                .chain(&ignored)
                 .filter_map(|text| text.split('`').nth(1))
                 .collect();
             assert_eq!(names, warns_about.as_slice(), "{url}");

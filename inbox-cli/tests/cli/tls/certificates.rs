@@ -50,6 +50,31 @@ fn postgres_urls_verify_what_their_tools_verify() {
 }
 
 #[test]
+fn sslrootcert_system_selects_the_system_cas() {
+    let (certificates, unrelated) = (Certificates::new(), Certificates::new());
+    let server = Postgres::start_with_tls(&certificates);
+    let with_system_ca = |url: &str, ca: &Certificates| {
+        let mut command = setup(url, &server.url());
+        command
+            .env("SSL_CERT_FILE", ca.path("ca.pem"))
+            .env_remove("SSL_CERT_DIR");
+        // The URL must override this variable.
+        run(command.env("PGSSLROOTCERT", certificates.path("ca.pem")), ".")
+    };
+    for (mode, warns) in [("verify-full", false), ("verify-ca", true)] {
+        let url = format!("postgres://HOST?sslmode={mode}&sslrootcert=system");
+        assert_connected(&url, &with_system_ca(&url, &certificates), warns);
+        assert_refused(&url, &with_system_ca(&url, &unrelated), &["invalid peer certificate"]);
+    }
+    for url in [
+        "postgres://HOST?sslrootcert=system",
+        "postgres://HOST?sslmode=require&sslrootcert=system",
+    ] {
+        assert_connected(url, &with_system_ca(url, &unrelated), true);
+    }
+}
+
+#[test]
 fn mysql_urls_verify_what_their_tools_verify() {
     verifies_as_documented(&MYSQL_URLS, "`ssl-ca=FILE`", |certificates| {
         let server = MySql::start_with_tls(certificates);

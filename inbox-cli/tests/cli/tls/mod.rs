@@ -2,6 +2,7 @@
 
 mod certificates;
 mod plaintext;
+mod unsupported_certificates;
 
 use std::path::Path;
 use std::process::Command;
@@ -9,7 +10,7 @@ use std::process::Command;
 use crate::store::{Ran, inbox};
 
 /// Each URL requires TLS. `HOST` stands for the server and the database.
-const POSTGRES_URLS: [(&str, Verifies); 5] = [
+const POSTGRES_URLS: [(&str, Verifies); 6] = [
     ("postgresql+asyncpg://HOST?ssl=require", Verifies::Nothing),
     ("postgres://HOST?ssl=true", Verifies::NothingAndWarns),
     (
@@ -19,6 +20,10 @@ const POSTGRES_URLS: [(&str, Verifies); 5] = [
     (
         "postgresql+asyncpg://HOST?ssl=verify-full&sslrootcert=ca.pem",
         Verifies::HostName,
+    ),
+    (
+        "postgres://HOST?sslmode=verify-ca&sslrootcert=ca.pem",
+        Verifies::CaAndWarns,
     ),
     ("jdbc:postgresql://HOST?ssl=true&sslrootcert=ca.pem", Verifies::HostName),
 ];

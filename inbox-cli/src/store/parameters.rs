@@ -1,13 +1,22 @@
-//! The parameters of a URL that concern TLS.
+//! A store URL's query parameters, and which of them have been applied.
 
 use url::form_urlencoded;
 
+use crate::suggest::is_secret_parameter;
 use crate::text::echo;
+
+/// The advice for a parameter whose name [may be secret](Parameter::may_be_secret).
+pub(super) const ESCAPING_ADVICE: &str =
+    "Its name is hidden because it could be part of a password. In passwords, write & as %26, ? as %3F and @ as %40";
 
 #[derive(Clone)]
 pub(super) struct Parameter {
     pub(super) name: String,
     pub(super) value: String,
+    /// The position in the query string, starting at 1.
+    pub(super) position: usize,
+    /// Whether `name` may really be part of a secret that was not percent-encoded, and so must not be printed.
+    pub(super) may_be_secret: bool,
 }
 
 impl Parameter {
@@ -23,18 +32,36 @@ impl Parameter {
 }
 
 pub(super) struct Parameters {
-    /// The URL's TLS parameters that have not been handled yet. Each one that is left at the end causes a warning.
+    /// The parameters that have not been applied yet. Each one that is left at the end causes a warning.
     remaining: Vec<Parameter>,
     partly_ignored: Vec<Parameter>,
 }
 
 impl Parameters {
+    /// `query` is everything after the URL's first `?`, including any fragment.
     pub(super) fn new(query: &str) -> Self {
-        let is_about_tls = |name: &str| ["ssl", "tls", "certificate"].iter().any(|part| name.contains(part));
-        let pairs = form_urlencoded::parse(query.as_bytes()).into_owned();
-        let pairs = pairs.filter(|(name, _)| is_about_tls(&name.to_ascii_lowercase()));
+        // In `//user:12?ab=cd@host`, everything before the last `@` was meant as the password.
+        let last_at = query.rfind('@');
+        // In `?password=ab&cd=ef`, everything after `password=` may have been meant as the password.
+        let mut follows_secret = false;
+        let (mut remaining, mut offset) = (Vec::new(), 0);
+        for pair in query.split('#').next().unwrap_or_default().split('&') {
+            if let Some((name, value)) = form_urlencoded::parse(pair.as_bytes()).into_owned().next() {
+                // With a wrong separator, as in `?password:ab`, the name includes the value.
+                let is_identifier = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.[]".contains(c));
+                let may_be_secret = follows_secret || last_at.is_some_and(|at| offset <= at) || !is_identifier;
+                follows_secret |= is_secret_parameter(&name);
+                remaining.push(Parameter {
+                    name,
+                    value,
+                    position: remaining.len() + 1,
+                    may_be_secret,
+                });
+            }
+            offset += pair.len() + 1;
+        }
         Self {
-            remaining: pairs.map(|(name, value)| Parameter { name, value }).collect(),
+            remaining,
             partly_ignored: Vec::new(),
         }
     }
@@ -42,9 +69,12 @@ impl Parameters {
     /// Removes and returns a URL parameter that our driver already understands, so that we don't warn about it. `names`
     /// lists its exact spellings. If the parameter is repeated, the last value wins, as in sqlx.
     pub(super) fn take_own(&mut self, names: &[&str]) -> Option<Parameter> {
-        self.remaining
-            .extract_if(.., |other| names.contains(&&*other.name))
-            .last()
+        self.take_own_if(|name| names.contains(&name))
+    }
+
+    /// Like [`take_own`](Self::take_own), for every name that `matches` accepts.
+    pub(super) fn take_own_if(&mut self, matches: impl Fn(&str) -> bool) -> Option<Parameter> {
+        self.remaining.extract_if(.., |other| matches(&other.name)).last()
     }
 
     /// Removes a URL parameter that is meant for another database client, and returns it with its parsed value. The
@@ -70,18 +100,11 @@ impl Parameters {
         self.partly_ignored.push(parameter.clone());
     }
 
-    /// Returns a warning for each URL parameter that we ignored or only partly honored. `our_spelling` is the URL
-    /// syntax that the warnings recommend instead.
-    pub(super) fn into_warnings(self, our_spelling: &str) -> impl Iterator<Item = String> {
+    /// Returns each parameter that was not fully applied, with the words "ignored" or "partly ignored".
+    pub(super) fn into_ignored(self) -> impl Iterator<Item = (Parameter, &'static str)> {
         let ignored = self.remaining.into_iter().map(|parameter| (parameter, "ignored"));
-        let partly = self
-            .partly_ignored
-            .into_iter()
-            .map(|parameter| (parameter, "partly ignored"));
-        ignored.chain(partly).map(move |(parameter, state)| {
-            let name = echo(&parameter.name);
-            format!("`{name}` in the store URL is {state}; for TLS, use {our_spelling}")
-        })
+        let partly = self.partly_ignored.into_iter();
+        ignored.chain(partly.map(|parameter| (parameter, "partly ignored")))
     }
 }
 
