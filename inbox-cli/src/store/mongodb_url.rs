@@ -3,9 +3,8 @@
 use inbox::mongodb::MongoInbox;
 use inbox::mongodb::mongodb::options::{ClientOptions, ConnectionString};
 use inbox::{Error, ErrorKind, Result};
-use url::form_urlencoded;
 
-use super::parameters::{ESCAPING_ADVICE, Parameter, Parameters};
+use super::parameters::{ESCAPING_ADVICE, Parameters};
 use crate::text::echo;
 
 /// Like `MongoInbox::parse_url`, but replaces an error that could quote a value or part of an unescaped secret.
@@ -18,14 +17,18 @@ pub(super) async fn parse(url: &str) -> Result<ClientOptions> {
 
 /// Returns a replacement for the error `message`, or `None` if the message is safe to print.
 fn redacted(url: &str, message: &str) -> Option<Error> {
+    let query = url.split_once('?')?.1;
     // MongoDB URLs have no fragment.
-    let query = url.split_once('?')?.1.replace('#', "%23");
-    let message = message.to_lowercase();
-    let mut parameters = Parameters::new(&query).into_ignored().map(|(parameter, _)| parameter);
-    let parameter = parameters.find(|parameter| {
-        let is_quoted = !parameter.value.is_empty() && message.contains(&parameter.value.to_lowercase());
-        (parameter.may_be_secret || is_quoted) && is_rejected(parameter)
+    let parameters = Parameters::new(&query.replace('#', "%23")).into_ignored();
+    let pairs = query.split('&').filter(|pair| !pair.is_empty());
+    let (parameter, error) = parameters.zip(pairs).find_map(|((parameter, _), pair)| {
+        let error = driver_error(pair).filter(|error| message.contains(error))?;
+        Some((parameter, error))
     })?;
+    // The driver may quote only part of a value. An error that stays the same for another value quotes none of it.
+    if !parameter.may_be_secret && driver_error(&format!("{}=placeholder", parameter.name)) == Some(error) {
+        return None;
+    }
     let why = if parameter.may_be_secret {
         format!("the driver rejects parameter {}. {ESCAPING_ADVICE}", parameter.position)
     } else {
@@ -37,9 +40,13 @@ fn redacted(url: &str, message: &str) -> Option<Error> {
     ))
 }
 
-/// Returns whether the driver rejects a URL that has only this parameter. Does not connect.
-fn is_rejected(parameter: &Parameter) -> bool {
-    let mut query = form_urlencoded::Serializer::new(String::new());
-    let query = query.append_pair(&parameter.name, &parameter.value).finish();
-    ConnectionString::parse(format!("mongodb://localhost/?{query}")).is_err()
+/// Returns the driver's error for a URL whose only parameter is `pair`, written as `NAME=VALUE`. Does not connect.
+fn driver_error(pair: &str) -> Option<String> {
+    // The driver's parser can panic when a non-ASCII character follows a `%`.
+    if !pair.is_ascii() {
+        return None;
+    }
+    // Without credentials, the driver would reject a valid `authMechanism`.
+    let error = ConnectionString::parse(format!("mongodb://user:password@localhost/?{pair}")).err()?;
+    Some(error.kind.to_string())
 }

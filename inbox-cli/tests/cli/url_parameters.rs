@@ -31,6 +31,11 @@ fn mongodb_rejects_parameters_without_printing_values() {
         ("invented=s3cret", "invented is an invalid option"),
         ("w=1&readPreference=s3cret", "rejects `readPreference` or its value"),
         ("authMechanism=s3cret", "rejects `authMechanism` or its value"),
+        ("readPreference=a+s3cret", "rejects `readPreference` or its value"),
+        (
+            "authMechanismProperties=AWS_SESSION_TOKEN:a,s3cret",
+            "rejects `authMechanismProperties` or its value",
+        ),
         (
             "authMechanismProperties=AWS_SESSION_TOKEN:a&s3cret",
             "rejects parameter 2.",
@@ -43,6 +48,21 @@ fn mongodb_rejects_parameters_without_printing_values() {
         let ran = run(&format!("mongodb://127.0.0.1:1/shop?{query}"), &["stats"]);
         assert!(!ran.stderr.contains("s3cret"), "{ran:?}");
         ran.fails(2, text);
+    }
+}
+
+#[test]
+fn mongodb_errors_without_a_value_keep_the_drivers_explanation() {
+    for (query, text) in [
+        ("maxPoolSiz=2", "a similar name exists: maxpoolsize"),
+        (
+            "tlsPassword=a&authMechanism=SCRAM-SHA-256",
+            "tlspassword is an invalid option",
+        ),
+        ("authMechanism=SCRAM-SHA-256", "No username provided"),
+        ("appName=%é", "not ASCII"),
+    ] {
+        run(&format!("mongodb://127.0.0.1:1/shop?{query}"), &["stats"]).fails(2, text);
     }
 }
 
