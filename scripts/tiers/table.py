@@ -24,6 +24,7 @@ SLOW_CONSUMERS = (
     "|^ordered_ids::rolling_|^outbox::(outage_longer|first_copies)_|^own_faults::.*(full_disk|too_large)"
     "|^requests::request_for_a_later_|^route_policies::(cap_keeps|full_route)_|^status::each_role_"
     "|^timers::cancel_removes_|^failing_messages_do_not|^rate_limits::three_|^late_id_limits::five_thousand_"
+    "|^read_ahead::(full_matrix_|flood_keeps_)|^failure_handlers::(service_outage::|crashes::kill_at_any_)"
 )
 # These start servers of their own, fill large tables, or wait for time limits.
 LONGER_POSTGRES = (
@@ -92,6 +93,7 @@ PARTS: dict[str, list[Row]] = {
         Tests(ALL, "inbox-key-value", "bounded", "^calls::statistics"),
         Tests(CI, "inbox-key-value", "bounded"),
         Tests(CI, "custom-store", "sql_table", needs="postgresql"),
+        Tests(CI, "custom-store", "plain_sql", needs="postgresql"),
     ],
     "etcd": [
         # One after the other, because the laws have time limits.
@@ -185,7 +187,7 @@ PARTS: dict[str, list[Row]] = {
     "cli": [
         Tests(CI, "inbox-cli", "lib", needs_everything=True),
         Tests(ALL, "inbox-cli", "cli", "^erasure::(?!on_sqlite)", needs=f"{STORES} mongodb", needs_everything=True),
-        Tests(ALL, "inbox-cli", "cli", "^tls::certificates::", needs=f"{STORES} openssl", needs_everything=True),
+        Tests(ALL, "inbox-cli", "cli", "^tls::.*certificates::", needs=f"{STORES} openssl", needs_everything=True),
         Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True),
     ],
     "tls": [
@@ -243,6 +245,7 @@ PARTS: dict[str, list[Row]] = {
     ],
     "lint": [
         Command(CI, "python3 scripts/tiers/test_watch.py"),
+        Command(CI, "python3 scripts/tiers/test_prerequisites.py"),
         Command(CI, "scripts/etcd-store --lint", needs="protoc", load=COMPUTES),
         Command(CI, "python3 scripts/tiers/lint.py", needs_everything=True, load=COMPUTES),
     ],
