@@ -75,7 +75,7 @@ fn invalid_url(why: &str) -> Error {
 /// Parses only the URL's query string and returns the driver's error message, which therefore cannot leak credentials.
 /// Returns `None` if the text after the `?` contains an `@`, because it may be part of the password.
 fn option_error(url: &str) -> Option<String> {
-    let (_, options) = url.rsplit_once('?').filter(|(_, options)| !options.contains('@'))?;
+    let (_, options) = url.split_once('?').filter(|(_, options)| !options.contains('@'))?;
     let error = ConnectionString::parse(format!("mongodb://localhost/?{options}")).err()?;
     Some(error.kind.to_string())
 }
