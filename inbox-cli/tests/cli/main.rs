@@ -11,6 +11,7 @@ mod errors;
 mod exec;
 mod frozen;
 mod input;
+mod job_names;
 mod options;
 mod ordered_ids;
 mod overdue;
@@ -25,6 +26,7 @@ mod terminal;
 mod timers;
 mod tls;
 mod upgrade;
+mod url_parameters;
 
 /// Makes each function a test that runs on a store of each kind. The stores take turns with waiting, so they run at the
 /// same time.

@@ -146,6 +146,12 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// The handler still receives one message at a time, unless you call [`run_batches`](Self::run_batches). If it
     /// fails for one message, the rest of the batch is processed without that message.
+    ///
+    /// **The messages in a batch share everything that lasts for a transaction:** the role, `SET LOCAL` settings,
+    /// `now()`, temporary tables, advisory locks and deferred constraints. A handler that sets no role runs with the
+    /// previous message's role, so row-level security can silently skip its writes. If any handler changes the role or
+    /// a setting, set them for every message in [`Routes::around`](crate::Routes::around). The guide's page
+    /// "PostgreSQL: roles and tenants in a batch" has a recipe. [`TestKit`](crate::TestKit) does not batch.
     pub fn batch(mut self, size: usize) -> Self {
         self.options.batch = size.max(1);
         self
@@ -153,8 +159,11 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Runs up to this many transactions concurrently. The default is 1.
     ///
-    /// New messages and retries share the workers evenly. Make the connection pool one larger than this number, so that
-    /// the consumer can poll for due retries or open its next transaction while all workers are busy.
+    /// Messages from the broker and messages from the store share the workers evenly. Retries and enqueued messages
+    /// both come from the store, so a retry can wait behind a backlog of enqueued messages.
+    ///
+    /// Make the connection pool one larger than this number, so that the consumer can poll for due retries or open its
+    /// next transaction while all workers are busy.
     ///
     /// The consumer lowers its concurrency while many transactions conflict.
     ///

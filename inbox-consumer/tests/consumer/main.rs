@@ -3,6 +3,7 @@
 
 mod acks;
 mod advice;
+mod age;
 mod batches;
 mod brokers;
 mod changed_keys;
@@ -17,6 +18,7 @@ mod destinations;
 mod differing_duplicates;
 mod early_ends;
 mod enqueued;
+mod failure_handlers;
 mod failures;
 #[cfg(feature = "json")]
 mod field_ids;
@@ -25,6 +27,7 @@ mod fleets;
 mod floods;
 mod full_disk;
 mod growth;
+mod handoff_logs;
 mod head_start;
 mod idle_caps;
 mod ids;
@@ -42,10 +45,12 @@ mod ordered_ids;
 mod outages;
 mod outbox;
 mod own_faults;
+mod panics;
 mod pause;
 #[cfg(feature = "json")]
 mod payloads;
 mod rate_limits;
+mod read_ahead;
 mod requests;
 mod retention;
 mod reused_ids;

@@ -20,7 +20,7 @@ use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Scheduler, Source};
 use crate::engine::source::sharding::{check_switch, shard_of};
-use crate::panics::catch_panic;
+use crate::panics::{Callback, catch_panic};
 use crate::stored_texts::StoredError;
 
 /// A message that was delivered more often than this is suspected of crashing the process.
@@ -191,8 +191,25 @@ impl<'p> BrokerSource<'p> {
         let available = || (0..shards.len()).filter(|shard| shards[*shard].health.is_available());
         let has_store = || available().next().is_some() && available().all(|shard| self.gate.is_ready(shard));
         let is_wanted = messages > 0 && capacity.bytes > options.prefetch_bytes / 8;
-        (is_wanted && has_store() && acks.has_capacity()).then(|| FetchLimit::new(messages, capacity.bytes))
+        (is_wanted && has_store() && acks.has_capacity()).then(|| FetchLimit {
+            messages,
+            bytes: capacity.bytes,
+            capacity: total_capacity(self.parts),
+        })
     }
+}
+
+/// Returns the value of [`FetchLimit::capacity`].
+///
+/// The consumer-wide rate limit and an unavailable shard also make deliveries wait in memory. Those deliveries count
+/// toward the capacity, so the consumer stops fetching before they exceed it.
+fn total_capacity(parts: &Parts) -> Option<usize> {
+    let options = &parts.options;
+    let has_route_limits = !options.policies.concurrency_limits.is_empty() || !options.policies.rate_limits.is_empty();
+    // Without `Pending`, a failing message stays unacknowledged until it succeeds, which may be never.
+    let fetches_past_waiting = has_route_limits || options.ordering_key.is_some() || !parts.supports_pending();
+    let running = options.batch.saturating_mul(options.concurrency);
+    (!fetches_past_waiting).then(|| running.saturating_add(options.prefetch()))
 }
 
 /// Fetches once. Sleeps after an empty or failed fetch, so that the caller does not poll in a tight loop.
@@ -225,7 +242,7 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     let key = options
         .ordering_key
         .as_ref()
-        .map(|key| catch_panic(|| key.0(&message)))
+        .map(|key| catch_panic(Callback::OrderingKey, || key.0(&message)))
         .transpose();
     let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
     let invalid = match (key.as_ref().err().or(shard.as_ref().err()), fetched.invalid) {

@@ -12,12 +12,17 @@ use crate::engine::options::rate::Rate;
 use crate::engine::options::{Policies, Selector};
 use crate::stored_texts::shared_scope;
 
-/// Collects the routes' policies. Fails if two routes share a rate limit but specify different rates.
-pub(super) fn of<'r>(routes: impl Iterator<Item = &'r Route>) -> Result<Policies, String> {
+/// Collects the routes' policies. Each route comes with whether it is ignored. Fails if two routes share a rate limit
+/// but specify different rates.
+pub(super) fn of<'r>(routes: impl Iterator<Item = (&'r Route, bool)>) -> Result<Policies, String> {
     let mut policies = Policies::default();
     let mut table = Vec::new();
-    for route in routes {
-        table.push((route.clone(), add(&mut policies, route)?));
+    for (route, is_ignored) in routes {
+        let policy = add(&mut policies, route)?;
+        if !is_ignored {
+            policies.routes.push(policy.clone());
+        }
+        table.push((route.clone(), policy));
     }
     if table.iter().any(|(_, policy)| policy.is_some()) {
         policies.selector = Some(Selector(Arc::new(move |message: &Message| {
@@ -35,6 +40,7 @@ fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, St
         concurrency_limit: None,
         rate_limit: None,
         has_step: route.has_step,
+        has_failure_handler: route.has_failure_handler,
     };
     if let Some(max_running) = route.concurrency {
         policy.concurrency_limit = Some(policies.concurrency_limits.len());
@@ -52,8 +58,10 @@ fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, St
     }
     policies.max_timeout = policies.max_timeout.max(route.overrides.handler_timeout);
     policies.has_single_attempt_route |= route.overrides.attempts == Some(NonZeroU32::MIN);
-    let is_default =
-        policy.overrides == Overrides::default() && policy.concurrency_limit.is_none() && policy.rate_limit.is_none();
+    let is_default = policy.overrides == Overrides::default()
+        && policy.concurrency_limit.is_none()
+        && policy.rate_limit.is_none()
+        && !policy.has_failure_handler;
     Ok((!is_default).then(|| Arc::new(policy)))
 }
 
