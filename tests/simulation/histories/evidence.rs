@@ -18,12 +18,12 @@ use tokio::time::Instant;
 
 use crate::scripts::{PLAIN, check, checkpoints};
 
-const OWNED: Setting = Setting {
+pub(crate) const OWNED: Setting = Setting {
     retention: None,
     ..PLAIN
 };
 
-const SHARED: Setting = Setting {
+pub(crate) const SHARED: Setting = Setting {
     kind: Kind::Shared,
     ..OWNED
 };
@@ -34,7 +34,7 @@ const FAILING: Setting = Setting {
 };
 
 /// Appends messages to a partition, and returns the first one.
-fn publish(world: &World, partition: usize, count: usize) -> Entry {
+pub(crate) fn publish(world: &World, partition: usize, count: usize) -> Entry {
     let (mut server, mut truth) = (world.cluster.lock(), world.truth.lock());
     let first = truth.entries.len();
     for serial in first..first + count {
@@ -44,13 +44,13 @@ fn publish(world: &World, partition: usize, count: usize) -> Entry {
     truth.entries[first]
 }
 
-async fn process(world: &mut World, partition: usize, count: usize) -> Entry {
+pub(crate) async fn process(world: &mut World, partition: usize, count: usize) -> Entry {
     let first = publish(world, partition, count);
     world.act(Rest).await;
     first
 }
 
-async fn wait_until(world: &mut World, condition: impl Fn(&World) -> bool) {
+pub(crate) async fn wait_until(world: &mut World, condition: impl Fn(&World) -> bool) {
     for _ in 0..60_000 {
         if condition(world) {
             return;

@@ -1,6 +1,7 @@
 //! [`Action`]: all that the simulator does to its world.
 
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use inbox_consumer::{Checkpointing, Outbox};
 use inbox_core::{Inbox, PendingCounts, PendingState};
@@ -457,6 +458,17 @@ impl World {
         self.truth.lock().acted(action, Vec::new(), &details);
     }
 
+    pub fn swap_volume(&self, downtime: Duration) {
+        let (mut server, mut truth) = (self.cluster.lock(), self.truth.lock());
+        let logs = server.logs().iter();
+        let all = logs.flat_map(|log| log.entries.iter().flatten().copied()).collect();
+        server.swap_volume(downtime);
+        truth.acted(Action::SwapVolume, all, "");
+        if !self.processes.is_empty() {
+            truth.swaps_under_consumers.push(Instant::now());
+        }
+    }
+
     fn act_on_log(&mut self, action: Action) {
         let (mut server, random) = (self.cluster.lock(), &self.random);
         let partition = random.below(server.logs().len());
@@ -465,13 +477,8 @@ impl World {
         let downtime = SECOND + random.millis(3_000);
         let entries: Vec<Entry> = match action {
             Action::SwapVolume => {
-                let all = server
-                    .logs()
-                    .iter()
-                    .flat_map(|log| log.entries.iter().flatten().copied())
-                    .collect();
-                server.swap_volume(downtime);
-                return self.truth.lock().acted(action, all, "");
+                drop(server);
+                return self.swap_volume(downtime);
             }
             Action::Cut => server.cut(partition, position, downtime),
             Action::Compact => {

@@ -32,6 +32,9 @@ pub enum Excuse {
     OtherDatabase,
     ShardsChanged,
     OtherIds,
+    DiskReplaced,
+    SecondRestore,
+    AnchorDeleted,
 }
 
 /// What the consumer must at least have said of a loss that it has not repaired.
@@ -39,6 +42,8 @@ pub enum Excuse {
 pub enum Demand {
     /// An error with its position.
     Error,
+    /// An error with its position since this time, even if the message was not yet lost when the error was logged.
+    ErrorSince(Instant),
     /// A warning with its position, because an operator may have wanted this.
     Warning,
     Nothing(Twin),
@@ -52,12 +57,13 @@ pub enum Twin {
     NeverRead,
     Purged,
     LeftOut,
+    AckedBefore,
     /// The history breaks an assumption of the guide. The consumer usually logs an error without a position.
     Assumed,
 }
 
 impl Excuse {
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 13] = [
         Self::Operator,
         Self::SecondCopy,
         Self::RecordsDeleted,
@@ -68,6 +74,9 @@ impl Excuse {
         Self::OtherDatabase,
         Self::ShardsChanged,
         Self::OtherIds,
+        Self::DiskReplaced,
+        Self::SecondRestore,
+        Self::AnchorDeleted,
     ];
 
     pub const fn in_the_guide(self) -> &'static str {
@@ -82,17 +91,21 @@ impl Excuse {
             Self::OtherDatabase => "Another database shares the subscription",
             Self::ShardsChanged => "The shards have not caught up",
             Self::OtherIds => "The id source changed",
+            Self::DiskReplaced => "A Kafka broker's disk was replaced just before the backup",
+            Self::SecondRestore => "The database lost commits twice in a row",
+            Self::AnchorDeleted => "JetStream deleted a message that had just finished",
         }
     }
 }
 
 impl Twin {
-    pub const IN_THE_GUIDE: [Self; 5] = [
+    pub const IN_THE_GUIDE: [Self; 6] = [
         Self::Forgotten,
         Self::NeverPublished,
         Self::NeverRead,
         Self::Purged,
         Self::LeftOut,
+        Self::AckedBefore,
     ];
 
     pub const fn in_the_guide(self) -> &'static str {
@@ -102,6 +115,7 @@ impl Twin {
             Self::NeverRead => "the group never read them",
             Self::Purged => "their records were purged",
             Self::LeftOut => "the group began after them",
+            Self::AckedBefore => "the group had passed them before the backup",
             Self::Assumed => "",
         }
     }
@@ -196,6 +210,82 @@ impl<'f> Case<'f> {
                 .kept_only_one_id_source(service, failover.at, has_original_id);
             !has_anchor && window.contains(&done.first_at) && interruptions.any(|step| window.contains(&step.at))
         })
+    }
+
+    /// Returns whether the backup may have a checkpoint that is already past the entry, because of a swapped volume.
+    ///
+    /// An owner that has not yet noticed the swap writes its offset in the former, longer log. The next owner corrects
+    /// that offset with its next delivery, so the partition must have been idle until the backup.
+    fn was_behind_stale_offset(self, loss: Loss) -> bool {
+        let Self { facts, entry } = self;
+        let swaps = self.steps_since(self.start(), &[Action::SwapVolume]);
+        let last_swap = swaps.filter(|swap| swap.at <= loss.own_backup_at).last();
+        last_swap.is_some_and(|swap| {
+            let mut former_log = swap.entries.iter().filter(|one| one.partition == entry.partition);
+            let since_swap = swap.at..loss.own_backup_at;
+            self.is_owned()
+                && facts.swaps_under_consumers.contains(&swap.at)
+                && former_log.any(|one| entry.position <= one.position)
+                && !self.first_acks().any(|(_, at)| since_swap.contains(&at))
+        })
+    }
+
+    /// Returns the time of a failover that removed the partition's checkpoint while the entry was in flight, if the
+    /// entry was still in flight when the backup was taken.
+    ///
+    /// The new checkpoint starts after the messages in flight, and the first failover's error includes them. The backup
+    /// has that checkpoint, so nothing checks those messages again.
+    fn in_flight_since_failover(self, loss: Loss) -> Option<Instant> {
+        let Self { facts, entry } = self;
+        let (first_ack, _) = *facts.acks.get(&(Service::Blue, entry.serial))?;
+        let failovers = self.steps_since(self.start(), &[Action::FailOver]).map(|step| step.at);
+        let mut failovers = failovers.filter(|at| (*at..=first_ack).contains(&loss.own_backup_at));
+        failovers.find(|at| {
+            facts.setting.kind == Kind::Shared
+                && facts.published_at[entry.serial] < *at + ROUND
+                && facts.restored_no_checkpoint(*at, loss, entry.partition)
+        })
+    }
+
+    /// Returns whether the broker deleted a later message that had just finished out of order, when the entry's record
+    /// was already gone.
+    ///
+    /// The consumer then trusts its checkpoint only up to an anchor below the deleted message. Anchors are sparse that
+    /// far behind the newest ack, so the checkpoint can stop covering the entry.
+    fn was_below_deleted_anchor(self, record_deleted_at: Instant) -> bool {
+        let mut compactions = self.steps_since(record_deleted_at, &[Action::Compact]);
+        let uncovers = |step: &Step, deleted: &Entry| {
+            let acked_at = |(one, at): (Entry, Instant)| (at <= step.at).then_some((one, at));
+            let acks = || self.first_acks().filter_map(acked_at);
+            self.entry.position < deleted.position
+                && acks().any(|(one, at)| one == *deleted && step.at < at + ROUND)
+                && acks().any(|(one, _)| deleted.position < one.position)
+        };
+        self.facts.setting.kind == Kind::Shared
+            && compactions.any(|step| step.entries.iter().any(|deleted| uncovers(step, deleted)))
+    }
+
+    /// Returns the entries of the partition that the blue service has acked, each with the time of its first ack.
+    fn first_acks(self) -> impl Iterator<Item = (Entry, Instant)> {
+        let acks = self
+            .facts
+            .acks
+            .iter()
+            .filter(|((service, _), _)| *service == Service::Blue);
+        acks.map(move |((_, serial), (first, _))| (self.facts.entries[*serial], *first))
+            .filter(move |(one, _)| one.partition == self.entry.partition)
+    }
+
+    /// Returns whether the backup had left the entry out, so that the restore has undone a rewind with its effect.
+    fn was_left_out(self, loss: Loss) -> bool {
+        let Self { facts, entry } = self;
+        let mut filter_changes = self.steps_since(self.start(), &[Action::ChangeFilter]);
+        facts.acks[&(Service::Blue, entry.serial)].0 < loss.done_at
+            || loss.is_repeated
+            || filter_changes.any(|step| step.at < loss.own_backup_at)
+            || loss
+                .rested_at
+                .is_some_and(|rest| facts.published_at[entry.serial] < rest)
     }
 
     fn is_owned(self) -> bool {
@@ -323,6 +413,7 @@ pub fn for_repeat(
         ),
         // The stop before the move may have left one shard's checkpoint behind.
         (has_moved && unsettled(&[Storm, Replay]), Excuse::ShardsChanged),
+        (case.was_below_deleted_anchor(deleted_at), Excuse::AnchorDeleted),
     ])
 }
 
@@ -379,7 +470,7 @@ pub fn for_adoption(facts: &Facts, service: Service, entry: Entry) -> Option<Exc
 /// A restore has lost an acknowledged message, and it has not run again. `is_read` says whether the subscription would still get it.
 pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Option<(Excuse, Demand)> {
     use Action::*;
-    use Demand::{Error, Nothing, Warning};
+    use Demand::{Error, ErrorSince, Nothing, Warning};
     let case = Case { facts, entry };
     let since = loss.rested_at.unwrap_or(case.start());
     let happened = |actions| case.happened_since(since, actions);
@@ -399,16 +490,7 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
     let is_before_start = case
         .steps_since(case.start(), &[Begin, Move, Damage])
         .any(|step| step.at < loss.done_at && Some(entry.position) < step.position);
-    // The backup had left it out, and a rewind has been undone with its effect.
-    let was_left_out = facts.acks[&(Service::Blue, entry.serial)].0 < loss.done_at
-        || loss.is_repeated
-        || case
-            .steps_since(case.start(), &[ChangeFilter])
-            .any(|step| step.at < loss.own_backup_at)
-        || loss
-            .rested_at
-            .is_some_and(|rest| facts.published_at[entry.serial] < rest)
-        || is_before_start;
+    let was_left_out = is_before_start || case.was_left_out(loss);
     // The backup has left it out after an error, so only a rewind can have run it. A new name can be such a rewind.
     let was_reported = facts.alarms.iter().any(|alarm| {
         let is_in_backup = alarm.kind == alarms::Kind::Missing && alarm.at < loss.own_backup_at;
@@ -416,6 +498,7 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
     });
     let may_be_purged = facts.setting.retention.is_none() || facts.published_at[entry.serial].elapsed() >= RETENTION;
     let is_unversioned = facts.setting.shards > 1 && facts.setting.shard_version.is_none();
+    let earlier_failover = case.in_flight_since_failover(loss);
     first([
         (
             case.was_forgotten() || happened(&[Reset]),
@@ -458,8 +541,16 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
             is_unknown && (may_be_purged || case.happened(&[Damage])),
             (Excuse::NoCheckpoint, Nothing(Twin::Purged)),
         ),
+        (
+            case.was_behind_stale_offset(loss),
+            (Excuse::DiskReplaced, Nothing(Twin::AckedBefore)),
+        ),
         (was_passed, (Excuse::SubscriptionChanged, Warning)),
         (was_passed_by_green, (Excuse::OtherDatabase, Warning)),
+        (
+            earlier_failover.is_some(),
+            (Excuse::SecondRestore, earlier_failover.map_or(Error, ErrorSince)),
+        ),
         (
             happened(&[Rename, ChangeFilter, Damage]) || facts.setting.hides_start && happened(&[Replay, Move]),
             (Excuse::SubscriptionChanged, Error),

@@ -51,6 +51,8 @@ pub struct Contents {
     /// When they last were.
     pub rested_at: Option<Instant>,
     pub taken_at: Option<Instant>,
+    /// The names of the partitions for which a checkpoint was written.
+    checkpointed: BTreeSet<String>,
 }
 
 /// A message whose record was committed.
@@ -145,6 +147,11 @@ impl Tally {
         self.errors + self.warnings + self.silent.values().sum::<u64>()
     }
 
+    /// Counts the losses and repetitions with this excuse.
+    pub fn excused_by(&self, excuse: Excuse) -> u64 {
+        self.excuses.get(&excuse).copied().unwrap_or(0)
+    }
+
     pub fn shares(&self) -> String {
         let all = self.repaired + self.excused_losses();
         let share = |count: u64| {
@@ -216,6 +223,10 @@ pub struct Facts {
     pub purges: Vec<Instant>,
     /// When a consumer with checkpoints has started without another one beside it.
     pub lone_starts: Vec<Instant>,
+    /// When the broker swapped its volume while a consumer was running.
+    pub swaps_under_consumers: Vec<Instant>,
+    /// Each restore or failover, with the partitions for which its backup had a checkpoint.
+    restores: Vec<(Instant, Place, BTreeSet<String>)>,
     /// The entries that have run although their message was done.
     pub lost_repeats: BTreeSet<(Service, usize)>,
     /// Ids whose record a restore has lost, while the message kept its record under another id.
@@ -246,6 +257,8 @@ impl Truth {
             losses: BTreeMap::new(),
             purges: Vec::new(),
             lone_starts: Vec::new(),
+            swaps_under_consumers: Vec::new(),
+            restores: Vec::new(),
             lost_repeats: BTreeSet::new(),
             lost_second_records: BTreeSet::new(),
             alarms: Vec::new(),
@@ -362,6 +375,7 @@ impl Facts {
             loss.rested_at = loss.rested_at.min(backup.rested_at);
             loss.known_partitions = loss.known_partitions.min(backup.known_partitions);
         }
+        self.restores.push((Instant::now(), place, backup.checkpointed.clone()));
         self.databases.insert(place, backup);
     }
 
@@ -411,6 +425,9 @@ impl Facts {
         if let Some(broken) = row.as_ref().and_then(inbox_core::Checkpoint::broken_invariant) {
             self.violate("a checkpoint breaks an invariant", broken);
         }
+        if let Some(row) = &row {
+            self.contents(place).checkpointed.insert(row.partition.clone());
+        }
         let row = row.filter(|_| std::env::var_os("INBOX_TEST_TRACE").is_some());
         self.trace(&format!(
             "    {place:?} writes {}",
@@ -454,7 +471,7 @@ impl Facts {
 
 /// The laws.
 impl Facts {
-    fn done(&self, service: Service, id: MessageId) -> impl Iterator<Item = &Done> {
+    pub fn done(&self, service: Service, id: MessageId) -> impl Iterator<Item = &Done> {
         let databases = self.databases.iter().filter(move |(place, _)| place.0 == service);
         databases.filter_map(move |(_, contents)| contents.done.get(&id))
     }
@@ -466,6 +483,13 @@ impl Facts {
         let messages = databases.flat_map(|(_, contents)| &contents.done);
         let mut earlier = messages.filter(|(_, done)| done.first_at < time).peekable();
         earlier.peek().is_some() && earlier.all(|(original, done)| (done.first_id == *original) == is_original)
+    }
+
+    /// Returns whether the shard of the `loss` went back, at `time`, to a backup without a checkpoint for `partition`.
+    pub fn restored_no_checkpoint(&self, time: Instant, loss: Loss, partition: usize) -> bool {
+        self.restores.iter().any(|(at, place, checkpointed)| {
+            (*at, *place) == (time, loss.place) && !checkpointed.contains(&partition.to_string())
+        })
     }
 
     pub fn is_done(&self, service: Service, entry: Entry) -> bool {
@@ -595,6 +619,7 @@ impl Facts {
         match excuse {
             Excuse::Operator => true,
             Excuse::OtherName => self.setting.retention.is_none() || has_logged(Kind::OldMessage),
+            Excuse::AnchorDeleted => self.was_logged(Kind::InDoubt, self.began_at, entry),
             // The error that has asked for the rewind says that it repeats messages whose records were purged.
             _ if is_rewound => has_logged(Kind::Missing) || self.was_logged(Kind::InDoubt, self.began_at, entry),
             _ => true,
@@ -641,6 +666,10 @@ impl Facts {
                 |alarm: &Alarm| alarm.kind == Kind::Missing && alarm.place.is_none() && loss.at <= alarm.at;
             // If a second copy has run since, and was lost too, the new report names the position of that copy.
             let since = loss.done_at.min(self.acks[&(service, entry.serial)].1);
+            let since = match demand {
+                Demand::ErrorSince(time) => time.min(since),
+                _ => since,
+            };
             let is_error = self.was_logged(Kind::Missing, since, entry)
                 || (demand == Demand::Nothing(Twin::Assumed) && self.alarms.iter().any(is_group_error));
             let is_warning = self.was_logged(Kind::Passed, since, entry);
@@ -650,7 +679,9 @@ impl Facts {
                 _ if is_error => tally.errors += 1,
                 Demand::Warning | Demand::Nothing(_) if is_warning => tally.warnings += 1,
                 Demand::Nothing(twin) => *tally.silent.entry(twin).or_default() += 1,
-                Demand::Warning | Demand::Error => self.violate("a silent loss", (entry, excuse)),
+                Demand::Warning | Demand::Error | Demand::ErrorSince(_) => {
+                    self.violate("a silent loss", (entry, excuse));
+                }
             }
         }
     }

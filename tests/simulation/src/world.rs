@@ -34,6 +34,8 @@ pub struct World {
     pub partitions: usize,
     /// Where new processes read the ids.
     pub ids: Ids,
+    /// If `false`, every process runs with [`Checkpointing::Off`], as a baseline for the same history.
+    pub has_checkpoints: bool,
     pub blue: Vec<Database>,
     pub green: Vec<Database>,
     /// For each blue shard, oldest first.
@@ -72,6 +74,7 @@ impl World {
             subscription: "billing".into(),
             partitions: usize::MAX,
             ids: Ids::First,
+            has_checkpoints: true,
             backups: blue.iter().map(|database| vec![database.backup()]).collect(),
             blue,
             green,
@@ -219,7 +222,10 @@ impl World {
     /// Leaves only blue processes with checkpoints, and waits until they have had nothing to do for a while.
     pub async fn settle(&mut self) {
         self.truth.lock().acted(Action::Rest, Vec::new(), "");
-        let is_other = |one: &Process| one.service != Service::Blue || one.checkpointing == Checkpointing::Off;
+        let has_checkpoints = self.has_checkpoints;
+        let is_other = |one: &Process| {
+            one.service != Service::Blue || (has_checkpoints && one.checkpointing == Checkpointing::Off)
+        };
         while let Some(place) = self.processes.iter().position(is_other) {
             let ended = self.processes.remove(place).stop().await;
             self.ended(ended);
@@ -270,6 +276,11 @@ impl World {
     }
 
     pub fn start(&mut self, service: Service, checkpointing: Checkpointing) {
+        let checkpointing = if self.has_checkpoints {
+            checkpointing
+        } else {
+            Checkpointing::Off
+        };
         let is_beside = |one: &Process| one.service == service && one.checkpointing != Checkpointing::Off;
         if !self.processes.iter().any(is_beside) {
             self.truth.lock().lone_starts.push(Instant::now());

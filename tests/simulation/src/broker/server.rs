@@ -78,6 +78,8 @@ pub struct Server {
     pub hides_start: bool,
     /// Members get no partition before this time.
     pub assigns_from: Instant,
+    /// The clients with lower numbers are [stalled](Self::stall_clients).
+    stalled_clients: usize,
     mirrors: usize,
     /// What each read of the log takes, beside the network.
     pub reading_time: Duration,
@@ -98,6 +100,7 @@ impl Server {
             damaged: BTreeSet::new(),
             hides_start: false,
             assigns_from: Instant::now(),
+            stalled_clients: 0,
             mirrors: 0,
             reading_time: Duration::ZERO,
         };
@@ -224,6 +227,15 @@ impl Server {
         lost.into_iter().flatten().collect()
     }
 
+    /// Keeps the existing clients from fetching, and so from noticing a rebalance, as a long backoff does.
+    pub fn stall_clients(&mut self) {
+        self.stalled_clients = self.clients.len();
+    }
+
+    pub const fn resume_clients(&mut self) {
+        self.stalled_clients = 0;
+    }
+
     pub fn restart(&mut self, downtime: Duration) {
         self.down_until = Instant::now() + downtime;
         self.rebalance(true);
@@ -293,7 +305,7 @@ impl Server {
     }
 
     pub(super) fn deliver(&mut self, client: usize, limit: usize) -> Vec<Delivery> {
-        if self.quirks.delivers_nothing {
+        if self.quirks.delivers_nothing || client < self.stalled_clients {
             return Vec::new();
         }
         if self.kind != Kind::Owned {
