@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use inbox_core::reading::json_problem;
-use inbox_core::{Inbox, MemoryInbox, Message, Pending, PendingFilter, PendingMessage, PendingState, Transactions};
+use inbox_core::{
+    ConsumerGroup, Inbox, MemoryInbox, Message, Pending, PendingFilter, PendingMessage, PendingState, Transactions,
+};
 
 use crate::store::id;
 
@@ -72,5 +74,17 @@ async fn dead_letters_of_both_releases_form_one_group() {
         let filter = PendingFilter::new().error_group(&group.pattern);
         let selection = inbox.select(&filter).await.unwrap();
         assert_eq!((group.count, selection.snapshot()), (2, group.snapshot));
+    }
+}
+
+/// `unwrap` prints an error's text in quotes. If that text had its own group, the pattern of the other quoted errors
+/// would select more dead letters than their group shows.
+#[test]
+fn quoted_decode_error_stays_in_the_group_of_other_quoted_errors() {
+    let group = ConsumerGroup::new("billing").unwrap();
+    let mut dead = PendingMessage::new(group, Message::new(id("a"), ""), PendingState::Dead);
+    for text in ["timeout", "its JSON is invalid: invalid type: string, expected u64"] {
+        dead.error = format!("Error {{ message: {text:?} }}");
+        assert_eq!(dead.error_pattern(), r#"Error { message: "*" }"#, "{text}");
     }
 }

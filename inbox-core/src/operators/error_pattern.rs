@@ -27,12 +27,13 @@ impl PendingMessage {
     /// preceding word shows that it identifies the cause, as in `HTTP 503` or `column "amount"`. Long patterns are
     /// truncated after about 300 bytes.
     pub fn error_pattern(&self) -> String {
-        let line = head_and_tail(self.error_line());
+        // Mask quoted text first. A placeholder inside quotes, as in the output of `unwrap`, would split a group.
+        let line = without_quoted(&head_and_tail(self.error_line()));
         // JSON decode errors are stored without their invalid value since version 0.1.9. Put a placeholder back, so
         // that they form one group with the errors that were stored earlier.
         match InvalidValue::find(&line) {
-            Some(value) if value.is_removed => pattern_of(&value.masked()),
-            _ => pattern_of(&line),
+            Some(value) if value.is_removed => without_unquoted_values(&value.masked()),
+            _ => without_unquoted_values(&line),
         }
     }
 
@@ -42,7 +43,8 @@ impl PendingMessage {
     /// values with `*`.
     pub(super) fn error_patterns(&self) -> impl Iterator<Item = String> {
         let line = head_and_tail(self.error_line());
-        let without_placeholder = InvalidValue::find(&line).map(|value| pattern_of(&value.removed()));
+        let masked = without_quoted(&line);
+        let without_placeholder = InvalidValue::find(&masked).map(|value| without_unquoted_values(&value.removed()));
         let earlier = [without_addresses(&line).into_owned(), line.into_owned()].into_iter();
         std::iter::once(self.error_pattern())
             .chain(without_placeholder)
@@ -50,9 +52,9 @@ impl PendingMessage {
     }
 }
 
-fn pattern_of(line: &str) -> String {
+fn without_unquoted_values(line: &str) -> String {
     let is_value = |before: &str, word: &str| word.len() > 3 || !ends_with_one_of(before, &CODE_KEYWORDS);
-    without_lists(&without_numbers(&without_addresses(&without_quoted(line)), is_value))
+    without_lists(&without_numbers(&without_addresses(line), is_value))
 }
 
 /// Shortens a long error line by removing its middle. We keep the end because it often states the cause. The end may
