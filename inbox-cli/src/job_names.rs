@@ -48,19 +48,13 @@ async fn last_fired<S: Pending>(inbox: &Inbox<S>, name: &str) -> Result<Vec<Pend
     Ok(found)
 }
 
-/// Scans for the ids that the library generates for jobs, timers and schedules, which all start with `NAME@`. In a
-/// large group, scans only the dead letters.
+/// Scans the group's oldest messages for the ids that the library generates for jobs, timers and schedules, which all
+/// start with `NAME@`.
 async fn with_generated_id<S: Pending>(inbox: &Inbox<S>, name: &str) -> Result<Vec<PendingMessage>> {
-    let counts = inbox.count_pending().await?;
-    let filter = if counts.waiting + counts.dead + counts.discarded <= MAX_SCANNED {
-        PendingFilter::new()
-    } else if counts.dead <= MAX_SCANNED {
-        PendingFilter::new().state(PendingState::Dead)
-    } else {
-        return Ok(Vec::new());
-    };
-    let (prefix, mut scan, mut candidates) = (format!("{name}@"), inbox.scan(&filter), Vec::new());
-    while let Some(pending) = scan.next().await? {
+    // Do not filter by state. To find a few dead letters, PostgreSQL would read the group's whole backlog.
+    let (prefix, mut scan, mut candidates) = (format!("{name}@"), inbox.scan(&PendingFilter::new()), Vec::new());
+    for _ in 0..MAX_SCANNED {
+        let Some(pending) = scan.next().await? else { break };
         if pending.message.original_id.starts_with(&prefix) {
             candidates.push((pending.state != PendingState::Dead, pending.message.id));
         }

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use inbox::sqlite::{SqliteInbox, SqliteTx};
-use inbox::{BoxError, Error, Inbox, Routes, Schedule, TestKit, Timer, Transactions};
+use inbox::{BoxError, Error, Inbox, Pending, Routes, Schedule, TestKit, Timer, Transactions};
 
 use crate::store::{Store, block_on, dead};
 
@@ -22,12 +22,16 @@ async fn remind(tx: &mut SqliteTx, (): (), inbox: &Inbox<SqliteInbox>) -> Result
     Ok(inbox.set_timer(tx, Timer::new("derived", "")?.subject("fail")).await?)
 }
 
+async fn billing(store: &Store) -> Inbox<SqliteInbox> {
+    let sqlite = SqliteInbox::builder().table(&store.table);
+    Inbox::new(sqlite.open(store.path("inbox.db")).await.unwrap(), "billing").unwrap()
+}
+
 /// Lets a requested job, two timers and a schedule's run become dead letters.
 fn store_with_dead_letters() -> Store {
     let store = Store::sqlite();
     block_on(async {
-        let sqlite = SqliteInbox::builder().table(&store.table);
-        let inbox = Inbox::new(sqlite.open(store.path("inbox.db")).await.unwrap(), "billing").unwrap();
+        let inbox = billing(&store).await;
         let timer = |name, subject| Timer::new(name, "").unwrap().subject(subject);
         let mut tx = inbox.store().begin().await.unwrap();
         inbox.request_run(&mut tx, timer("index-tokio", "fail")).await.unwrap();
@@ -70,6 +74,26 @@ fn name_leads_to_the_dead_letter_of_its_job_timer_or_schedule() {
         }
     }
     store.shell("show index").fails(3, "the message index is unknown");
+}
+
+#[test]
+fn name_leads_to_an_old_dead_letter_in_a_group_that_is_too_large_to_scan() {
+    const MAX_SCANNED: usize = 10_000;
+    let store = store_with_dead_letters();
+    // `Store::park` commits each message, which is too slow for this many.
+    block_on(async {
+        let inbox = billing(&store).await;
+        let mut tx = inbox.store().begin().await.unwrap();
+        for number in 0..MAX_SCANNED {
+            let mut newer = dead(&number.to_string(), "timeout");
+            newer.group = inbox.group().clone();
+            assert!(inbox.try_claim(&mut tx, newer.message.id).await.unwrap().is_new());
+            assert!(inbox.store().park(&mut tx, &newer, HOUR).await.unwrap());
+        }
+        inbox.store().commit(tx).await.unwrap();
+    });
+    let shown = follow_suggestion(&store, "show report");
+    assert!(shown.contains("message id report@"), "{shown}");
 }
 
 #[test]
