@@ -2,7 +2,7 @@
 
 use std::cell::Cell;
 
-/// An optional `Fixture` method that a required test needs.
+/// An optional `Fixture` method, or a setting of the store, that a required test needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Hook {
     FailStatement,
@@ -14,6 +14,7 @@ pub(crate) enum Hook {
     BeginAt,
     MakeOlder,
     ConnectNamed,
+    LongestWait,
 }
 
 /// A check that did not run. A test with a gap is *not verified*, although it has not failed.
@@ -40,6 +41,7 @@ impl Gap {
             (Hook::BeginAt, _) => "implement `Fixture::begin_at`",
             (Hook::MakeOlder, _) => "implement `Fixture::make_older`",
             (Hook::ConnectNamed, _) => "implement `Fixture::connect_named`",
+            (Hook::LongestWait, _) => "open the store with a `longest_wait` of at most 50 s in `Fixture::connect`",
         };
         Self { risk, fix }
     }

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from build import Build, Program
 from rows import SLOTS, Load, Row, Tests
 from table import rows_of_program
-from watch import ends_by_itself, mark_skipped, running_tests
+from watch import LIST_SKIPS, ends_by_itself, mark_skipped, running_tests
 
 # So many rows compute beside the others.
 COMPUTING = 2
@@ -104,7 +104,7 @@ def execute(row: Row, command: list[str], folder: str, settings: dict[str, str])
         process = subprocess.Popen(
             [*priority, "env", *row.settings, *command],
             cwd=folder,
-            env=os.environ | settings,
+            env=os.environ | LIST_SKIPS | settings,
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

@@ -18,6 +18,9 @@ TOTALS = re.compile(r"^test result: ok\. (\d+) passed; 0 failed; (\d+) ignored",
 # A test that has begun can only pass or fail. So the laws and `inbox_test_servers::skip` print this, and pass.
 SKIPPED = re.compile(r"(\S+): (?:law `\S+`|this test) does not apply: ")
 
+# Without this setting, the conformance suite prints one notice for all skipped tests of pending messages.
+LIST_SKIPS = {"INBOX_CONFORMANCE_LIST_SKIPS": "1"}
+
 
 def ends_by_itself(process: subprocess.Popen, log: IO[bytes], patience: float) -> bool:
     """Waits for the process. Kills it if its log has not grown for so many seconds."""

@@ -15,6 +15,8 @@ use inbox_core::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mistake {
     None,
+    LockTimeoutIsDuplicate,
+    WaitsForAnHour,
     CommitStoresNothing,
     RollbackCommits,
     RollbackLeavesLock,
@@ -272,6 +274,10 @@ impl InboxStore for Store {
         }
         let claimed = (group.clone(), delivery);
         match self.mistake {
+            Mistake::LockTimeoutIsDuplicate => {
+                let claim = tokio::time::timeout(self.longest_wait(), memory.try_claim(tx.open()?, group, delivery));
+                return claim.await.unwrap_or(Ok(Claim::Duplicate(Processed::default())));
+            }
             Mistake::ClaimPanics => panic!("a bug in the store"),
             Mistake::ClaimCommitsAlone => {
                 let mut own = memory.begin().await?;
@@ -392,6 +398,16 @@ impl Transactions for Store {
                 Ok(())
             }
             _ => self.memory.rollback(open).await,
+        }
+    }
+
+    fn longest_wait(&self) -> Duration {
+        match self.mistake {
+            Mistake::WaitsForAnHour => Duration::from_secs(60 * 60),
+            Mistake::LockTimeoutIsDuplicate => Duration::from_secs(30),
+            // Keeps the `handover` test short.
+            Mistake::HasNothingOptional => Duration::from_secs(1),
+            _ => self.memory.longest_wait(),
         }
     }
 

@@ -31,6 +31,7 @@ fn minimal() -> Minimal {
 fn declared() -> Minimal {
     Minimal {
         not_applicable: &[
+            Law::Purge,
             Law::Clock,
             Law::Upgrade,
             Law::BadInput,
@@ -133,6 +134,38 @@ async fn isolation_levels_without_begin_at_are_not_verified() {
 }
 
 #[tokio::test]
+async fn purge_needs_advance_clock_even_if_clock_cannot_apply() {
+    let fixture = || Minimal {
+        not_applicable: &[Law::Clock],
+        ..minimal()
+    };
+    let report = report_of(&[Law::Purge], fixture).await;
+    assert!(report.is_conforming() && !report.is_verified(), "{report}");
+}
+
+async fn handover_without_a_server(mistake: Mistake) -> Report {
+    let fixture = || Minimal {
+        store: Store::new(mistake),
+        ..declared()
+    };
+    report_of(&[Law::Handover], fixture).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_timeout_as_duplicate_fails_without_a_server() {
+    let report = handover_without_a_server(Mistake::LockTimeoutIsDuplicate).await;
+    let failure = report.failures().next().unwrap();
+    assert!(failure.likely_cause.contains("lock timeout"), "{failure}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lock_timeout_that_is_too_long_to_reach_is_not_verified() {
+    let report = handover_without_a_server(Mistake::WaitsForAnHour).await;
+    assert!(report.is_conforming() && !report.is_verified(), "{report}");
+    assert!(report.to_string().contains("`longest_wait` of at most"), "{report}");
+}
+
+#[tokio::test]
 async fn blanket_promise_does_not_fail_a_test_that_lacks_its_hook() {
     let fixture = || Minimal {
         promises_everything: true,
@@ -200,12 +233,14 @@ async fn clock_blames_a_fixture_that_shifts_stored_times() {
 }
 
 /// Runs tests of this binary with the harness's output capture on. Returns whether they passed, and all their output.
-fn run_tests(filters: &[&str]) -> (bool, String) {
+fn run_tests(filters: &[&str], settings: &[(&str, &str)]) -> (bool, String) {
     let mut command = Command::new(std::env::current_exe().unwrap());
     command
         .args(filters)
         .env(WITHOUT_HOOKS, "1")
-        .env_remove("RUST_TEST_NOCAPTURE");
+        .env_remove("RUST_TEST_NOCAPTURE")
+        .env_remove(LIST_SKIPS)
+        .envs(settings.iter().copied());
     let output = command.output().unwrap();
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     (output.status.success(), text)
@@ -213,6 +248,8 @@ fn run_tests(filters: &[&str]) -> (bool, String) {
 
 /// The environment variable that makes the tests in `lenient` and `strict` run on a fixture that declares nothing.
 const WITHOUT_HOOKS: &str = "INBOX_TEST_WITHOUT_HOOKS";
+
+const LIST_SKIPS: &str = "INBOX_CONFORMANCE_LIST_SKIPS";
 
 fn fixture_for_macros() -> Minimal {
     if std::env::var_os(WITHOUT_HOOKS).is_some() {
@@ -232,7 +269,7 @@ mod strict {
 
 #[test]
 fn laws_macro_warns_about_an_unverified_rule_without_nocapture() {
-    let (has_passed, text) = run_tests(&["verdict::lenient::failed_statement", "verdict::lenient::take"]);
+    let (has_passed, text) = run_tests(&["verdict::lenient::failed_statement", "verdict::lenient::take"], &[]);
     assert!(
         has_passed && text.contains("law `failed_statement` is NOT VERIFIED"),
         "{text}"
@@ -246,9 +283,18 @@ fn laws_macro_warns_about_an_unverified_rule_without_nocapture() {
 }
 
 #[test]
+fn laws_macro_lists_each_skipped_test_on_request() {
+    let (_, text) = run_tests(&["verdict::lenient::take"], &[(LIST_SKIPS, "1")]);
+    for law in [Law::Take, Law::TakeBatch] {
+        let notice = format!("verdict::lenient::{law}: law `{law}` does not apply: ");
+        assert!(text.contains(&notice), "{text}");
+    }
+}
+
+#[test]
 fn strict_laws_macro_fails_a_skipped_or_partly_checked_rule() {
     for law in [Law::FailedStatement, Law::Isolation] {
-        let (has_passed, text) = run_tests(&[&format!("verdict::strict::{law}")]);
+        let (has_passed, text) = run_tests(&[&format!("verdict::strict::{law}")], &[]);
         assert!(
             !has_passed && text.contains(&format!("law `{law}` is NOT VERIFIED")),
             "{text}"

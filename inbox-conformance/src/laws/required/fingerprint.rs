@@ -3,6 +3,8 @@
 
 use inbox_core::{Claim, Delivery, Fingerprint};
 
+use crate::Law;
+use crate::applicability::can_test;
 use crate::consumer::{Consumer, claim_name};
 use crate::context::{Check, Context, Problem, expect};
 
@@ -13,8 +15,10 @@ pub(crate) async fn law(cx: &Context) -> Check {
             stored_once(cx, &first, stored).await?;
         }
     }
-    for consumer in consumer.with_both_methods() {
-        in_two_groups(cx, &consumer).await?;
+    if can_test(Law::Groups, cx) {
+        for consumer in consumer.with_both_methods() {
+            in_two_groups(cx, &consumer).await?;
+        }
     }
     in_a_batch(cx, &consumer).await
 }

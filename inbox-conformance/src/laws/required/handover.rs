@@ -4,11 +4,23 @@ use std::time::Duration;
 
 use inbox_core::Claim;
 
+use crate::Law;
+use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
+use crate::gap::Hook;
 
 /// The longest time for which the test keeps a claim open so that another claim runs into its lock timeout.
-pub(crate) const MAX_HOLD: Duration = Duration::from_secs(20);
+pub(crate) const MAX_HOLD: Duration = Duration::from_secs(60);
+
+/// The shortest such time, so that the other claim can run even if the store's `longest_wait` is zero.
+const MIN_HOLD: Duration = Duration::from_secs(2);
+
+/// The longest lock timeout that the test waits for. The fix for [`Hook::LongestWait`] quotes this value.
+const MAX_LOCK_TIMEOUT: Duration = Duration::from_secs(50);
+
+/// How long a store with a longer lock timeout gets to show that its claims do not wait at all.
+const HOLD_WITHOUT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("handover").await?;
@@ -18,16 +30,29 @@ pub(crate) async fn law(cx: &Context) -> Check {
             hand_over(cx, one, &other, ending).await?;
         }
     }
-    beyond_the_lock_timeout(cx, &one, &other).await
+    if needs_lock_timeout_case(cx) {
+        beyond_the_lock_timeout(cx, &one, &other).await?;
+    }
+    Ok(())
 }
 
-/// Keeps a claim open until a second claim gives up waiting. This takes seconds, so it runs only for a database with a
-/// server, and only if the store's timeout is short enough.
+/// The case takes seconds, so we skip it where it cannot change the verdict.
+///
+/// If the fixture has neither a server address nor a reason to skip `network`, the store is not verified anyway. For a
+/// `KeyValue` database in this process, our own adapter turns lock errors into claim results.
+fn needs_lock_timeout_case(cx: &Context) -> bool {
+    cx.fixture().server_address().is_some() || !(can_test(Law::Network, cx) || cx.fixture().is_key_value())
+}
+
+/// Keeps a claim open until a second claim gives up waiting.
 async fn beyond_the_lock_timeout(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
-    let hold = other.store.longest_wait().saturating_mul(2);
-    if cx.fixture().server_address().is_none() || hold > MAX_HOLD {
-        return Ok(());
-    }
+    let lock_timeout = other.store.longest_wait();
+    let can_reach_timeout = lock_timeout <= MAX_LOCK_TIMEOUT;
+    let hold = if can_reach_timeout {
+        (2 * lock_timeout).clamp(MIN_HOLD, MAX_HOLD)
+    } else {
+        HOLD_WITHOUT_TIMEOUT
+    };
     let id = cx.new_id();
     cx.case(
         format!("message {id}, claimed in a transaction that stays open for longer than the lock timeout"),
@@ -45,9 +70,15 @@ async fn beyond_the_lock_timeout(cx: &Context, one: &Consumer, other: &Consumer)
         let claim = other.try_claim(&mut tx, id.into()).await;
         Ok(claim.is_ok_and(|claim| claim.is_duplicate()))
     };
-    let is_duplicate = Tasks::start([second_claim]).within(hold).await?.contains(&true);
+    let is_duplicate = Tasks::start([second_claim]).within(hold).await?.pop();
+    if is_duplicate.is_none() && !can_reach_timeout {
+        cx.note_gap(
+            Hook::LongestWait,
+            "a lock timeout counts as a duplicate, so the message is lost",
+        );
+    }
     expect(
-        !is_duplicate,
+        is_duplicate != Some(true),
         "the other consumer to wait, or to get InFlight or an error",
         "Duplicate",
     )?;

@@ -5,8 +5,6 @@ use std::time::Duration;
 
 use inbox_core::{ErrorKind, Purge};
 
-use crate::Law;
-use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, expect};
 use crate::gap::Hook;
@@ -39,12 +37,10 @@ pub(crate) async fn law(cx: &Context) -> Check {
         // This database's clock cannot jump ahead by hours. Instead, wait two seconds, and purge records older than one
         // second. Add no fresh records in this case, because they could soon be older than one second too.
         Err(error) if error.kind() == ErrorKind::Unsupported => {
-            if can_test(Law::Clock, cx) {
-                cx.note_gap(
-                    Hook::AdvanceClock,
-                    "a purge deletes recent records along with old ones, so effects are repeated",
-                );
-            }
+            cx.note_gap(
+                Hook::AdvanceClock,
+                "a purge deletes recent records along with old ones, so effects are repeated",
+            );
             consumer.store.fixture.advance_clock(Duration::from_secs(2)).await?;
             (Duration::from_secs(1), Vec::new())
         }

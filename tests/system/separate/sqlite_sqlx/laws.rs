@@ -1,11 +1,13 @@
 //! Runs the laws about claims and records, with each transaction begun and ended by sqlx.
 
+use std::time::Duration;
+
 use inbox::sqlite::SqliteInbox;
 use inbox::{
     Claim, ClaimIn, ConsumerGroup, Delivery, Error, ErrorKind, InboxStore, Key, Purge, Purged, Record, Result,
     Transactions, Upkeep, async_trait,
 };
-use inbox_conformance::{Fixture, Law, Options, Outcome, run_law};
+use inbox_conformance::{Fixture, Law, Options, Outcome, run_with};
 use sqlx_sqlite::SqlitePool;
 
 use crate::{Database, Tx, open_pool, write_effect};
@@ -91,9 +93,29 @@ impl Fixture for Place {
     async fn count_effects(&self, name: &str) -> Result<u64> {
         Ok(self.database.effects(name).await)
     }
+
+    fn cannot(&self, law: Law) -> Option<String> {
+        let reason = match law {
+            Law::Network => "SQLite is embedded",
+            Law::EarlyEnd => "the application ends its own transactions",
+            _ => return None,
+        };
+        Some(reason.into())
+    }
+
+    fn isolation_levels(&self) -> Vec<String> {
+        vec!["SERIALIZABLE".into()]
+    }
+
+    /// Makes the records older, because the application's connections use the real clock.
+    async fn advance_clock(&self, _store: &Application, by: Duration) -> Result<()> {
+        let milliseconds = i64::try_from(by.as_millis()).unwrap();
+        let shift = sqlx::query("UPDATE inbox_events SET processed_at = processed_at - ?1").bind(milliseconds);
+        shift.execute(&self.database.pool).await.map(drop).map_err(failed)
+    }
 }
 
-/// Unlike the suite's macro, this also fails if a law does not apply.
+/// Unlike the suite's strict macro, this also fails if a law does not apply.
 macro_rules! laws {
     ($($name:ident)*) => {$(
         #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,8 +131,9 @@ async fn passes(law: Law) {
             database: Database::new().await,
             begin,
         };
-        let outcome = run_law(law, &Options::from_environment(), place).await;
-        assert!(matches!(outcome, Outcome::Passed), "{begin}: {outcome:#?}");
+        let report = run_with(&Options::from_environment().only([law]), place).await;
+        let has_passed = matches!(report.outcome(law), Some(Outcome::Passed));
+        assert!(has_passed && report.is_verified(), "{begin}: {report}");
     }
 }
 
