@@ -3,7 +3,11 @@
 //!
 //! The failure handler's transaction claims the message just as the handler's does, so at most one of them commits.
 
-use inbox_core::Error;
+use std::error::Error as _;
+use std::iter::successors;
+use std::ptr;
+
+use inbox_core::{Error, ErrorKind};
 
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::late_id::id_marker_to_keep;
@@ -45,4 +49,27 @@ impl JobState {
         // The handler may have failed because it used up one of these budgets.
         (self.conflicts, self.interruptions, self.stale_reruns) = (Conflicts::default(), 0, 0);
     }
+
+    /// Returns the error to act on, after the job's handler or failure handler has returned `error`.
+    ///
+    /// A failure handler declines a failure by returning the original error, which says nothing about the current
+    /// transaction. If we took that error for a new conflict or a full disk, we would rerun the failure handler for
+    /// minutes or forever.
+    pub(crate) fn effective_error(&self, error: Error) -> Error {
+        match &self.task {
+            Task::HandleFailure(original) if contains_clone(&error, original) && !error.may_have_effects() => {
+                Error::new(ErrorKind::Handler, "the failure handler returned the original error")
+            }
+            _ => error,
+        }
+    }
+}
+
+/// Returns whether `error` is or wraps a clone of `original`, as shown by the source that clones share. Comparing texts
+/// would also match a new conflict on the same row.
+fn contains_clone(error: &Error, original: &Error) -> bool {
+    let mut causes = successors(error.source(), |&cause| cause.source());
+    original
+        .source()
+        .is_some_and(|source| causes.any(|cause| ptr::addr_eq(cause, source)))
 }

@@ -166,7 +166,7 @@ fn record_result(inbox: &AnyInbox, jobs: &mut [&mut Job], result: Result<(), Box
         return Ok(());
     };
     let (positions, cause) = FailedAt::split(error);
-    let error = classify(inbox, cause);
+    let error = jobs[0].effective_error(classify(inbox, cause));
     let is_single = jobs.len() == 1;
     for (position, job) in jobs.iter_mut().enumerate() {
         job.progress = if is_single || positions.contains(&position) {

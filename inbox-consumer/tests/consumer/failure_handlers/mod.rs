@@ -54,7 +54,7 @@ impl Script {
                 "rejects" => return Err("the failure handler's own error".into()),
                 "postpones" => return Err(Error::postpone(SECOND, "later").into()),
                 "effects" => return Err(Error::poison("half done").with_possible_effects().into()),
-                "conflicts" => return Err(Error::new(ErrorKind::Conflict, "deadlock").into()),
+                "conflicts" => return Err(Error::of_handler(ErrorKind::Conflict, "deadlock").into()),
                 "full" => return Err(Error::transient(io::Error::from(io::ErrorKind::StorageFull)).into()),
                 "panics" => panic!("on purpose"),
                 "hangs" => std::future::pending().await,

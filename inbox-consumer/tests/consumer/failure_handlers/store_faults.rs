@@ -1,12 +1,14 @@
 //! Failure handlers that meet conflicts, store outages, a full disk or a lost commit response.
 
-use inbox_consumer::Consumer;
-use inbox_core::ErrorKind;
+use std::sync::Arc;
+
+use inbox_consumer::{Consumer, Failed, Routes};
+use inbox_core::{BoxError, ErrorKind};
 use tokio::time::sleep;
 
-use super::{App, finish, leased, order, orders, stepped};
+use super::{App, dead, finish, leased, order, orders, run, step, stepped};
 use crate::route_policies::enqueue;
-use crate::store::{Commit, Setup};
+use crate::store::{Commit, Setup, Tx};
 use crate::timers::{MINUTE, SECOND, billing, effects};
 
 #[tokio::test(start_paused = true)]
@@ -28,6 +30,41 @@ async fn conflicts_do_not_repeat_a_step_that_runs_at_most_once() {
         assert_eq!(setup.store().effects(), ["handled a"], "{text}");
         assert_eq!((app.count("step"), app.count("else")), (1, 9));
     }
+}
+
+/// The step's full disk belongs to another service, and the handler's conflicts are over.
+#[tokio::test(start_paused = true)]
+async fn returning_the_original_error_is_not_a_new_store_fault() {
+    #[derive(Debug, thiserror::Error)]
+    #[error("not recognized")]
+    struct Unrecognized(#[source] inbox_core::Error);
+
+    async fn decline(_: &mut Tx, failed: Failed<String>, app: &App) -> Result<(), BoxError> {
+        app.act("else", "").await?;
+        if failed.payload.starts_with("wrapped") {
+            return Err(Unrecognized(failed.error).into());
+        }
+        Err(failed.error.into())
+    }
+    let texts = [
+        "bare step-full",
+        "wrapped step-full",
+        "bare run-conflicts",
+        "wrapped run-conflicts",
+    ];
+    let mut results = Vec::new();
+    for text in texts {
+        let (inbox, app) = (billing(), App::default());
+        enqueue(&inbox, [order(text)]).await;
+        let routes = Routes::new(Arc::clone(&app)).on_prepared(orders(1), step, run);
+        let consumer = Consumer::from_store(inbox.clone());
+        tokio::select! {
+            ended = consumer.run_parallel(routes.or_else(decline)) => panic!("{ended:?}"),
+            () = sleep(10 * MINUTE) => {}
+        }
+        results.push((text, app.count("else"), dead(&inbox).await.len()));
+    }
+    assert_eq!(results, texts.map(|text| (text, 1, 1)));
 }
 
 async fn failure_handler_began(app: &App) {
