@@ -81,8 +81,9 @@ impl RabbitMq {
     /// The consumer waits for RabbitMQ, and is not [ready](inbox_consumer::Status::is_ready) in the meantime. Any other
     /// error of [`Queue::declare`], such as a wrong password, ends [`run`](inbox_consumer::Consumer::run).
     ///
-    /// **The first fetch declares the queue and its bindings**, and a consumer fetches only once its store responds and
-    /// its group is not paused. If a new queue must exist before then, call [`Queue::declare`].
+    /// **The running consumer declares the queue and its bindings**, within seconds once RabbitMQ responds. If a new
+    /// queue must exist before then, call [`Queue::declare`]. While the store is down or the group is paused, the
+    /// consumer only logs errors of the declaration, and retries it.
     pub fn connect_lazy(endpoint: Endpoint, queue: Queue) -> Self {
         queue.warn_about_arguments();
         if queue.is_existing {
@@ -129,9 +130,13 @@ impl RabbitMq {
     /// | a batch size or `prefetch` of up to 25 | at least 16 times that number, up to 100 |
     /// | a larger batch size or `prefetch` | 4 times that number |
     ///
-    /// The default is at least the batch size times the concurrency, plus the consumer's `prefetch`. With a route's
-    /// concurrency or rate limit, or on a store without [`Pending`](inbox_core::Pending), messages wait in memory and
-    /// occupy the prefetch. The default is then always 4 times the batch size or `prefetch`, and at least 100.
+    /// If the batch size times the concurrency, plus the consumer's `prefetch`, is greater, the default grows to that
+    /// number, up to 2,000.
+    ///
+    /// With any rate limit, with a route's concurrency limit, or on a store without [`Pending`](inbox_core::Pending),
+    /// messages wait in memory and occupy the prefetch. The default is then always 4 times the batch size or
+    /// `prefetch`, and at least 100. That default also applies behind a [`Broker`] wrapper that does not pass its
+    /// [`FetchLimit`] on to [`fetch_within`](Broker::fetch_within).
     ///
     /// Raise the value for fast handlers and a distant server, and lower it for large messages or slow handlers.
     ///
@@ -244,12 +249,22 @@ impl Broker for RabbitMq {
 
     /// Checks that the server is reachable. An open connection is sufficient, because heartbeats monitor it. If no
     /// connection is open, opens one without subscribing.
+    ///
+    /// After [`connect_lazy`](Self::connect_lazy), also declares the queue unless a fetch has done so.
     async fn ping(&self) -> Result<()> {
-        let is_connected = match &*self.state.lock().await {
+        let state = self.state.lock().await;
+        // The consumer does not fetch while its store is down or its group is paused. Without the queue and its
+        // bindings, RabbitMQ would drop the messages that are published in the meantime.
+        if !self.is_declared.load(Ordering::Relaxed) {
+            Box::pin(self.queue.declare(&self.endpoint)).await?;
+            self.is_declared.store(true, Ordering::Relaxed);
+        }
+        let is_connected = match &*state {
             State::Disconnected => false,
             State::StandingBy(standby) => standby.channel.status().connected(),
             State::Subscribed(subscription) => subscription.is_connected(),
         };
+        drop(state);
         let is_useful =
             |ping_connection: &NodeConnection| !is_connected && ping_connection.connection().status().connected();
         self.ping_connection

@@ -106,8 +106,8 @@ pub struct FetchLimit {
     /// or a conflict.
     ///
     /// `None` if the number is unknown, or if the consumer routinely keeps more deliveries unacknowledged while it
-    /// fetches others. That happens with ordering keys, with a route's concurrency or rate limit, and on a store
-    /// without [`Pending`](inbox_core::Pending).
+    /// fetches others. That happens with ordering keys, with any rate limit, with a route's concurrency limit, and on a
+    /// store without [`Pending`](inbox_core::Pending).
     pub capacity: Option<usize>,
 }
 

@@ -19,6 +19,10 @@ const SMALL_CAPACITY: usize = 9;
 /// What each further message of capacity adds. Sixteen fast workers need about 64 to keep their throughput.
 const GROWTH: usize = 6;
 
+/// The most that we prefetch just to occupy all workers. Prefetched messages are in memory regardless of their size,
+/// and the batch size times the concurrency can reach tens of thousands.
+const MAX_FOR_CAPACITY: usize = 2_000;
+
 /// Returns the default prefetch of a consumer without ordering keys.
 ///
 /// Other instances cannot process prefetched messages, so the prefetch is small if the consumer reports its capacity.
@@ -29,7 +33,8 @@ pub(crate) fn unordered(limit: FetchLimit) -> u16 {
         let for_fetches = limit.messages.saturating_mul(FETCHES);
         let extra = capacity.saturating_sub(SMALL_CAPACITY).saturating_mul(GROWTH);
         let for_workers = extra.saturating_add(FETCHES);
-        for_fetches.max(for_workers).min(generous).max(capacity)
+        let least = capacity.min(MAX_FOR_CAPACITY);
+        for_fetches.max(for_workers).min(generous).max(least)
     });
     u16::try_from(prefetch).unwrap_or(u16::MAX)
 }

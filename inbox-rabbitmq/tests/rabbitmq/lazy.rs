@@ -7,7 +7,7 @@ use inbox_test_servers::{self as servers, unique_name};
 use inbox_test_support::Logs;
 use tokio::task::JoinHandle;
 
-use crate::support::{Orders, WAIT, assert_says, retry};
+use crate::support::{Orders, WAIT, assert_says, fetch, numbers, retry};
 
 /// Starts a consumer that stops after three messages.
 fn start(endpoint: Endpoint, queue: Queue) -> (LiveStatus, JoinHandle<Result<ConsumerCounts>>) {
@@ -39,6 +39,42 @@ async fn consumer_is_not_ready_until_rabbitmq_is_up_and_then_declares_its_queue(
     orders.proxy.refuse(false);
     WAIT.until("the consumer is ready", || status.get().is_ready()).await;
     orders.send_numbers(0..3).await;
+    assert_eq!(run.await.unwrap().unwrap().processed, 3);
+}
+
+#[tokio::test]
+async fn ping_declares_the_queue_without_a_fetch() {
+    let mut orders = Orders::new(Queue::classic).await;
+    orders.name = unique_name();
+    let broker = RabbitMq::connect_lazy(orders.endpoint.clone(), Queue::classic(&orders.name));
+    retry(async || broker.ping().await).await.unwrap();
+    orders.send_numbers(0..3).await;
+    assert_eq!(numbers(&fetch(&broker, 3).await), [0, 1, 2]);
+
+    let broker = RabbitMq::connect_lazy(orders.endpoint.clone(), Queue::existing("missing"));
+    assert_says(&retry(async || broker.ping().await).await.unwrap_err(), "NOT_FOUND");
+}
+
+#[tokio::test]
+async fn paused_consumer_declares_its_queue_and_keeps_the_messages() {
+    let mut orders = Orders::new(Queue::classic).await;
+    orders.name = unique_name();
+    let inbox = Inbox::new(MemoryInbox::new(), "billing").unwrap();
+    inbox.pause().await.unwrap();
+    let broker = RabbitMq::connect_lazy(orders.endpoint.clone(), Queue::classic(&orders.name));
+    let consumer = Consumer::new(broker, inbox.clone());
+    let (status, counts) = (consumer.status(), consumer.counts());
+    let done = WAIT.until("three messages", move || counts.get().processed == 3);
+    let run = tokio::spawn(consumer.until(done).run(async |_, _| Ok::<_, BoxError>(())));
+
+    let existing = Queue::existing(&orders.name);
+    WAIT.eventually("the queue exists", async || {
+        existing.declare(&orders.endpoint).await.is_ok()
+    })
+    .await;
+    orders.send_numbers(0..3).await;
+    WAIT.until("the pause", || status.get() == Status::Paused).await;
+    inbox.resume().await.unwrap();
     assert_eq!(run.await.unwrap().unwrap().processed, 3);
 }
 

@@ -80,6 +80,8 @@ async fn default_follows_the_batch_size_concurrency_and_prefetch_of_the_consumer
         (10, 1, None, 100),
         (100, 1, None, 400),
         (100, 8, None, 900),
+        (100, 64, None, 2_000),
+        (1_000, 16, None, 4_000),
         (250, 3, Some(1_000), 4_000),
         (1, 1, Some(usize::MAX), u16::MAX),
     ] {
@@ -102,12 +104,14 @@ async fn explicit_prefetch_wins_and_ordered_default_is_500() {
 }
 
 #[tokio::test]
-async fn default_is_100_with_a_route_limit_or_without_pending() {
+async fn default_is_100_with_a_limit_or_without_pending() {
     let orders = Orders::new(Queue::classic).await;
     let route = || Route::subject("orders");
     for limited in [route().concurrency(1), route().rate_limit(1, Duration::from_secs(1))] {
         assert_prefetch(consumer(orders.broker().await).concurrency(2), limited, 100).await;
     }
+    let limited = consumer(orders.broker().await).rate_limit(50, Duration::from_secs(1));
+    assert_prefetch(limited, route(), 100).await;
     let inbox = Inbox::new(WithoutPending(MemoryInbox::new()), "billing").unwrap();
     assert_prefetch(Consumer::new(orders.broker().await, inbox), route(), 100).await;
 }

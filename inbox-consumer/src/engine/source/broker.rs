@@ -201,13 +201,14 @@ impl<'p> BrokerSource<'p> {
 
 /// Returns the value of [`FetchLimit::capacity`].
 ///
-/// The consumer-wide rate limit and an unavailable shard also make deliveries wait in memory. Those deliveries count
-/// toward the capacity, so the consumer stops fetching before they exceed it.
+/// An unavailable shard and a pause also make deliveries wait in memory. Those deliveries count toward the capacity, so
+/// the consumer stops fetching before they exceed it.
 fn total_capacity(parts: &Parts) -> Option<usize> {
     let options = &parts.options;
-    let has_route_limits = !options.policies.concurrency_limits.is_empty() || !options.policies.rate_limits.is_empty();
+    let has_rate_limits = options.rate.is_some() || !options.policies.rate_limits.is_empty();
+    let has_limits = has_rate_limits || !options.policies.concurrency_limits.is_empty();
     // Without `Pending`, a failing message stays unacknowledged until it succeeds, which may be never.
-    let fetches_past_waiting = has_route_limits || options.ordering_key.is_some() || !parts.supports_pending();
+    let fetches_past_waiting = has_limits || options.ordering_key.is_some() || !parts.supports_pending();
     let running = options.batch.saturating_mul(options.concurrency);
     (!fetches_past_waiting).then(|| running.saturating_add(options.prefetch()))
 }
