@@ -37,7 +37,10 @@ pub(crate) fn schema_version(names: &Names) -> String {
 
 pub(crate) fn saved_version(table: &str) -> String {
     let table = regclass(table);
-    format!("substring(obj_description({table}, 'pg_class') FROM '^{VERSION_COMMENT}([0-9]{{1,9}})')::bigint")
+    // `obj_description` is an SQL function, whose query the server would plan on every call.
+    let is_comment = format!("objoid = {table} AND classoid = 'pg_class'::regclass AND objsubid = 0");
+    let comment = format!("(SELECT description FROM pg_description WHERE {is_comment})");
+    format!("substring({comment} FROM '^{VERSION_COMMENT}([0-9]{{1,9}})')::bigint")
 }
 
 /// Returns a condition that holds if the records table was created by schema version 1, and is not migrated yet.

@@ -205,8 +205,8 @@ LOCK TABLE "inbox_pending" IN EXCLUSIVE MODE;
                      DELETE FROM "inbox_pending" WHERE event_id = '00000000-0000-0000-0000-000000000000' AND consumer_group = 'inbox check'
 
 -- setup.version
-SELECT CASE WHEN substring(obj_description(to_regclass(E'"inbox_pending"'), 'pg_class') FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint > 3 THEN substring(obj_description(to_regclass(E'"inbox_pending"'), 'pg_class') FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint
-                     WHEN to_regclass(E'"inbox_events_dead_letters"') IS NOT NULL OR substring(obj_description(to_regclass(E'"inbox_events"'), 'pg_class') FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint <= 2 THEN 1
+SELECT CASE WHEN substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_pending"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint > 3 THEN substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_pending"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint
+                     WHEN to_regclass(E'"inbox_events_dead_letters"') IS NOT NULL OR substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_events"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint <= 2 THEN 1
                      WHEN to_regclass(E'"inbox_events"') IS NULL OR to_regclass(E'"inbox_pending"') IS NULL THEN NULL
                      WHEN EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(E'"inbox_pending"') AND attname = 'is_behind') THEN 3 ELSE 2 END::bigint
 
@@ -359,7 +359,7 @@ DROP TABLE "inbox_events_dead_letters";
 adding the column for answers
 
 -- setup.steps.is_needed
-substring(obj_description(to_regclass(E'"inbox_events"'), 'pg_class') FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint <= 2
+substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_events"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint <= 2
 
 -- setup.steps.statements
 ALTER TABLE "inbox_events" ADD COLUMN IF NOT EXISTS answer bytea;
@@ -397,7 +397,7 @@ CREATE INDEX IF NOT EXISTS "inbox_events_running" ON "inbox_pending"
 
 -- setup.script
 DO $inbox$ BEGIN
-IF (substring(obj_description(to_regclass(E'"inbox_pending"'), 'pg_class') FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint) > 3 THEN
+IF (substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_pending"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint) > 3 THEN
 RAISE 'the tables of the inbox have a newer schema version than this script';
 END IF;
 END $inbox$;
@@ -532,7 +532,7 @@ SET LOCAL lock_timeout = '1min';
 PERFORM pg_advisory_xact_lock(452823510904);
 PERFORM FROM pg_class LIMIT 0;
 SET LOCAL lock_timeout = '2s';
-IF substring(obj_description(to_regclass(E'"inbox_events"'), 'pg_class') FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint <= 2 THEN
+IF substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_events"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint <= 2 THEN
 ALTER TABLE "inbox_events" ADD COLUMN IF NOT EXISTS answer bytea;
 COMMENT ON TABLE "inbox_events" IS 'inbox-pattern schema 3';
 END IF;
