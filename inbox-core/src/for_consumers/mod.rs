@@ -4,6 +4,8 @@
 //! times out ten seconds after the store's [`longest_wait`](Transactions::longest_wait). They are as cancel safe as the
 //! store methods that they call.
 
+#[doc(hidden)]
+pub mod local_enqueues;
 pub mod meter;
 mod uncounted;
 

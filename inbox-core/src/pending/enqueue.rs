@@ -6,7 +6,6 @@ use super::dropped_enqueue::warn_if_dropped;
 use super::id_conflicts::{Enqueuing, OnConflict};
 use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
-use crate::inbox::registry::wakeups::Wakeup;
 use crate::store::types::{Enqueued, NewMessage};
 use crate::store::{EnqueueIn, InboxStore};
 
@@ -147,7 +146,7 @@ impl<S: InboxStore> Inbox<S> {
         let enqueued = new.finish(warn_if_dropped(&self.group, new.pending.message.id, stored).await)?;
         tracing::debug!(group = %self.group, message_id = %new.pending.message.id, ?enqueued, "enqueued");
         if enqueued == Enqueued::New && new.delay.is_zero() {
-            self.wakeups.send(&self.group, Wakeup::Enqueued);
+            self.wakeups.enqueued(&self.group, new.pending.message.id);
         }
         Ok(enqueued)
     }
@@ -165,7 +164,7 @@ impl<S: InboxStore> Inbox<S> {
         let enqueuing = |message| Enqueuing::new(message, self.group.clone(), on_conflict);
         let batch: Vec<Enqueuing> = messages.into_iter().map(enqueuing).collect();
         let mut results = vec![Ok(Enqueued::Duplicate); batch.len()];
-        let mut has_due_message = false;
+        let mut first_due = None;
         for indexes in split_by_id_occurrence(&batch) {
             let row = |&index: &usize| (&batch[index].pending, batch[index].delay);
             let rows: Vec<_> = indexes.iter().map(row).collect();
@@ -184,13 +183,15 @@ impl<S: InboxStore> Inbox<S> {
                 return Err(Error::new(ErrorKind::Store, text));
             }
             for (index, result) in indexes.into_iter().zip(stored) {
-                has_due_message |= matches!(result, Ok(Enqueued::New)) && batch[index].delay.is_zero();
+                if matches!(result, Ok(Enqueued::New)) && batch[index].delay.is_zero() {
+                    first_due.get_or_insert(batch[index].pending.message.id);
+                }
                 results[index] = batch[index].finish(result);
             }
         }
         tracing::debug!(group = %self.group, messages = batch.len(), "enqueued");
-        if has_due_message {
-            self.wakeups.send(&self.group, Wakeup::Enqueued);
+        if let Some(id) = first_due {
+            self.wakeups.enqueued(&self.group, id);
         }
         Ok(results)
     }

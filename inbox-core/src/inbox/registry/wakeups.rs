@@ -4,13 +4,19 @@
 //! A notification is only a hint. Consumers poll the store anyway, so a lost or premature notification only adds
 //! latency.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use crate::message::ConsumerGroup;
+use crate::message::{ConsumerGroup, MessageId};
+use crate::store::types::PendingMessage;
+
+/// How many enqueues we track per group. A message that was rolled back, or that another process dequeued, is never
+/// found here, so we have to forget the oldest.
+const MAX_UNFOUND: usize = 32;
 
 /// A notification that tells a consumer to poll for due messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,11 +31,25 @@ pub enum Wakeup {
     Committed,
 }
 
+/// A due message that this process has enqueued, and that none of its consumers has dequeued.
+struct Unfound {
+    id: MessageId,
+    /// The time of the enqueue, or of the first commit after it.
+    since: Instant,
+    awaits_commit: bool,
+}
+
+struct Group {
+    sender: watch::Sender<Wakeup>,
+    /// Ordered by [`Unfound::since`].
+    unfound: VecDeque<Unfound>,
+}
+
 /// One notification channel per consumer group. Shared by an inbox and every inbox derived from it, for example through
 /// `clone` or `for_group`.
 #[derive(Default)]
 pub(crate) struct Wakeups {
-    groups: Mutex<HashMap<ConsumerGroup, watch::Sender<Wakeup>>>,
+    groups: Mutex<HashMap<ConsumerGroup, Group>>,
     /// Whether a message was enqueued since the last commit. If not, a commit has nobody to notify, and skips locking
     /// `groups`.
     expects_commit: AtomicBool,
@@ -38,33 +58,73 @@ pub(crate) struct Wakeups {
 impl Wakeups {
     pub(crate) fn subscribe(&self, group: &ConsumerGroup) -> watch::Receiver<Wakeup> {
         let mut groups = self.groups();
-        groups.retain(|_, sender| !sender.is_closed());
-        let sender = groups.entry(group.clone());
-        sender
-            .or_insert_with(|| watch::Sender::new(Wakeup::Committed))
-            .subscribe()
+        groups.retain(|_, group| !group.sender.is_closed());
+        let group = groups.entry(group.clone()).or_insert_with(|| Group {
+            sender: watch::Sender::new(Wakeup::Committed),
+            unfound: VecDeque::new(),
+        });
+        group.sender.subscribe()
     }
 
     pub(crate) fn send(&self, group: &ConsumerGroup, wakeup: Wakeup) {
-        if let Some(sender) = self.groups().get(group) {
-            sender.send_replace(wakeup);
-            self.expects_commit
-                .fetch_or(wakeup == Wakeup::Enqueued, Ordering::Relaxed);
+        if let Some(group) = self.groups().get(group) {
+            group.sender.send_replace(wakeup);
         }
     }
 
-    /// Called after a commit. Notifies every group for which a message was enqueued since the previous commit.
+    /// Called after a transaction has enqueued a due message. For a batch, one id is enough, because finding any of its
+    /// messages proves that the transaction has committed.
+    pub(crate) fn enqueued(&self, group: &ConsumerGroup, id: MessageId) {
+        if let Some(group) = self.groups().get_mut(group) {
+            if group.unfound.len() == MAX_UNFOUND {
+                group.unfound.pop_front();
+            }
+            group.unfound.push_back(Unfound {
+                id,
+                since: Instant::now(),
+                awaits_commit: true,
+            });
+            group.sender.send_replace(Wakeup::Enqueued);
+            self.expects_commit.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Called after a commit. Notifies every group with a message that was enqueued since the previous commit, and has
+    /// not been found. So the commit of a handler that enqueued nothing does not cause a search for its own message.
+    ///
+    /// We cannot ask the transaction whether it enqueued something. A handler may have enqueued through a savepoint,
+    /// which is another value of another type.
     pub(crate) fn committed(&self) {
-        if self.expects_commit.load(Ordering::Relaxed) {
-            let groups = self.groups();
-            self.expects_commit.store(false, Ordering::Relaxed);
-            for sender in groups.values() {
-                sender.send_if_modified(|last| std::mem::replace(last, Wakeup::Committed) == Wakeup::Enqueued);
+        if !self.expects_commit.load(Ordering::Relaxed) {
+            return;
+        }
+        let mut groups = self.groups();
+        self.expects_commit.store(false, Ordering::Relaxed);
+        let now = Instant::now();
+        for Group { sender, unfound } in groups.values_mut() {
+            if unfound.back().is_some_and(|message| message.awaits_commit) {
+                // If this was another transaction's commit, the right one will notify nobody. Resetting the time makes
+                // consumers poll often again.
+                for message in unfound.iter_mut().filter(|message| message.awaits_commit) {
+                    (message.since, message.awaits_commit) = (now, false);
+                }
+                sender.send_replace(Wakeup::Committed);
             }
         }
     }
 
-    fn groups(&self) -> MutexGuard<'_, HashMap<ConsumerGroup, watch::Sender<Wakeup>>> {
+    pub(crate) fn mark_found(&self, group: &ConsumerGroup, dequeued: &[PendingMessage]) {
+        if let Some(group) = self.groups().get_mut(group) {
+            let is_found = |id| dequeued.iter().any(|pending| pending.message.id == id);
+            group.unfound.retain(|message| !is_found(message.id));
+        }
+    }
+
+    pub(crate) fn latest_enqueue(&self, group: &ConsumerGroup) -> Option<Instant> {
+        Some(self.groups().get(group)?.unfound.back()?.since)
+    }
+
+    fn groups(&self) -> MutexGuard<'_, HashMap<ConsumerGroup, Group>> {
         self.groups.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -5,6 +5,7 @@ mod check_failure;
 mod erased;
 mod hooked;
 mod idle;
+mod offer;
 mod purge;
 mod single_forms;
 
@@ -13,6 +14,7 @@ pub use self::check_failure::{Consequence, answered, unless_provided};
 pub use self::erased::{AnyStore, AnyUpkeep, Erased};
 pub use self::hooked::{Call, CallKind, Hook, Hooked};
 pub use self::idle::{IDLE_MARGIN, begin_own, idle_limit};
+pub use self::offer::{NotifyAll, Offer, OfferSlot};
 pub use self::purge::purge_in_steps;
 pub use self::single_forms::{lease_of, only};
 pub use super::helpers::rollback::{require_rolled_back, try_rollback_with_fingerprint};
