@@ -41,6 +41,7 @@ pub(super) struct NotificationBackoff {
     /// Doubles whenever a dequeue after a notification comes back empty.
     backoff: Duration,
     backoff_until: Option<Instant>,
+    not_before: Option<Instant>,
     /// Until this time, a notification may be for a message that this process enqueued itself.
     own_commit_until: Option<Instant>,
     has_peers_until: Option<Instant>,
@@ -71,19 +72,24 @@ impl NotificationBackoff {
         // If we could not start the new message right away, delay the dequeue (*yield*) so that an idle instance gets
         // there first. Otherwise, a busy instance would keep leasing messages that only sit in its memory.
         let should_yield = match workers {
-            _ if self.expects_own_commit(notified_at) => false,
             WorkerState::SomeIdle => false,
-            WorkerState::AtConcurrencyLimit => self.has_peers(notified_at),
+            WorkerState::AtConcurrencyLimit => self.has_peers(notified_at) && !self.expects_own_commit(notified_at),
             // Delay even if we know of no other instance. We notice other instances only by losing a message to them,
             // which never happens if we are always fastest. If we really are alone, we merely prefetch later, since no
             // worker is free anyway.
             WorkerState::AllBusy => true,
         };
-        Some(if should_yield {
+        let time = if should_yield {
             notified_at + MAX_BACKOFF
         } else {
             self.backoff_until.unwrap_or(notified_at)
-        })
+        };
+        Some(self.not_before.map_or(time, |earliest| earliest.max(time)))
+    }
+
+    /// Delays our response to notifications until `time`, whatever our dequeues return in the meantime.
+    pub(super) fn wait_until(&mut self, time: Instant) {
+        self.not_before = self.not_before.max(Some(time));
     }
 
     /// Records the start of a dequeue. Whatever triggered it, the dequeue serves all notifications received so far.
@@ -125,9 +131,9 @@ impl NotificationBackoff {
 
     /// Records that this process has enqueued a message, whose notification may arrive any time before `until`.
     ///
-    /// An instance that is busy, or cannot handle some message type, normally delays its dequeues so that other
-    /// instances go first. That would also delay our own message, which we may be able to run. We therefore skip that
-    /// delay before `until`.
+    /// An instance that has a route at its concurrency limit, or cannot handle some message type, normally delays its
+    /// dequeues so that other instances go first. That would also delay our own message, which we may be able to run.
+    /// We therefore skip that delay before `until`.
     ///
     /// We still back off after empty dequeues. Otherwise, if all instances enqueued, all of them would dequeue after
     /// every notification.

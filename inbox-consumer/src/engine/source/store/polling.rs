@@ -19,6 +19,9 @@ const MIN_POLL_DELAY: Duration = Duration::from_millis(3);
 /// configured interval.
 const POLLS_PER_HIT: u32 = 10;
 
+/// The head start that other instances get after we have notified them of a message that we cannot process.
+const HANDOVER_HEAD_START: Duration = Duration::from_millis(50);
+
 const MAX_DUE_TIMES: usize = 256;
 
 /// What triggered a dequeue: a routine poll, or a hint (such as a notification) that a message is due.
@@ -46,9 +49,9 @@ pub(super) enum TakeResult {
 enum NextTake {
     /// The last dequeue was empty. Poll at this time, or earlier on a hint that a message is due.
     Poll(Instant),
-    /// The last dequeue followed a notification and returned the only due message. Notifications evidently work, so we
-    /// wait for the next one, and otherwise poll at this time. That is sooner than a regular poll, in case the
-    /// message's handler enqueues another message without a notification.
+    /// The last dequeue followed a notification or an offer, and returned the only due message. Notifications evidently
+    /// work, so we wait for the next one, and otherwise poll at this time. That is sooner than a regular poll, in case
+    /// the message's handler enqueues another message without a notification.
     AfterWonRace(Instant),
     /// The last dequeue returned one message after an idle period. There is probably no other, and an immediate dequeue
     /// would slow down that message's handler. Dequeue at this time, or earlier on a hint.
@@ -64,9 +67,13 @@ pub(super) struct Polling {
     quiet_until: Option<Instant>,
     /// A random time for the next poll.
     jittered_poll: Option<Instant>,
-    /// When to dequeue in response to a message that this process enqueued.
-    wakeup_take_at: Option<Instant>,
-    last_wakeup: Option<Instant>,
+    /// When this process committed a message, if no dequeue has started since.
+    committed_at: Option<Instant>,
+    /// When to poll for the first time for a message that this process enqueued.
+    first_poll: Option<Instant>,
+    /// When this process last enqueued a message that it has not dequeued since.
+    latest_enqueue: Option<Instant>,
+    last_take_start: Option<Instant>,
     /// When a dequeue that followed a notification last came back empty.
     last_lost_race: Option<Instant>,
     /// When a routine poll last found messages, and how long before that the previous such poll was.
@@ -82,8 +89,10 @@ impl Polling {
             due: BTreeSet::new(),
             quiet_until: None,
             jittered_poll: None,
-            wakeup_take_at: None,
-            last_wakeup: None,
+            committed_at: None,
+            first_poll: None,
+            latest_enqueue: None,
+            last_take_start: None,
             last_lost_race: None,
             last_hit: None,
             backoff: NotificationBackoff::default(),
@@ -98,7 +107,7 @@ impl Polling {
             .backoff
             .next_take(WorkerState::SomeIdle)
             .is_some_and(|time| time <= now);
-        let is_woken = self.wakeup_take_at.is_some() || is_notified;
+        let is_woken = self.local_take(WorkerState::SomeIdle).is_some() || is_notified;
         let is_due = self.due.first().is_some_and(|due| *due <= now);
         matches!(self.next, NextTake::Poll(_) | NextTake::AfterWonRace(_)) && !is_woken && !is_due
     }
@@ -120,7 +129,7 @@ impl Polling {
             .copied()
             .map(after_quiet)
             .into_iter()
-            .chain(self.wakeup_take_at)
+            .chain(self.local_take(workers))
             .chain(self.backoff.next_take(workers))
             .min();
         match hint {
@@ -129,16 +138,48 @@ impl Polling {
         }
     }
 
+    /// Returns when to dequeue in response to a message that this process enqueued.
+    fn local_take(&self, workers: WorkerState) -> Option<Instant> {
+        let time = self.committed_at.into_iter().chain(self.first_poll).min()?;
+        // Without a free worker, we would only prefetch the message, and keep it from an instance that could start it.
+        Some(match workers {
+            WorkerState::AllBusy => time + MAX_BACKOFF,
+            WorkerState::SomeIdle | WorkerState::AtConcurrencyLimit => time,
+        })
+    }
+
+    /// Returns whether we are leaving due messages to other instances, as a relay does while its broker is down.
+    pub(super) fn is_quiet(&self, now: Instant) -> bool {
+        self.quiet_until.is_some_and(|end| now < end)
+    }
+
     /// Records the start of a dequeue. It finds whatever is due by `now`, so we drop the reminders to dequeue at or
     /// before that time.
     pub(super) fn record_take_start(&mut self, now: Instant) {
         self.due.retain(|time| now < *time);
-        self.wakeup_take_at.take_if(|time| *time <= now);
+        self.committed_at = None;
+        self.first_poll.take_if(|time| *time <= now);
+        self.last_take_start = Some(now);
         self.backoff.record_take_start(now);
     }
 
-    /// Schedules the next dequeue based on the result of the one that just finished.
-    pub(super) fn record_take_result(&mut self, trigger: TakeTrigger, result: TakeResult, now: Instant) {
+    /// Records when this process last enqueued a message that it has not dequeued since. We poll early only for such
+    /// messages. Call this after each dequeue, before [`record_take_result`](Self::record_take_result).
+    pub(super) fn set_latest_enqueue(&mut self, time: Option<Instant>) {
+        self.latest_enqueue = time;
+        let first_poll = time.map(|time| time + MIN_POLL_DELAY);
+        self.first_poll = first_poll.filter(|poll| self.last_take_start < Some(*poll));
+    }
+
+    /// Schedules the next dequeue based on the result of the one that just finished. `was_offered` is whether it found
+    /// a message that the store had [offered](super::offers).
+    pub(super) fn record_take_result(
+        &mut self,
+        trigger: TakeTrigger,
+        result: TakeResult,
+        was_offered: bool,
+        now: Instant,
+    ) {
         let is_empty = matches!(result, TakeResult::Empty | TakeResult::EmptyWhileHoldingKeys);
         if trigger == TakeTrigger::Poll && !is_empty {
             self.last_hit = Some((now, self.last_hit.map_or(YEAR, |(last, _)| now - last)));
@@ -152,7 +193,7 @@ impl Polling {
             (TakeResult::Empty | TakeResult::EmptyWhileHoldingKeys, _) => {
                 NextTake::Poll(self.jittered_poll.unwrap_or(now + self.poll_delay(now)))
             }
-            (TakeResult::OnlyDueMessage, _) if self.backoff.is_racing() => {
+            (TakeResult::OnlyDueMessage, _) if was_offered || self.backoff.is_racing() => {
                 NextTake::AfterWonRace(now + self.poll_delay(now).min(MAX_BACKOFF))
             }
             (TakeResult::OnlyDueMessage | TakeResult::OneMessage, NextTake::Poll(_) | NextTake::AfterWonRace(_)) => {
@@ -169,8 +210,8 @@ impl Polling {
         }
     }
 
-    /// Returns whether the last dequeue followed a notification and returned the only due message. If so, we can rely
-    /// on a notification for the next message, and need not dequeue again right away.
+    /// Returns whether the last dequeue followed a notification or an offer, and returned the only due message. If so,
+    /// we can rely on a notification for the next message, and need not dequeue again right away.
     pub(super) const fn has_won_race(&self) -> bool {
         matches!(self.next, NextTake::AfterWonRace(_))
     }
@@ -183,6 +224,12 @@ impl Polling {
         self.jittered_poll = Some(now + RetryPolicy::never().with_pauses(half, half).pause_after(1));
         self.last_hit = None;
         self.backoff.yield_to_peers(now);
+    }
+
+    /// Records that we will notify all instances at `time` of a message that we cannot process. That notification also
+    /// reaches us, and we must not be the first to respond.
+    pub(super) fn expect_handover(&mut self, time: Instant) {
+        self.backoff.wait_until(time + HANDOVER_HEAD_START);
     }
 
     pub(super) fn add_due_times(&mut self, due_times: DueTimes, now: Instant) {
@@ -202,15 +249,10 @@ impl Polling {
 
     /// Schedules a dequeue for a message that this process enqueued.
     pub(super) fn wake(&mut self, wakeup: Wakeup, now: Instant) {
-        let time = match wakeup {
-            Wakeup::Enqueued => now + MIN_POLL_DELAY,
-            Wakeup::Committed => now,
+        match wakeup {
+            Wakeup::Enqueued => self.first_poll.get_or_insert(now + MIN_POLL_DELAY),
+            Wakeup::Committed => self.committed_at.get_or_insert(now),
         };
-        self.wakeup_take_at = Some(self.wakeup_take_at.map_or(time, |earlier| earlier.min(time)));
-        // Poll more often for a while, because the enqueuing transaction may not have committed yet. Do so even for
-        // `Committed`: the channel keeps only its latest value, so `Committed` may have overwritten the `Enqueued` of
-        // another transaction that is still open.
-        self.last_wakeup = Some(now);
         self.jittered_poll = None;
         // The application may commit directly through its database driver, in which case no `Wakeup::Committed`
         // follows. We then learn of the commit only from the store's notification, so be ready to react to it.
@@ -225,7 +267,7 @@ impl Polling {
 
     /// Returns the delay until the next poll. That is the poll interval, or less in these cases:
     ///
-    /// - This process recently enqueued a message, and its transaction may be about to commit.
+    /// - This process recently enqueued a message that it has not found yet. The transaction may be about to commit.
     /// - Recent polls found messages that no notification announced.
     /// - Another instance recently beat us to a message. It may return that message to the store, which sends no
     ///   notification. This delay starts at [`MAX_BACKOFF`], so frequent notifications trigger a dequeue first and the
@@ -233,10 +275,10 @@ impl Polling {
     ///
     /// Each shortened delay grows back to the poll interval over time.
     fn poll_delay(&self, now: Instant) -> Duration {
-        let after_wakeup = self.last_wakeup.map(|wakeup| 3 * (now - wakeup));
+        let after_enqueue = self.latest_enqueue.map(|enqueue| 3 * (now - enqueue));
         let after_hit = self.last_hit.map(|(last, gap)| gap.max(now - last) / POLLS_PER_HIT);
         let after_loss = self.last_lost_race.map(|loss| (3 * (now - loss)).max(MAX_BACKOFF));
-        let min_delay = after_wakeup.into_iter().chain(after_hit).chain(after_loss).min();
+        let min_delay = after_enqueue.into_iter().chain(after_hit).chain(after_loss).min();
         min_delay.map_or(self.interval, |delay| delay.max(MIN_POLL_DELAY).min(self.interval))
     }
 }

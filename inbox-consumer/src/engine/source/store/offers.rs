@@ -1,0 +1,106 @@
+//! [`Offers`]: decides whether to accept the store's [`Offer`] of a message that this process enqueued. It does no I/O
+//! and reads no clock.
+//!
+//! We accept only once a worker has started that very message. In every other case, we drop the offer or let it time
+//! out, and the store notifies all instances.
+
+use std::collections::VecDeque;
+
+use inbox_core::store::internal::{NotifyAll, Offer};
+use inbox_core::{MessageId, PendingMessage};
+
+use crate::engine::job::{Job, Origin, Task};
+
+/// How many started messages we remember. A dequeue can find a message before its offer arrives.
+const MAX_STARTED: usize = 32;
+
+/// The most handovers that we save up.
+const MAX_HANDOVERS: usize = 32;
+
+/// How far we have got with the offered message.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Stage {
+    NeedsTake,
+    /// A dequeue that began after the offer is in flight.
+    Taking,
+    /// We have leased the message, but no worker has started it.
+    Taken,
+}
+
+#[derive(Default)]
+pub(crate) struct Offers {
+    open: Option<(Offer, Stage)>,
+    started: VecDeque<MessageId>,
+    /// One per recent offer. See [`handover`](Self::handover).
+    handovers: VecDeque<NotifyAll>,
+}
+
+impl Offers {
+    pub(super) fn receive(&mut self, offer: Offer) {
+        push_bounded(&mut self.handovers, offer.notify_all(), MAX_HANDOVERS);
+        if self.started.contains(&offer.id()) {
+            offer.accept();
+        } else {
+            self.open = Some((offer, Stage::NeedsTake));
+        }
+    }
+
+    /// Returns whether to dequeue now because of an offer. If we could not start a message right away, declines the
+    /// offer instead, so that the message stays in the store for an instance that can.
+    pub(super) fn needs_take(&mut self, can_start: bool) -> bool {
+        self.open.take_if(|(_, stage)| *stage == Stage::NeedsTake && !can_start);
+        matches!(self.open, Some((_, Stage::NeedsTake)))
+    }
+
+    pub(super) fn record_take_start(&mut self) {
+        if let Some((_, stage @ Stage::NeedsTake)) = &mut self.open {
+            *stage = Stage::Taking;
+        }
+    }
+
+    /// Returns whether the dequeue found the offered message.
+    pub(super) fn record_take_result(&mut self, messages: &[PendingMessage]) -> bool {
+        let Some((offer, stage)) = &mut self.open else {
+            return false;
+        };
+        let is_found = messages.iter().any(|pending| pending.message.id == offer.id());
+        if is_found {
+            *stage = Stage::Taken;
+        } else if *stage == Stage::Taking {
+            self.open = None;
+        }
+        is_found
+    }
+
+    /// Records that a worker has received these jobs.
+    pub(crate) fn record_start(&mut self, jobs: &[Job]) {
+        for job in jobs.iter().filter(|job| job.origin == Origin::Store) {
+            let id = job.message().id;
+            let offer = self.open.take_if(|(offer, _)| offer.id() == id);
+            // With these tasks, the worker only returns the message to the store.
+            if matches!(job.task, Task::HandOff(_) | Task::JoinBacklog(_)) {
+                continue;
+            }
+            push_bounded(&mut self.started, id, MAX_STARTED);
+            if let Some((offer, _)) = offer {
+                offer.accept();
+            }
+        }
+    }
+
+    /// Returns a function for a *handover*: a notification about messages that we returned to the store because we
+    /// cannot process them. The other instances may never have heard of those messages.
+    ///
+    /// Each offer allows one handover. Without that limit, instances would keep notifying each other about a message
+    /// that none of them can process.
+    pub(super) fn handover(&mut self) -> Option<NotifyAll> {
+        self.handovers.pop_back()
+    }
+}
+
+fn push_bounded<T>(queue: &mut VecDeque<T>, item: T, max_len: usize) {
+    if queue.len() == max_len {
+        queue.pop_front();
+    }
+    queue.push_back(item);
+}
