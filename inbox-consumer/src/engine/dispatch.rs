@@ -124,6 +124,7 @@ impl<'p> Dispatcher<'p> {
             if is_paused && !batch.jobs.iter().any(must_finish) {
                 self.store.release_batch(batch, &mut self.scheduler);
             } else {
+                self.store.offers.record_start(&batch.jobs);
                 start(batch);
             }
         }

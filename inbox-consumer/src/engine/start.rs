@@ -76,7 +76,7 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
         // the store to justify a dedicated connection.
         if parts.options.sources == Sources::Store {
             let listening = listen_loop(Arc::clone(parts), shard_index);
-            background.spawn(shard.started().then(|()| listening).boxed());
+            background.spawn_until_shutdown(shard.started().then(|()| listening).boxed());
         }
         let renewing = Arc::clone(&shard.leases).renew_loop(background.workers_ended.clone());
         background.spawn_lease_holder(renewing.boxed());

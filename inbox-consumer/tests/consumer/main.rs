@@ -42,6 +42,7 @@ mod ordered_ids;
 mod outages;
 mod outbox;
 mod own_faults;
+mod own_messages;
 mod pause;
 #[cfg(feature = "json")]
 mod payloads;

@@ -4,11 +4,12 @@ use std::collections::VecDeque;
 use std::error::Error as StdError;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use inbox_consumer::{BrokerEvent, Consumer, MemoryBroker};
 use inbox_core::store::Due;
+use inbox_core::store::internal::OfferSlot;
 use inbox_core::{
     Acquired, BoxError, Claim, ConsumerGroup, Delivery, EarlyEnd, EnqueueIn, Error, ErrorKind, Inbox, InboxStore, Key,
     Lease, MemoryInbox, MemoryTx, Message, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result,
@@ -36,6 +37,8 @@ pub(crate) struct Store {
     pub(crate) can_replace: bool,
     /// Stands for the commits of other processes.
     pub(crate) notifications: Arc<Notify>,
+    /// Takes offers for the first consumer that listens.
+    pub(crate) offers: Arc<OnceLock<Arc<OfferSlot>>>,
     /// The number of messages in each answer to a take.
     pub(crate) takes: Arc<Mutex<Vec<usize>>>,
     /// How long a take needs for each message that it asks for, and a count for each one that waits.
@@ -81,6 +84,7 @@ impl Store {
             can_block_keys: true,
             can_replace: false,
             notifications: Arc::default(),
+            offers: Arc::default(),
             takes: Arc::default(),
             time_per_message: Arc::default(),
             counts: Arc::default(),
@@ -318,6 +322,7 @@ impl Pending for Store {
     }
 
     async fn listen(&self, _: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        self.offers.get_or_init(|| OfferSlot::current().unwrap_or_default());
         loop {
             self.notifications.notified().await;
             self.up()?;

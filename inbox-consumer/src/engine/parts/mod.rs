@@ -12,7 +12,7 @@ pub(crate) mod throttle;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use inbox_core::store::internal::{AnyUpkeep, fitting};
+use inbox_core::store::internal::{AnyUpkeep, OfferSlot, fitting};
 use inbox_core::{Error, ErrorKind, Inbox, PendingMessage, Result, Transactions};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -42,6 +42,8 @@ pub(crate) struct Parts {
     pub(crate) commits: Commits,
     /// Signaled when any shard's store notifies us that a new message is available to dequeue.
     pub(crate) notifications: Notify,
+    /// Receives any shard's offer of a message that this process enqueued.
+    pub(crate) offers: Arc<OfferSlot>,
     pub(crate) broker_health: Arc<BrokerHealth>,
     /// `None` if no rate limit is configured.
     pub(crate) rate_limiter: Option<Arc<dyn RateLimiter>>,
@@ -167,6 +169,7 @@ impl Parts {
             shards: stores.into_iter().map(shard).collect(),
             commits,
             notifications: Notify::new(),
+            offers: Arc::default(),
             broker_health: Arc::new(BrokerHealth::new(group)),
             options,
             broker,

@@ -6,6 +6,7 @@ mod crashes;
 mod intake;
 mod key_fairness;
 mod notification_backoff;
+mod offers;
 mod polling;
 mod postpone_batcher;
 mod refill;
@@ -21,13 +22,15 @@ use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll};
 use futures_util::{StreamExt, TryFutureExt};
 use inbox_core::for_consumers::{self, Wakeup};
+use inbox_core::store::internal::Offer;
 use inbox_core::{Lease, PendingState, Result, Take};
 use tokio::sync::watch;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use self::intake::{Intake, IntakeResult};
 use self::key_fairness::KeyFairness;
-use self::notification_backoff::WorkerState;
+use self::notification_backoff::{MAX_BACKOFF, WorkerState};
+use self::offers::Offers;
 use self::polling::{Polling, TakeResult, TakeTrigger};
 use self::postpone_batcher::PostponeBatcher;
 use self::refill::Refill;
@@ -59,6 +62,7 @@ const SMALL_PAYLOAD: usize = 64 << 10;
 pub(crate) struct StoreSource<'p> {
     parts: &'p Parts,
     polling: Polling,
+    pub(crate) offers: Offers,
     take_size: TakeSize,
     intake: Intake<'p>,
     postponements: PostponeBatcher,
@@ -89,8 +93,9 @@ pub(crate) enum Event<'p> {
     Recovered(Taken),
     /// Messages are back in the store.
     Returned(DueTimes),
-    /// A request to postpone messages has finished. Holds the shard's index, and when the messages become due again.
-    Postponed(usize, DueTimes),
+    /// A request to postpone messages has finished. Holds the shard's index, when the messages become due again, and
+    /// their delay if they are meant for another instance.
+    Postponed(usize, DueTimes, Option<Duration>),
     Released {
         shard: usize,
         messages: usize,
@@ -99,6 +104,7 @@ pub(crate) enum Event<'p> {
     LocalWakeup(Wakeup),
     /// The store sent a notification about a new message.
     Notified,
+    Offered(Offer),
     /// A request to wake messages that wait in the store for a concurrency limit has finished. The number is how many
     /// messages were requested but not found.
     Refilled(Refill<'p>, usize),
@@ -115,6 +121,7 @@ impl<'p> StoreSource<'p> {
         Self {
             parts,
             polling: Polling::new(parts.options.poll_interval),
+            offers: Offers::default(),
             take_size: TakeSize::new(&parts.options),
             intake: Intake::new(parts),
             postponements: PostponeBatcher::new(parts.shards.len()),
@@ -150,10 +157,13 @@ impl<'p> StoreSource<'p> {
             _ if scheduler.limiter.is_any_full() => WorkerState::AtConcurrencyLimit,
             _ => WorkerState::SomeIdle,
         };
-        let next = (!self.has_suspect(now)).then(|| self.polling.next_take(workers, now));
+        let can_start = is_active && workers == WorkerState::SomeIdle && !self.polling.is_quiet(now);
+        let for_offer = self.offers.needs_take(can_start).then_some((now, TakeTrigger::Hint));
+        let next = (!self.has_suspect(now)).then(|| for_offer.unwrap_or_else(|| self.polling.next_take(workers, now)));
         match self.limit(scheduler).filter(|_| is_active).zip(next) {
             Some((take, (time, trigger))) if time <= now => {
                 self.polling.record_take_start(now);
+                self.offers.record_take_start();
                 self.send_take(take, trigger, draining);
                 None
             }
@@ -188,6 +198,7 @@ impl<'p> StoreSource<'p> {
             Some(event) = self.requests.next() => Some(event),
             Some(wakeup) = self.wakeups.next(), if is_running => Some(Ok(Event::LocalWakeup(wakeup))),
             () = self.parts.notifications.notified(), if is_running => Some(Ok(Event::Notified)),
+            offer = self.parts.offers.next(), if is_running => Some(Ok(Event::Offered(offer))),
             else => None,
         }
     }
@@ -202,8 +213,10 @@ impl<'p> StoreSource<'p> {
                     let request = requests::take_after_outage(parts, shard, take);
                     self.requests.push(Box::pin(request.map_ok(Event::Recovered)));
                 }
-                self.polling
-                    .record_take_result(trigger, self.classify_take(take, &taken, scheduler), now);
+                let was_offered = self.offers.record_take_result(&taken.messages);
+                let result = self.classify_take(take, &taken, scheduler);
+                self.polling.set_latest_enqueue(requests::latest_enqueue(parts));
+                self.polling.record_take_result(trigger, result, was_offered, now);
                 self.next_shard = taken.shard + 1;
                 if taken.messages.is_empty() {
                     self.postponements.reset_take_size();
@@ -218,7 +231,11 @@ impl<'p> StoreSource<'p> {
                 self.add(taken, false, scheduler);
             }
             Event::Returned(due_times) => self.polling.add_due_times(due_times, now),
-            Event::Postponed(shard, due_times) => {
+            Event::Postponed(shard, due_times, handover_delay) => {
+                // Instances that lose a race for a message poll again after `MAX_BACKOFF` anyway.
+                if let Some(delay) = handover_delay.filter(|delay| *delay < MAX_BACKOFF) {
+                    self.hand_over(delay);
+                }
                 self.polling.add_due_times(due_times, now);
                 self.postponements.record_response(shard);
                 self.postpone_next_batch(shard);
@@ -229,6 +246,7 @@ impl<'p> StoreSource<'p> {
             }
             Event::LocalWakeup(wakeup) => self.polling.wake(wakeup, now),
             Event::Notified => self.polling.notify(now),
+            Event::Offered(offer) => self.offers.receive(offer),
             Event::Refilled(refill, shortfall) => {
                 scheduler.limiter.record_refill_end(refill.limit_index, shortfall);
                 self.refills.push(refill);
@@ -267,6 +285,9 @@ impl<'p> StoreSource<'p> {
             self.postponements.add(finished.reservation.shard, message);
         }
         self.postpone_next_batch(finished.reservation.shard);
+        if due_times.quiet.is_some_and(|quiet| !quiet.is_zero()) {
+            self.hand_over(Duration::ZERO);
+        }
         self.polling.add_due_times(due_times, Instant::now());
         if let Some(follow_up) = follow_up {
             self.requests.push(Box::pin(follow_up.map_ok(Event::Returned)));
@@ -281,6 +302,19 @@ impl<'p> StoreSource<'p> {
         finished.unsettled = jobs.iter().filter_map(KeyPosition::of).collect();
         let followers = scheduler.finish(finished);
         self.release_all(jobs.into_iter().chain(followers));
+    }
+
+    /// Notifies the other instances after `delay`, when messages that we cannot process are due again.
+    fn hand_over(&mut self, delay: Duration) {
+        let Some(notify_all) = self.offers.handover() else {
+            return;
+        };
+        self.polling.expect_handover(Instant::now() + delay);
+        self.requests.push(Box::pin(async move {
+            sleep(delay).await;
+            notify_all();
+            Ok(Event::Returned(DueTimes::default()))
+        }));
     }
 
     fn release_unstarted(&mut self, scheduler: &mut Scheduler) {
@@ -405,8 +439,9 @@ impl<'p> StoreSource<'p> {
 
     fn postpone_next_batch(&mut self, shard: usize) {
         if let Some((reason, batch)) = self.postponements.next(shard) {
+            let handover_delay = (batch.next_consumer == NextConsumer::Another).then_some(batch.delay);
             let request = requests::postpone(&self.parts.shards[shard], reason, batch);
-            let request = request.map_ok(move |due_times| Event::Postponed(shard, due_times));
+            let request = request.map_ok(move |due_times| Event::Postponed(shard, due_times, handover_delay));
             self.requests.push(Box::pin(request));
         }
     }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::for_consumers::local_enqueues;
 use inbox_core::{Lease, PendingMessage, PendingState, Result, Take, Transactions, for_consumers};
 use tokio::time::{Instant, sleep};
 
@@ -93,15 +94,22 @@ fn finds_no_expired_lease(take: Take, messages: &[PendingMessage]) -> bool {
     first.is_none_or(|first| take.isolates_interrupted && first.state == PendingState::Waiting)
 }
 
-/// Starts renewing the leases of dequeued messages.
+/// Starts renewing the leases of dequeued messages, and ends the search for those that this process enqueued.
 ///
 /// Fails if a consumer has dequeued outbox messages, which only a relay may process. The error stops the consumer, and
 /// its shutdown releases the leases.
 fn hold_leases(parts: &Parts, shard: usize, messages: Vec<PendingMessage>) -> Result<Vec<PendingMessage>> {
     let leases = messages.iter().map(|pending| pending.message.lease());
     parts.shards[shard].leases.hold(leases);
+    local_enqueues::mark_found(&parts.shards[shard].inbox, &messages);
     messages.iter().try_for_each(parts.check_taken)?;
     Ok(messages)
+}
+
+/// Returns when this process last enqueued a message, in any shard, that it has not dequeued since.
+pub(super) fn latest_enqueue(parts: &Parts) -> Option<Instant> {
+    let times = parts.shards.iter().map(|shard| local_enqueues::latest(&shard.inbox));
+    times.flatten().max()
 }
 
 /// Returns messages to the store without counting their attempts.
@@ -132,15 +140,16 @@ pub(super) async fn postpone(shard: &Shard, reason: String, batch: PostponeBatch
     Ok(due_times)
 }
 
-/// Forwards a shard's store notifications to the main loop, reconnecting after errors. Returns if the store does not
-/// support listening.
+/// Forwards a shard's store notifications and offers to the main loop, reconnecting after errors. Returns if the store
+/// does not support listening.
 pub(crate) async fn listen_loop(parts: Arc<Parts>, shard: usize) {
     let inbox = &parts.shards[shard].inbox;
     let Some(store) = inbox.store().pending() else { return };
     let mut backoff = MIN_BACKOFF;
     loop {
         let started_at = Instant::now();
-        let Err(error) = store.listen(inbox.group(), &|| parts.notifications.notify_one()).await else {
+        let wake = || parts.notifications.notify_one();
+        let Err(error) = parts.offers.scope(store.listen(inbox.group(), &wake)).await else {
             return;
         };
         tracing::debug!(%error, "cannot listen for new messages; polling meanwhile");
