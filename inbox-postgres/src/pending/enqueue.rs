@@ -11,6 +11,7 @@ use super::park::{Delayed, bind_all, chunks};
 use super::row::{bind_message, stored_key};
 use super::sql::enqueue::Enqueues;
 use super::sql::signatures::enqueued_row;
+use super::wakeup::Messages;
 use crate::claim::{MAX_ATTEMPTS, fingerprint};
 use crate::connection::{rows, single_row, ticks};
 use crate::driver::{Connection, Pool, Query, Transaction};
@@ -82,9 +83,10 @@ impl<P: Pool> PendingTable<'_, P> {
             let new: HashSet<Uuid> = row.take::<Vec<Uuid>>(enqueued_row::NEW)?.into_iter().collect();
             let leased: Vec<Uuid> = row.take(enqueued_row::LEASED)?;
             self.state.size.set(row.take(enqueued_row::TABLE_SIZE)?);
-            let mut due = unresolved.iter().filter(|(_, delay)| delay.is_zero());
-            if due.any(|(pending, _)| new.contains(&id(pending))) {
-                self.announce(*identity, group);
+            let is_new_and_due = |(pending, delay): &&Delayed<'_>| delay.is_zero() && new.contains(&id(pending));
+            let due = unresolved.iter().filter(is_new_and_due);
+            if let Some(messages) = Messages::of(due.map(|(pending, _)| pending.message.id)) {
+                self.announce(*identity, group, messages);
             }
 
             unresolved.retain(|(pending, _)| !new.contains(&id(pending)));

@@ -15,7 +15,7 @@ use crate::database::{Database, Pool, PoolOptions, Store, id, pool, process, pro
 use crate::support::driver::Driver;
 
 /// A call of `listen`.
-struct Listening {
+pub(crate) struct Listening {
     calls: Arc<AtomicUsize>,
     task: JoinHandle<Result<()>>,
 }
@@ -30,17 +30,17 @@ impl Listening {
     }
 
     /// Waits for the call that says that it has begun.
-    async fn begin<S: Pending + 'static>(store: S, group: &str) -> Self {
+    pub(crate) async fn begin<S: Pending + 'static>(store: S, group: &str) -> Self {
         let listening = Self::spawn(store, group);
         listening.woken().await;
         listening
     }
 
-    async fn woken(&self) {
+    pub(crate) async fn woken(&self) {
         eventually("a wake-up arrives", async || self.take_calls() > 0).await;
     }
 
-    fn take_calls(&self) -> usize {
+    pub(crate) fn take_calls(&self) -> usize {
         self.calls.swap(0, Ordering::SeqCst)
     }
 }

@@ -26,6 +26,7 @@ mod language;
 mod managed;
 mod migration;
 mod moved;
+mod offers;
 mod optimistic;
 mod ordered_ids;
 mod outages;

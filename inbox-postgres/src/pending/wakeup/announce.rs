@@ -6,18 +6,25 @@
 //! - Each transaction holds an advisory lock. If a round has just one new transaction, the task briefly waits for that
 //!   lock, so that the notification immediately follows the commit.
 //! - For all other transactions, the task polls the server.
+//!
+//! A `NOTIFY` makes every instance dequeue, which is wasteful for a single message. If a consumer in this process is
+//! listening, the task therefore [offers](Offer) such a message to that consumer first.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt::Write;
+use std::mem;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Error, ErrorKind, Result};
+use inbox_core::store::internal::Offer;
+use inbox_core::{Error, ErrorKind, MessageId, Result};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{self, Receiver, Sender};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use super::offers::{Messages, Recipient};
 use super::{CHANNEL, Topic, Wakeups, with_timeout};
 use crate::connection::{AnyPool, single_row};
 use crate::driver::{Query, SpareConnection};
@@ -29,12 +36,18 @@ pub(crate) const HOLD_LOCK: &str = "pg_try_advisory_xact_lock(txid_current_if_as
 /// "inbox" in ASCII, in the high bytes. This keeps our advisory lock keys from colliding with the application's.
 const LOCK_MASK: i64 = 7_597_117_852_314_763_264;
 
+/// A transaction id that is never in use, and so always counts as ended.
+const ENDED: i64 = 0;
+
 /// Notifications aren't durable, so there is no point in waiting for the WAL flush.
 const BEGIN: &str = "BEGIN; SET LOCAL synchronous_commit = off";
 
 /// How long the task waits for a single transaction to end. This also limits how long that wait can delay other
 /// notifications.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// How long a consumer has to start an offered message before we notify all instances.
+const OFFER_TIMEOUT: Duration = Duration::from_millis(20);
 
 /// The default delay between notification rounds. It doubles with each consecutive failure.
 const ROUND_DELAY: Duration = Duration::from_millis(40);
@@ -63,12 +76,34 @@ struct Enqueuer {
     topic: Topic,
 }
 
+/// A transaction that still needs a notification.
+struct Watched {
+    /// When the task last received an enqueue of this transaction.
+    since: Instant,
+    messages: Messages,
+}
+
+/// An offer whose response the task has not checked yet.
+struct OpenOffer {
+    topic: Topic,
+    deadline: Instant,
+    accepted: oneshot::Receiver<()>,
+}
+
+/// How to announce the messages of transactions that have ended.
+#[derive(Default)]
+struct Plan {
+    /// The `NOTIFY` statements, each ending in a semicolon.
+    notify: String,
+    offers: Vec<(Topic, MessageId, Arc<Recipient>)>,
+}
+
 /// Starts the notifying task on demand, and sends it the transactions to watch.
 #[derive(Default)]
-pub(crate) struct Announcer(Mutex<Option<Sender<Enqueuer>>>);
+pub(crate) struct Announcer(Mutex<Option<Sender<(Enqueuer, Messages)>>>);
 
 impl Announcer {
-    pub(super) fn watch(wakeups: &Arc<Wakeups>, transaction: i64, topic: Topic) {
+    pub(super) fn watch(wakeups: &Arc<Wakeups>, transaction: i64, topic: Topic, messages: Messages) {
         let mut slot = wakeups.announcer.0.lock();
         // The channel can be closed if the runtime that ran the task has shut down.
         if slot.as_ref().is_none_or(Sender::is_closed) {
@@ -76,25 +111,30 @@ impl Announcer {
             let (sender, receiver) = mpsc::channel(CAPACITY);
             let task = Task {
                 pool: Arc::clone(&wakeups.spares.pool),
+                wakeups: Arc::clone(wakeups),
                 receiver,
                 open: HashMap::new(),
+                offers: Vec::new(),
                 conn: None,
                 can_wait: true,
             };
-            runtime.spawn(task.run(Arc::clone(wakeups)));
+            runtime.spawn(task.run());
             *slot = Some(sender);
         }
         if let Some(sender) = &*slot {
-            let _ = sender.try_send(Enqueuer { transaction, topic });
+            let _ = sender.try_send((Enqueuer { transaction, topic }, messages));
         }
     }
 }
 
 struct Task {
     pool: Arc<dyn AnyPool>,
-    receiver: Receiver<Enqueuer>,
-    /// The transactions that still need a notification, each with the time at which the task last received it.
-    open: HashMap<Enqueuer, Instant>,
+    /// The notification state that all stores on a pool share. Holding it here lets it outlive short-lived stores, such
+    /// as one per request, so that they reuse this task and its connection.
+    wakeups: Arc<Wakeups>,
+    receiver: Receiver<(Enqueuer, Messages)>,
+    open: HashMap<Enqueuer, Watched>,
+    offers: Vec<OpenOffer>,
     conn: Option<SpareConnection>,
     /// Whether we can wait for a transaction's advisory lock instead of polling. The wait uses a `DO` block, so this
     /// becomes false if the role may not use `plpgsql`.
@@ -102,31 +142,36 @@ struct Task {
 }
 
 impl Task {
-    /// Runs the task. `wakeups` is the notification state that all stores on a pool share. Holding it here lets it
-    /// outlive short-lived stores, such as one per request, so that they reuse this task and its connection.
-    async fn run(mut self, wakeups: Arc<Wakeups>) {
+    async fn run(mut self) {
         let mut delay = ROUND_DELAY;
         let mut last_round = Instant::now();
         loop {
-            let newest = self.open.values().max();
+            let newest = self.open.values().map(|watched| watched.since).max();
             let recv_timeout = newest.map_or(MAX_POLL_INTERVAL, |since| MAX_POLL_INTERVAL.min(since.elapsed() / 4));
             let first = timeout(recv_timeout, self.receiver.recv()).await.ok().flatten();
-            self.open.retain(|_, since| since.elapsed() < LIFETIME);
+            self.open.retain(|_, watched| watched.since.elapsed() < LIFETIME);
             let new = self.receive(first);
             if !self.open.is_empty() {
                 let idle_time = last_round.elapsed();
-                delay = match self.round(&new).await {
+                let result = self.round(&new).await;
+                last_round = Instant::now();
+                let declined = self.wait_for_offers().await;
+                let result = match result {
+                    Ok(()) => self.announce_declined(declined).await,
+                    failure => failure,
+                };
+                delay = match result {
                     Ok(()) => delay_after(new.len(), idle_time),
                     Err(error) => {
                         log(&error);
                         (2 * delay.max(ROUND_DELAY)).min(LIFETIME / 4)
                     }
                 };
-                last_round = Instant::now();
-                sleep(delay).await;
-            } else if last_round.elapsed() > LIFETIME || Arc::strong_count(&wakeups) == 1 || self.pool.has_closed() {
+                sleep_until(last_round + delay).await;
+            } else if last_round.elapsed() > LIFETIME || Arc::strong_count(&self.wakeups) == 1 || self.pool.has_closed()
+            {
                 // Senders hold this lock too, so nothing can arrive between the check and the shutdown.
-                let mut sender = wakeups.announcer.0.lock();
+                let mut sender = self.wakeups.announcer.0.lock();
                 if self.receiver.is_empty() {
                     *sender = None;
                     return;
@@ -136,13 +181,20 @@ impl Task {
     }
 
     /// Moves `first` and any other queued enqueues into `self.open`, and returns the ones that weren't there yet.
-    fn receive(&mut self, first: Option<Enqueuer>) -> Vec<Enqueuer> {
-        let now = Instant::now();
+    fn receive(&mut self, first: Option<(Enqueuer, Messages)>) -> Vec<Enqueuer> {
+        let since = Instant::now();
         let others = std::iter::from_fn(|| self.receiver.try_recv().ok());
         let arrived = first.into_iter().chain(others.take(CAPACITY));
-        arrived
-            .filter(|enqueuer| self.open.insert(*enqueuer, now).is_none())
-            .collect()
+        let mut new = Vec::new();
+        for (enqueuer, mut messages) in arrived {
+            if self.open.contains_key(&enqueuer) {
+                messages = Messages::ForAll;
+            } else {
+                new.push(enqueuer);
+            }
+            self.open.insert(enqueuer, Watched { since, messages });
+        }
+        new
     }
 
     async fn round(&mut self, new: &[Enqueuer]) -> Result<()> {
@@ -172,7 +224,7 @@ impl Task {
     /// Waits for `transaction` to end by acquiring its advisory lock, and sends the notifications in the same round
     /// trip.
     async fn announce_at_end(&mut self, conn: &mut SpareConnection, transaction: i64) -> Result<()> {
-        let topics = self.open.keys().filter(|open| open.transaction == transaction);
+        let plan = self.plan(|open| open.transaction == transaction);
         // Catching the lock timeout in a `DO` block keeps it out of the server log.
         let statements = format!(
             "{BEGIN}; SET LOCAL lock_timeout = {wait}; \
@@ -180,7 +232,7 @@ impl Task {
              EXCEPTION WHEN lock_not_available THEN END $$; COMMIT",
             wait = LOCK_TIMEOUT.as_millis(),
             key = transaction ^ LOCK_MASK,
-            notify = notify(topics.map(|open| open.topic)),
+            notify = plan.notify,
         );
         let start = std::time::Instant::now();
         let waited = with_timeout(&*self.pool, conn.run(&statements)).await;
@@ -190,12 +242,13 @@ impl Task {
         // lock and sent the notifications.
         if start.elapsed() < LOCK_TIMEOUT {
             self.open.retain(|open, _| open.transaction != transaction);
+            self.make_offers(plan);
         }
         Ok(())
     }
 
-    /// Sends one notification per topic for the watched transactions that have ended, whether they committed or rolled
-    /// back.
+    /// Sends one notification or offer per topic for the watched transactions that have ended, whether they committed
+    /// or rolled back.
     async fn announce_ended(&mut self, conn: &mut SpareConnection) -> Result<()> {
         with_timeout(&*self.pool, conn.run(BEGIN)).await?;
         let snapshot = Query::unprepared("SELECT txid_current_snapshot()::text");
@@ -206,10 +259,90 @@ impl Task {
         let xmax: i64 = numbers.nth(1).unwrap_or(0);
         let running: HashSet<i64> = numbers.collect();
         let is_open = |open: &Enqueuer| open.transaction >= xmax || running.contains(&open.transaction);
-        let ended = self.open.keys().filter(|open| !is_open(open));
-        let statements = notify(ended.map(|ended| ended.topic)) + "COMMIT";
+        let plan = self.plan(|open| !is_open(open));
+        let statements = format!("{}COMMIT", plan.notify);
         with_timeout(&*self.pool, conn.run(&statements)).await?;
         self.open.retain(|open, _| is_open(open));
+        self.make_offers(plan);
+        Ok(())
+    }
+
+    /// Chooses between an offer and a `NOTIFY` for each topic of the transactions that `has_ended` selects.
+    fn plan(&self, has_ended: impl Fn(&Enqueuer) -> bool) -> Plan {
+        let mut topics = HashMap::new();
+        for (enqueuer, watched) in self.open.iter().filter(|(enqueuer, _)| has_ended(enqueuer)) {
+            let messages = topics.entry(enqueuer.topic);
+            messages
+                .and_modify(|messages| *messages = Messages::ForAll)
+                .or_insert(watched.messages);
+        }
+        let mut plan = Plan::default();
+        for (topic, messages) in topics {
+            match (messages, self.wakeups.consumers.find(topic)) {
+                (Messages::One(id), Some(recipient)) => plan.offers.push((topic, id, recipient)),
+                _ => plan.notify += &notify([topic]),
+            }
+        }
+        plan
+    }
+
+    fn make_offers(&mut self, plan: Plan) {
+        for (topic, id, recipient) in plan.offers {
+            let wakeups = Arc::downgrade(&self.wakeups);
+            let notify_all = move || {
+                if let Some(wakeups) = wakeups.upgrade() {
+                    Announcer::watch(&wakeups, ENDED, topic, Messages::ForAll);
+                }
+            };
+            let (offer, accepted) = Offer::new(id, Arc::new(notify_all));
+            recipient(offer);
+            let deadline = Instant::now() + OFFER_TIMEOUT;
+            self.offers.push(OpenOffer {
+                topic,
+                deadline,
+                accepted,
+            });
+        }
+    }
+
+    /// Waits for the responses to this round's offers, and returns the topics of those that were not accepted. It also
+    /// adds those topics to `self.open`, so that a later round sends their `NOTIFY` if this round fails.
+    async fn wait_for_offers(&mut self) -> HashSet<Topic> {
+        let mut declined = HashSet::new();
+        for OpenOffer {
+            topic,
+            deadline,
+            accepted,
+        } in mem::take(&mut self.offers)
+        {
+            if !matches!(timeout_at(deadline, accepted).await, Ok(Ok(()))) {
+                let watched = Watched {
+                    since: Instant::now(),
+                    messages: Messages::ForAll,
+                };
+                self.open.insert(
+                    Enqueuer {
+                        transaction: ENDED,
+                        topic,
+                    },
+                    watched,
+                );
+                declined.insert(topic);
+            }
+        }
+        declined
+    }
+
+    /// Sends the `NOTIFY` for declined offers now, instead of after the delay between rounds.
+    async fn announce_declined(&mut self, topics: HashSet<Topic>) -> Result<()> {
+        let Some(mut conn) = self.conn.take_if(|_| !topics.is_empty()) else {
+            return Ok(());
+        };
+        let statements = format!("{BEGIN}; {}COMMIT", notify(topics.iter().copied()));
+        with_timeout(&*self.pool, conn.run(&statements)).await?;
+        self.open
+            .retain(|open, _| open.transaction != ENDED || !topics.contains(&open.topic));
+        self.conn = Some(conn);
         Ok(())
     }
 }
@@ -223,10 +356,10 @@ fn delay_after(new: usize, idle_time: Duration) -> Duration {
     }
 }
 
-/// Returns a `NOTIFY` statement, ending in a semicolon, for each distinct topic.
-fn notify(topics: impl Iterator<Item = Topic>) -> String {
+/// Returns a `NOTIFY` statement, ending in a semicolon, for each topic.
+fn notify(topics: impl IntoIterator<Item = Topic>) -> String {
     let mut statements = String::new();
-    for topic in topics.collect::<HashSet<Topic>>() {
+    for topic in topics {
         let _ = write!(statements, "NOTIFY {CHANNEL}, '{topic}'; ");
     }
     statements

@@ -6,16 +6,20 @@
 
 mod announce;
 mod listen;
+mod offers;
 
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::store::internal::OfferSlot;
 use inbox_core::{BoxError, ConsumerGroup, Result};
 
 use self::announce::Announcer;
 pub(crate) use self::announce::HOLD_LOCK;
 use self::listen::Listeners;
+use self::offers::LocalConsumers;
+pub(super) use self::offers::Messages;
 use super::PendingTable;
 use crate::connection::{AnyPool, Registry, Spares};
 use crate::driver::Pool;
@@ -35,6 +39,7 @@ pub(super) struct Wakeups {
     spares: Arc<Spares>,
     announcer: Announcer,
     listeners: Listeners,
+    consumers: LocalConsumers,
 }
 
 impl Wakeups {
@@ -43,6 +48,7 @@ impl Wakeups {
             spares: Arc::clone(spares),
             announcer: Announcer::default(),
             listeners: Listeners::default(),
+            consumers: LocalConsumers::default(),
         };
         BY_POOL.get_or_insert(Arc::as_ptr(spares).addr(), Arc::new(new))
     }
@@ -58,13 +64,13 @@ impl<P: Pool> PendingTable<'_, P> {
     /// - The transaction has run [`HOLD_LOCK`]. That takes an advisory lock, whose release tells us that the
     ///   transaction has ended.
     /// - `self` has schema-qualified table names, because listeners expect a hash of the qualified name.
-    pub(crate) fn announce(&self, identity: Option<Identity>, group: &ConsumerGroup) {
+    pub(super) fn announce(&self, identity: Option<Identity>, group: &ConsumerGroup, messages: Messages) {
         // Consumers in this process are woken directly, before any `NOTIFY` arrives. Note now that the group has a new
         // message, so that their next dequeue knows to expect one.
         self.state.groups.note_notification(group);
         if let Some((identity, wakeups)) = identity.zip(self.state.wakeups.as_ref()) {
             let topic = Topic::of(&self.sql.names, group);
-            Announcer::watch(wakeups, identity.transaction, topic);
+            Announcer::watch(wakeups, identity.transaction, topic, messages);
         }
     }
 
@@ -77,6 +83,13 @@ impl<P: Pool> PendingTable<'_, P> {
             self.state.groups.note_notification(group);
             wake();
         };
+        let _registration = OfferSlot::current().map(|slot| {
+            let group_state = self.state.groups.of(group);
+            wakeups.consumers.register(topic, move |offer| {
+                group_state.backlog.lock().note_notification();
+                slot.put(offer);
+            })
+        });
         wakeups.listeners.listen(&wakeups.spares, topic, &wake).await
     }
 }
