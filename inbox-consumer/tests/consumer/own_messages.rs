@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, Route, Routes};
 use inbox_core::store::internal::Offer;
-use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Transactions};
+use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Pending, Transactions, for_consumers};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::sleep;
 
@@ -167,10 +167,35 @@ async fn commit_on_a_third_party_store_wakes_the_consumer_only_after_an_enqueue(
 }
 
 #[tokio::test(start_paused = true)]
-async fn offer_of_a_message_that_is_not_in_the_store_is_declined() {
+async fn offer_is_declined_if_the_dequeue_returns_only_other_messages() {
     let instance = Instance::start().await;
     instance.enqueue("another", "quick").await;
     assert_eq!(instance.offer("rolled back").await, Response::Declined);
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_that_another_instance_took_needs_no_notification_and_is_found_if_it_comes_back() {
+    let instance = Instance::start().await;
+    let (inbox, store) = (&instance.inbox, instance.inbox.store());
+    instance.enqueue("a", "quick").await;
+    let taken = store.take(inbox.group(), 1, HOUR).await.unwrap();
+    assert_eq!(instance.offer("a").await, Response::Accepted);
+
+    instance.takes();
+    let leases = [taken[0].message.lease()];
+    let postponed = for_consumers::postpone(inbox, &leases, "no route matches", 20 * MILLISECOND).await;
+    assert_eq!(postponed.unwrap(), 1);
+    sleep(SETTLING_TIME).await;
+    assert!(instance.takes().contains(&1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_offer_of_a_message_that_the_consumer_returned_is_not_accepted() {
+    let instance = Instance::start().await;
+    instance.enqueue("a", "unknown").await;
+    sleep(5 * MILLISECOND).await;
+    assert!(instance.takes().contains(&1));
+    assert_ne!(instance.offer("a").await, Response::Accepted);
 }
 
 #[tokio::test(start_paused = true)]

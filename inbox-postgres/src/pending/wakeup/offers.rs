@@ -46,8 +46,11 @@ impl LocalConsumers {
         recipient
     }
 
-    /// Returns one of the topic's consumers. If that consumer declines, the `NOTIFY` reaches the others too.
+    /// Returns the topic's consumer, if it has exactly one. With several, a consumer could not tell that another has
+    /// dequeued the message and cannot run it.
     pub(super) fn find(&self, topic: Topic) -> Option<Arc<Recipient>> {
-        self.0.lock().get(&topic)?.iter().find_map(Weak::upgrade)
+        let topics = self.0.lock();
+        let mut recipients = topics.get(&topic)?.iter().filter_map(Weak::upgrade);
+        recipients.next().filter(|_| recipients.next().is_none())
     }
 }

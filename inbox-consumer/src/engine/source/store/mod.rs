@@ -213,7 +213,9 @@ impl<'p> StoreSource<'p> {
                     let request = requests::take_after_outage(parts, shard, take);
                     self.requests.push(Box::pin(request.map_ok(Event::Recovered)));
                 }
-                let was_offered = self.offers.record_take_result(&taken.messages);
+                let are_shards_up =
+                    self.stalled.is_empty() && parts.shards.iter().all(|shard| shard.health.is_available());
+                let was_offered = self.offers.record_take_result(&taken.messages, are_shards_up);
                 let result = self.classify_take(take, &taken, scheduler);
                 self.polling.set_latest_enqueue(requests::latest_enqueue(parts));
                 self.polling.record_take_result(trigger, result, was_offered, now);

@@ -1,8 +1,8 @@
 //! [`Offers`]: decides whether to accept the store's [`Offer`] of a message that this process enqueued. It does no I/O
 //! and reads no clock.
 //!
-//! We accept only once a worker has started that very message. In every other case, we drop the offer or let it time
-//! out, and the store notifies all instances.
+//! We accept once a worker has started that very message, or if the store has no due message left. In every other case,
+//! we drop the offer or let it time out, and the store notifies all instances.
 
 use std::collections::VecDeque;
 
@@ -11,8 +11,8 @@ use inbox_core::{MessageId, PendingMessage};
 
 use crate::engine::job::{Job, Origin, Task};
 
-/// How many started messages we remember. A dequeue can find a message before its offer arrives.
-const MAX_STARTED: usize = 32;
+/// How many dequeued and started messages we remember. A dequeue can find a message before its offer arrives.
+const MAX_RECENT: usize = 32;
 
 /// The most handovers that we save up.
 const MAX_HANDOVERS: usize = 32;
@@ -30,6 +30,7 @@ enum Stage {
 #[derive(Default)]
 pub(crate) struct Offers {
     open: Option<(Offer, Stage)>,
+    taken: VecDeque<MessageId>,
     started: VecDeque<MessageId>,
     /// One per recent offer. See [`handover`](Self::handover).
     handovers: VecDeque<NotifyAll>,
@@ -40,6 +41,8 @@ impl Offers {
         push_bounded(&mut self.handovers, offer.notify_all(), MAX_HANDOVERS);
         if self.started.contains(&offer.id()) {
             offer.accept();
+        } else if self.taken.contains(&offer.id()) {
+            self.open = Some((offer, Stage::Taken));
         } else {
             self.open = Some((offer, Stage::NeedsTake));
         }
@@ -58,16 +61,24 @@ impl Offers {
         }
     }
 
-    /// Returns whether the dequeue found the offered message.
-    pub(super) fn record_take_result(&mut self, messages: &[PendingMessage]) -> bool {
+    /// Returns whether the dequeue found the offered message. `are_shards_up` is whether every shard is responding.
+    pub(super) fn record_take_result(&mut self, messages: &[PendingMessage], are_shards_up: bool) -> bool {
+        for pending in messages {
+            push_bounded(&mut self.taken, pending.message.id, MAX_RECENT);
+        }
         let Some((offer, stage)) = &mut self.open else {
             return false;
         };
         let is_found = messages.iter().any(|pending| pending.message.id == offer.id());
         if is_found {
             *stage = Stage::Taken;
-        } else if *stage == Stage::Taking {
-            self.open = None;
+        } else if let Some((offer, _)) = self.open.take_if(|(_, stage)| *stage == Stage::Taking)
+            && messages.is_empty()
+            && are_shards_up
+        {
+            // Another instance was faster, or the transaction rolled back. A notification would only cause more
+            // dequeues, which would in turn beat more offers. If the message comes back, our early polls find it.
+            offer.accept();
         }
         is_found
     }
@@ -81,7 +92,7 @@ impl Offers {
             if matches!(job.task, Task::HandOff(_) | Task::JoinBacklog(_)) {
                 continue;
             }
-            push_bounded(&mut self.started, id, MAX_STARTED);
+            push_bounded(&mut self.started, id, MAX_RECENT);
             if let Some((offer, _)) = offer {
                 offer.accept();
             }
