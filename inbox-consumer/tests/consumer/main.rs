@@ -45,6 +45,7 @@ mod ordered_ids;
 mod outages;
 mod outbox;
 mod own_faults;
+mod own_messages;
 mod panics;
 mod pause;
 #[cfg(feature = "json")]
