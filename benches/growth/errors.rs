@@ -57,7 +57,7 @@ async fn fail(inbox: &Inbox<RedisInbox>, error: &str) -> Result<usize> {
         ended = consumer.run(async |_, _| Err::<(), _>(error.to_owned())) => return Err(format!("{ended:?}").into()),
         () = WAIT.until("the dead letters", || counts.get().dead == MESSAGES) => {}
     }
-    assert_eq!(logs.count("the message failed") as u64, 3 * MESSAGES);
+    assert_eq!(logs.count("code=message_failed") as u64, 3 * MESSAGES);
     Ok(logs.take_text().len())
 }
 

@@ -9,23 +9,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use inbox_test_support::log_codes::{CodeSearch, listed};
-use inbox_test_support::source::{PLACEHOLDER, files, library_files, literal, quoted};
-
-/// The sources whose events may still lack a code. The page lists those events by the beginning of their message.
-const WITHOUT_CODES: [&str; 9] = [
-    "inbox-cli/",
-    "inbox-consumer/src/consumer/",
-    "inbox-consumer/src/engine/",
-    "inbox-consumer/src/handler/",
-    "inbox-consumer/src/limits/",
-    "inbox-postgres/",
-    "inbox-rabbitmq/",
-    "inbox-sqlite/",
-    "inbox-sqs/",
-];
-
-/// A shorter beginning could match messages that it was not written for.
-const FEWEST_WORDS: usize = 3;
+use inbox_test_support::source::{PLACEHOLDER, files, library_files, literal};
 
 fn repository() -> &'static Path {
     Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
@@ -126,17 +110,6 @@ fn listed_codes() -> BTreeSet<&'static str> {
     listed().iter().map(|(code, _)| code.as_str()).collect()
 }
 
-/// Returns the log prefixes in `warnings.md`: the items nested under each list item that starts with a link.
-fn beginnings() -> Vec<String> {
-    let page = page("warnings.md");
-    page.split("\n- ")
-        .filter(|item| item.starts_with('[') && item.contains("]("))
-        .flat_map(str::lines)
-        .filter_map(|line| line.strip_prefix("  - "))
-        .map(|beginning| beginning.trim_end_matches(" *(error)*").to_owned())
-        .collect()
-}
-
 #[test]
 fn events_are_read_from_the_source() {
     let code = r#"
@@ -162,14 +135,8 @@ fn events_are_read_from_the_source() {
 
 #[test]
 fn each_warning_and_error_has_a_code() {
-    let (beginnings, mut events) = (beginnings(), library_events());
-    events.retain(|(path, Event { codes, message, .. })| {
-        let is_listed = message.is_empty()
-            || message.starts_with(PLACEHOLDER)
-            || beginnings.iter().any(|beginning| message.starts_with(beginning));
-        let is_exempt = is_listed && WITHOUT_CODES.iter().any(|folder| path.starts_with(folder));
-        codes.is_empty() && !is_exempt
-    });
+    let mut events = library_events();
+    events.retain(|(_, event)| event.codes.is_empty());
     assert!(
         events.is_empty(),
         "add a `code` field with a string literal: {events:#?}"
@@ -177,9 +144,9 @@ fn each_warning_and_error_has_a_code() {
 }
 
 #[test]
-fn each_event_with_a_code_gives_the_next_step() {
+fn each_event_gives_the_next_step() {
     let mut events = library_events();
-    events.retain(|(_, event)| !event.codes.is_empty() && !event.has_help);
+    events.retain(|(_, event)| !event.has_help);
     assert!(events.is_empty(), "add a `help` field: {events:#?}");
 }
 
@@ -251,22 +218,15 @@ fn search_at_the_wrong_level_panics() {
     inbox_test_support::Logs::default().count_errors("code=replay_skipped");
 }
 
-/// Looks at all strings, because some messages are put together before they are logged.
 #[test]
-fn each_listed_beginning_is_in_the_code() {
-    let mut files = library_files();
-    files.retain(|(path, _)| WITHOUT_CODES.iter().any(|folder| path.starts_with(folder)));
-    let strings: Vec<_> = files.iter().flat_map(|(_, code)| quoted(code)).collect();
-    for beginning in beginnings() {
-        assert!(
-            beginning.split(' ').count() >= FEWEST_WORDS,
-            "{beginning:?} is too short"
-        );
-        let is_used = strings.iter().any(|string| string.starts_with(&beginning));
-        assert!(
-            is_used,
-            "no message begins with {beginning:?}; correct docs/src/warnings.md"
-        );
+fn old_messages_map_to_listed_codes() {
+    let (page, listed) = (page("old-log-messages.md"), listed_codes());
+    let rows = page.lines().filter(|line| line.starts_with("| \""));
+    let cells = rows.map(|row| row.rsplit(" | ").next().unwrap());
+    let codes: Vec<_> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
+    assert!(codes.len() > 50, "only {} codes were found", codes.len());
+    for code in codes {
+        assert!(listed.contains(code), "docs/src/warnings.md has no {code}");
     }
 }
 

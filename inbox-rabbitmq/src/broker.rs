@@ -87,10 +87,11 @@ impl RabbitMq {
         queue.warn_about_arguments();
         if queue.is_existing {
             tracing::warn!(
+                code = "rabbitmq_settings_unchecked",
                 queue = queue.name,
                 "cannot check the settings of an existing queue; to lose no messages, it must be a durable classic \
-                 queue, or a quorum queue with a `delivery-limit` of 1000000; by default, RabbitMQ 4 deletes a message \
-                 after 21 deliveries"
+                 queue, or a quorum queue with a `delivery-limit` of 1000000; by default, RabbitMQ 4 deletes a \
+                 message after 21 deliveries"
             );
         }
         Self {

@@ -162,6 +162,7 @@ impl Broker for Sqs {
             return DeliveryOrder::Kept;
         }
         tracing::warn!(
+            code = "sqs_queue_unordered",
             queue,
             "a standard queue delivers in any order, so messages with one ordering key can overtake each other; use a \
              FIFO queue"

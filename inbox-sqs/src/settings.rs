@@ -43,13 +43,8 @@ impl SettingsCheck {
             Progress::FailedAt(time) if time.elapsed() < RETRY_INTERVAL => return,
             Progress::Due | Progress::FailedAt(_) => {}
         }
-        let warnings = match queue.settings().await {
-            Ok(Some(settings)) => warnings(&settings),
-            Ok(None) => vec![
-                "cannot check whether the queue's settings lose messages; allow sqs:GetQueueAttributes, or check \
-                 MessageRetentionPeriod, maxReceiveCount and ContentBasedDeduplication yourself"
-                    .into(),
-            ],
+        let settings = match queue.settings().await {
+            Ok(settings) => settings,
             Err(error) => {
                 tracing::debug!(%error, "cannot read the queue's settings yet");
                 *self.0.lock() = Progress::FailedAt(Instant::now());
@@ -57,41 +52,51 @@ impl SettingsCheck {
             }
         };
         *self.0.lock() = Progress::Done;
-        for warning in warnings {
-            tracing::warn!(queue = queue.name(), "{warning}");
+        if let Some(settings) = settings {
+            warn_about(queue.name(), &settings);
+        } else {
+            tracing::warn!(
+                code = "sqs_settings_unchecked",
+                queue = queue.name(),
+                "cannot check whether the queue's settings lose messages; allow sqs:GetQueueAttributes, or check \
+                 MessageRetentionPeriod, maxReceiveCount and ContentBasedDeduplication yourself"
+            );
         }
     }
 }
 
-fn warnings(settings: &HashMap<QueueAttributeName, String>) -> Vec<String> {
+fn warn_about(queue: &str, settings: &HashMap<QueueAttributeName, String>) {
     let get = |name| settings.get(&name).map(String::as_str);
-    let mut warnings = Vec::new();
     let retention = get(QueueAttributeName::MessageRetentionPeriod).and_then(|seconds| seconds.parse().ok());
     if let Some(retention) = retention
         .map(Duration::from_secs)
         .filter(|period| *period < MIN_RETENTION)
     {
-        warnings.push(format!(
+        tracing::warn!(
+            code = "sqs_short_retention",
+            queue,
             "the queue deletes messages after {}, even if they were not processed; raise its MessageRetentionPeriod to \
              14 days",
             format_duration(retention)
-        ));
+        );
     }
     let receives = get(QueueAttributeName::RedrivePolicy).and_then(max_receive_count);
     if let Some(receives) = receives.filter(|receives| *receives < MIN_RECEIVE_COUNT) {
-        warnings.push(format!(
+        tracing::warn!(
+            code = "sqs_low_max_receive_count",
+            queue,
             "the queue moves a message away after {receives} receives, even if it never ran; raise maxReceiveCount to \
              1000 or remove the redrive policy, because the inbox keeps dead letters itself"
-        ));
-    }
-    if get(QueueAttributeName::ContentBasedDeduplication) == Some("true") {
-        warnings.push(
-            "the queue drops a message whose body equals that of another one within five minutes, even if their ids \
-             differ; turn ContentBasedDeduplication off, and let producers set MessageDeduplicationId"
-                .into(),
         );
     }
-    warnings
+    if get(QueueAttributeName::ContentBasedDeduplication) == Some("true") {
+        tracing::warn!(
+            code = "sqs_content_deduplication",
+            queue,
+            "the queue drops a message whose body equals that of another one within five minutes, even if their ids \
+             differ; turn ContentBasedDeduplication off, and let producers set MessageDeduplicationId"
+        );
+    }
 }
 
 /// Extracts `maxReceiveCount` from a redrive policy, where it can be a JSON number or a string.

@@ -149,7 +149,7 @@ async fn lock_that_the_server_does_not_end_is_named_and_holds_up_only_its_key() 
     let consumer = Consumer::new(broker, inbox.clone()).in_order_of(|message| message.subject.clone());
     let status = consumer.status();
     consume_during(consumer, async {
-        WAIT.eventually("the warning", async || warnings.count("has long expired") > 0)
+        WAIT.eventually("the warning", async || warnings.count("code=lock_blocks_takeover") > 0)
             .await;
         assert_eq!(warnings.count("job-0"), 1);
         assert_eq!((status.get(), database.counts().await.1), (Status::Working, 1));
@@ -232,7 +232,7 @@ async fn silent_connections_of_a_default_pool_are_named() {
     drop(join_all((0..5).map(|_| pool.acquire())).await);
     eventually("all are idle", async || pool.num_idle() == 5).await;
     proxy.disturb(Fault::Vanish);
-    let is_named = async || warnings.count("the store has not answered") > 0;
+    let is_named = async || warnings.count("code=store_not_responding") > 0;
     let consumer = Consumer::new(MemoryBroker::new(), inbox);
     consume_during(consumer, WAIT.eventually("the warning of a default pool", is_named)).await;
 }

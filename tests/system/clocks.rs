@@ -19,7 +19,7 @@ use inbox_test_support::{Logs, Wait};
 const WAIT: Wait = Wait::seconds(150).every_millis(100);
 const SECOND: Duration = Duration::from_secs(1);
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3_600);
-const GONE_BACK: &str = "the store's clock has gone back";
+const GONE_BACK: &str = "code=database_clock_went_back";
 const AHEAD: &str = "code=database_clock_ahead";
 const JOBS: usize = 50;
 const EVENTS: usize = 260;
@@ -105,7 +105,7 @@ impl<S: Transactions + Pending + Upkeep> Service<S> {
         for (inbox, group) in inboxes.into_iter().zip(groups) {
             let warning = text
                 .lines()
-                .find(|line| line.contains(GONE_BACK) && line.contains(&group));
+                .find(|line| line.contains("database_clock_went_back") && line.contains(&group));
             let (_, rest) = warning
                 .unwrap()
                 .split_once("`inbox pending retry --due-before ")
@@ -217,7 +217,7 @@ async fn correction_by_a_minute_raises_no_alarm() {
     service.store_work().await;
     clock.set_ahead(0);
     service.run_during(service.check_totals(0, 0)).await;
-    assert_eq!(logs.count("clock"), 0, "{}", logs.take_text());
+    assert_eq!(logs.count("code=database_clock_*"), 0, "{}", logs.take_text());
 }
 
 #[tokio::test]

@@ -47,7 +47,7 @@ async fn check_neighbours<S: Transactions + Pending + Upkeep>(
     let traffic = async move {
         let are_reported = || match fate {
             Fate::DeadLetter => counts.get().dead == BAD_MESSAGES,
-            Fate::WaitForSpace => warnings.count("out of space for this message") >= NAMED_MESSAGES,
+            Fate::WaitForSpace => warnings.count("code=store_full_for_message") >= NAMED_MESSAGES,
         };
         let mut sent = 0;
         while !are_reported() || counts.get().processed < sent {

@@ -31,8 +31,8 @@ groups:
           summary: "{{ $labels.messaging_consumer_group_name }}: more and more messages wait for a retry"
           description: >-
             Messages fail faster than their retries succeed. First, look for the most frequent error in the
-            consumer's warnings "the message failed". Usually, a service or a table that the handler needs is missing.
-            For an outbox, check its relay and the broker. Messages that were enqueued with a delay also count.
+            consumer's warnings with the code message_failed. Usually, a service or a table that the handler needs is
+            missing. For an outbox, check its relay and the broker. Messages that were enqueued with a delay also count.
 
       - alert: InboxNothingSucceeds
         # A single bad message fails at most ten times by default, which should not page anyone.
@@ -55,7 +55,7 @@ groups:
           summary: "{{ $labels.messaging_consumer_group_name }}: every message fails"
           description: >-
             No message was processed for ten minutes, although there were attempts. First, check whether a new version
-            was deployed, and roll it back. Otherwise, read the consumer's warnings "the message failed".
+            was deployed, and roll it back. Otherwise, read the consumer's warnings with the code message_failed.
 
       - alert: InboxHandledFailures
         # These messages count as processed and leave no dead letter, so no other rule fires for them. Raise the
@@ -103,7 +103,8 @@ groups:
           summary: "{{ $labels.messaging_consumer_group_name }}: the store refuses a failed message"
           description: >-
             The broker keeps the message, and later ones with its ordering key wait. First, read the consumer's errors
-            "cannot store the message". They name the message and the limit of the database.
+            with the code message_not_stored or dead_letter_payload_dropped.
+            They name the message and the limit of the database.
 
       - alert: InboxOutOfOrder
         expr: >-
@@ -117,8 +118,8 @@ groups:
           runbook: runbooks/out-of-order.md
           summary: "{{ $labels.messaging_consumer_group_name }}: messages may be out of order"
           description: >-
-            No effect is lost or repeated. First, read the consumer's warnings "the message may be processed out of
-            order", and check the data that belongs to these messages.
+            No effect is lost or repeated. First, read the consumer's warnings with a code that starts with
+            out_of_order, and check the data that belongs to these messages.
 
       - alert: InboxStoreUnavailable
         # `max_over_time` keeps a brief recovery from resetting the five-minute wait.
@@ -131,7 +132,7 @@ groups:
           summary: "{{ $labels.messaging_consumer_group_name }}: the store is unavailable"
           description: >-
             Some or all messages wait, and none is lost. First, run "inbox check", and read the consumer's
-            warnings, such as "the store is unavailable" or "the store is out of space".
+            warnings, such as those with the code store_unavailable or store_full.
 
       - alert: InboxBrokerUnavailable
         # `max_over_time` keeps a brief recovery from resetting the five-minute wait.
@@ -143,8 +144,8 @@ groups:
           runbook: runbooks/broker-unavailable.md
           summary: "{{ $labels.messaging_consumer_group_name }}: the broker is unavailable"
           description: >-
-            No messages arrive, or those of an outbox wait in the store. First, read the warnings "the broker is
-            unavailable".
+            No messages arrive, or those of an outbox wait in the store. First, read the warnings with the code
+            broker_unavailable.
 
       - alert: InboxPaused
         # A pause survives restarts, so `max_over_time` keeps a restart from resetting the one-hour wait.
@@ -204,7 +205,8 @@ groups:
           runbook: runbooks/differing-duplicates.md
           summary: "{{ $labels.messaging_consumer_group_name }}: skipped duplicates have another payload"
           description: >-
-            If the producer reuses ids, their effects are missing. First, read the warnings "skipped a message".
+            If the producer reuses ids, their effects are missing. First, read the warnings with the code
+            duplicate_payload_differs.
 
       - alert: InboxPurgeBehind
         # Allows a margin of half the retention, clamped to between an hour and a day. An instance's shards take turns

@@ -104,7 +104,12 @@ impl LiveCounts {
     pub(crate) fn failed(&self, job: &Job, error: &Error) {
         self.add(|counts| counts.failed += 1);
         meter::message::<()>(&job.pending.group, Err(error));
-        log::warn!(job, error = error.details(), "the message failed");
+        log::warn!(
+            job,
+            code = "message_failed",
+            error = error.details(),
+            "the message failed"
+        );
     }
 
     pub(crate) fn dead(&self, job: &Job) {
@@ -134,13 +139,32 @@ impl LiveCounts {
     pub(crate) fn lost_lease(&self, job: &Job) {
         self.add(|counts| counts.lost_leases += 1);
         meter::lost_leases(&job.pending.group, 1);
-        log::warn!(job, "the lease is lost; cancelling the work");
+        log::warn!(job, code = "lease_lost", "the lease is lost; cancelling the work");
     }
 
-    pub(crate) fn out_of_order(&self, job: &Job, reason: &str) {
+    pub(crate) fn out_of_order(&self, job: &Job, cause: Reordering) {
         self.add(|counts| counts.out_of_order += 1);
         meter::out_of_order(&job.pending.group);
-        log::warn!(job, reason, "the message may be processed out of order");
+        match cause {
+            Reordering::Gap => log::warn!(
+                job,
+                code = "out_of_order_gap",
+                reason = "the broker did not deliver an earlier message, or the database has lost this one",
+                "the message may be processed out of order"
+            ),
+            Reordering::Redelivery => log::warn!(
+                job,
+                code = "out_of_order_redelivery",
+                reason = "it is a redelivery, and this broker does not hold later messages back",
+                "the message may be processed out of order"
+            ),
+            Reordering::EarlyCommit => log::warn!(
+                job,
+                code = "out_of_order_early_commit",
+                reason = "a handler's commit has moved it to the end of its key",
+                "the message may be processed out of order"
+            ),
+        }
     }
 
     pub(crate) fn not_stored(&self, job: &Job, error: &Error) {
@@ -148,6 +172,19 @@ impl LiveCounts {
         meter::not_stored(&job.pending.group);
         log::error!(
             job,
+            code = "message_not_stored",
+            error = error.details(),
+            "cannot store the message; the broker keeps it"
+        );
+    }
+
+    /// Like [`not_stored`](Self::not_stored), but for a dead letter that we then store without its payload.
+    pub(crate) fn payload_dropped(&self, job: &Job, error: &Error) {
+        self.add(|counts| counts.not_stored += 1);
+        meter::not_stored(&job.pending.group);
+        log::error!(
+            job,
+            code = "dead_letter_payload_dropped",
             error = error.details(),
             "cannot store the message; the broker keeps it"
         );
@@ -156,7 +193,9 @@ impl LiveCounts {
     pub(crate) fn unconfirmed(&self, context: &LogContext, error: &Error) {
         self.add(|counts| counts.unconfirmed += 1);
         tracing::warn!(
-            parent: &context.span, group = %context.group, message_id = &*cut_text(&context.message_id), %error,
+            parent: &context.span,
+            code = "broker_ack_unconfirmed",
+            group = %context.group, message_id = &*cut_text(&context.message_id), %error,
             "no confirmation from the broker; it may redeliver the message"
         );
     }
@@ -164,4 +203,15 @@ impl LiveCounts {
     fn add(&self, add: impl FnOnce(&mut ConsumerCounts)) {
         add(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
+}
+
+/// Why a message may be processed out of order.
+#[derive(Clone, Copy)]
+pub(crate) enum Reordering {
+    /// The broker did not deliver an earlier message, or the database lost the commit of this message.
+    Gap,
+    /// The message was redelivered by a broker that does not hold back later messages.
+    Redelivery,
+    /// A handler's own commit moved the message behind the others with its ordering key.
+    EarlyCommit,
 }

@@ -94,7 +94,10 @@ impl Engine {
             biased;
             result = work => result.unwrap_or_else(&stop),
             () = parts.commits.next.run(&parts.shards[0].inbox) => {}
-            () = shutdown_deadline => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
+            () = shutdown_deadline => tracing::warn!(
+                code = "consumer_shutdown_timed_out",
+                "the shutdown takes too long; cancelling the remaining handlers"
+            ),
         }
         parts.commits.next.close();
 

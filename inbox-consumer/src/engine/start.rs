@@ -45,9 +45,8 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
     let connections: Option<usize> = parts.shards.iter().map(|shard| shard.inbox.store().pool_size()).sum();
     if let Some(connections) = connections.filter(|connections| *connections < options.concurrency) {
         tracing::warn!(
-            group = %inbox.group(),
-            connections,
-            concurrency = options.concurrency,
+            code = "pool_too_small",
+            group = %inbox.group(), connections, concurrency = options.concurrency,
             "the pool is smaller than the concurrency, so workers wait for connections; give it one more than that"
         );
     }

@@ -116,10 +116,9 @@ async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usi
                 max_hold = max_hold.max(remaining);
                 if remaining > LONG_HOLD_THRESHOLD && reported.replace(until) != Some(until) {
                     tracing::warn!(
-                        group = %inbox.group(),
-                        scope = limit.bucket.scope,
-                        until = %humantime::format_rfc3339_seconds(until),
-                        reason = state.held_for,
+                        code = "long_hold",
+                        group = %inbox.group(), scope = limit.bucket.scope,
+                        until = %humantime::format_rfc3339_seconds(until), reason = state.held_for,
                         "a handler holds a rate limit back for a long time; `inbox holds` says how to end that"
                     );
                 }

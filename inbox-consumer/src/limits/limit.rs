@@ -195,7 +195,11 @@ impl RateLimit {
         if let Err(error) = self.bucket.hold(home, delay, reason).await {
             state.local_hold_until = now + delay.min(MAX_LOCAL_HOLD);
             let (group, error) = (home.group(), format!("{error:#}"));
-            tracing::warn!(%group, error, "cannot hold the other processes back; they stop when they get the same answer");
+            tracing::warn!(
+                code = "hold_not_shared",
+                %group, error,
+                "cannot hold the other processes back; they stop when they get the same answer"
+            );
         }
     }
 
@@ -272,7 +276,11 @@ impl RateLimit {
             Err(error) if error.is_retryable() || state.has_warned => ERROR_RETRY_DELAY,
             Err(error) => {
                 let (group, error) = (home.group(), format!("{error:#}"));
-                tracing::error!(%group, error, "cannot read the rate limit, so its messages wait");
+                tracing::error!(
+                    code = "rate_limit_unreadable",
+                    %group, error,
+                    "cannot read the rate limit, so its messages wait"
+                );
                 ERROR_RETRY_DELAY
             }
         };

@@ -11,7 +11,7 @@ use crate::order::key;
 use crate::store::{Setup, Store, Tx, handle};
 use crate::timers::SECOND;
 
-const WARNING: &str = "the message may be processed out of order";
+const WARNING: &str = "code=out_of_order_*";
 const MINUTE: Duration = Duration::from_secs(60);
 
 type KeyFn = fn(&Message) -> String;
@@ -97,7 +97,11 @@ async fn key_that_cannot_be_decoded_gets_one_warning_in_all_attempts() {
     let (logs, _collecting) = Logs::warnings();
     let counts = setup.consumer().attempts(3).run_parallel(routes).await.unwrap();
     assert_eq!(
-        (counts.failed, logs.count("cannot decode"), logs.count(WARNING)),
+        (
+            counts.failed,
+            logs.count("code=ordering_key_unreadable"),
+            logs.count(WARNING)
+        ),
         (3, 1, 0)
     );
 }

@@ -12,7 +12,7 @@ use crate::store::handle;
 use crate::timers::{Billing, MINUTE, billing, effects, process};
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
-const GONE_BACK: &str = "the store's clock has gone back";
+const GONE_BACK: &str = "code=database_clock_went_back";
 
 /// Enqueues a message, and takes it like another process with long leases.
 async fn lease(inbox: &Billing, text: &str) -> Message {

@@ -131,7 +131,7 @@ async fn other_route_reads_the_envelope_and_warns_once() {
             .publish("orders", id, event("paid", r#","data":{"id":"A-2"}"#));
     }
     let run = setup.consumer().run_parallel(Routes::new(()).on("orders", paid));
-    let warned = warnings("Route::cloud_event", async { _ = run.await.unwrap() }).await;
+    let warned = warnings("code=cloud_event_not_unwrapped", async { _ = run.await.unwrap() }).await;
     assert_eq!(warned.len(), 1, "{warned:?}");
     assert_eq!(setup.store().effects(), ["A-1", "pay-17", "pay-17"]);
 }
@@ -173,7 +173,7 @@ async fn error_names_the_unknown_type() {
 async fn unknown_type_without_a_key_is_reported() {
     let route = Route::subject("paid").in_order_of(|Json(payment): Json<Payment>| payment.id);
     let run = outcome(Routes::new(()).on(route, paid), &[], br#"{"id":"A-1"}"#);
-    let warned = warnings("Routes::in_order_of", async { _ = run.await }).await;
+    let warned = warnings("code=ordering_key_without_route", async { _ = run.await }).await;
     assert_eq!(warned.len(), 1, "{warned:?}");
 }
 

@@ -181,7 +181,11 @@ async fn conflicts_that_never_end_use_an_attempt_every_two_minutes() {
             Err(DriverError(kind))
         });
         let test = async { assert_eq!(run.await.unwrap().failed, 2) };
-        assert_eq!(warnings("keeps conflicting", test).await.len(), 2, "one per attempt");
+        assert_eq!(
+            warnings("code=transaction_keeps_conflicting", test).await.len(),
+            2,
+            "one per attempt"
+        );
         assert!((4 * MINUTE..5 * MINUTE).contains(&began.elapsed()), "{kind}");
         assert!(runs.get() < 200, "{} runs", runs.get());
         let dead = setup.find("held").await.unwrap();

@@ -24,7 +24,7 @@ async fn skipped(consumer: Consumer<MemoryBroker, Store>) -> Vec<Fields> {
     let run = async {
         consumer.run(handle).await.unwrap();
     };
-    events(Level::WARN, "skipped a message", run).await
+    events(Level::WARN, "code=duplicate_*", run).await
 }
 
 #[tokio::test(start_paused = true)]
@@ -154,7 +154,7 @@ async fn fallback_ids_and_a_switch_to_ordered_ids_name_only_the_other_payload() 
         let inbox = Inbox::new(Store::new().memory, "billing").unwrap();
         let consumer = Consumer::new(broker.clone(), inbox).until(async move { broker.drained().await });
         let run = async { assert_eq!(consumer.run(handle).await.unwrap().duplicates, 2) };
-        let warnings = events(Level::WARN, "skipped a message", run).await;
+        let warnings = events(Level::WARN, "code=duplicate_*", run).await;
         assert_eq!(warnings.len(), 1);
         assert_eq!(warnings[0]["origin"], "message 2");
     }
@@ -224,10 +224,25 @@ async fn placeholder_that_cannot_become_a_dead_letter_is_named() {
     let id = MessageId::new("null").unwrap();
     let first = id.with_payload("first");
     let cases: [(_, _, Choice, _); 4] = [
-        (Store::new(), id.into(), |same| same, "cannot compare"),
-        (Store::new(), id.into(), Consumer::compare_payloads, "cannot compare"),
-        (Store::new(), first, Consumer::ignore_payloads, "cannot compare"),
-        (Store::without_pending(), first, |same| same, "another payload"),
+        (Store::new(), id.into(), |same| same, "code=duplicate_placeholder_id"),
+        (
+            Store::new(),
+            id.into(),
+            Consumer::compare_payloads,
+            "code=duplicate_placeholder_id",
+        ),
+        (
+            Store::new(),
+            first,
+            Consumer::ignore_payloads,
+            "code=duplicate_placeholder_id",
+        ),
+        (
+            Store::without_pending(),
+            first,
+            |same| same,
+            "code=duplicate_payload_differs",
+        ),
     ];
     for (store, record, choose, expected) in cases {
         let setup = Setup::with(store);
@@ -236,7 +251,7 @@ async fn placeholder_that_cannot_become_a_dead_letter_is_named() {
         publish(&setup, "null", &["second"]);
         let warnings = skipped(choose(setup.consumer())).await;
         assert_eq!(warnings.len(), 1);
-        assert!(warnings[0]["message"].contains(expected), "{warnings:?}");
+        assert!(inbox_test_support::has_code(&warnings[0], expected), "{warnings:?}");
         assert!(setup.store().effects().is_empty());
     }
 }

@@ -108,7 +108,7 @@ async fn route_that_takes_the_timers_of_a_later_one_warns_once() {
         let kit = TestKit::new(&inbox, Routes::new(String::new()).on(first, note).on(second, note));
         let event = NewMessage::new("event", EVENT).unwrap().header("Type", "paid");
         let run = async { assert_eq!(kit.deliver([event.subject("events")]).await.unwrap().processed, 3) };
-        let warnings = events(Level::WARN, "a later route", Box::pin(run)).await;
+        let warnings = events(Level::WARN, "code=route_shadowed", Box::pin(run)).await;
         let named: Vec<_> = warnings
             .iter()
             .map(|fields| ["route", "later_route"].map(|name| fields[name].clone()))

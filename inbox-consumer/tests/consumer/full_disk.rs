@@ -67,7 +67,7 @@ async fn ten_minutes_use_no_attempt_repeat_no_step_and_are_reported() {
                 .unwrap();
             assert_eq!((counts.processed, counts.failed), (20, 0));
         };
-        assert!((15..=21).contains(&warnings("out of space", run).await.len()));
+        assert!((15..=21).contains(&warnings("code=store_full*", run).await.len()));
         assert_eq!(steps.load(Relaxed), if has_step { 20 } else { 0 });
     }
 }

@@ -219,7 +219,7 @@ async fn long_texts_are_cut_in_errors_and_logs_but_not_in_the_message() {
         let dead = setup.find(&long).await.unwrap();
         assert!(dead.error.starts_with("cannot read x") && dead.error.ends_with("x: no number"));
         assert!(dead.message.payload == long.as_bytes() && dead.message.subject == long);
-        assert_eq!(logs.count("the message failed"), 2);
+        assert_eq!(logs.count("code=message_failed"), 2);
         sizes.push((dead.error.len(), logs.take_text().len()));
     }
     println!("{sizes:?}");

@@ -111,7 +111,7 @@ async fn other_routes_pass_slow_jobs_after_one_kill() {
             finished(&inbox).await;
         };
         assert_eq!(
-            warnings("alone", Box::pin(live(&inbox, routes(), None, ask))).await,
+            warnings("code=message_isolated", Box::pin(live(&inbox, routes(), None, ask))).await,
             [""; 0]
         );
         assert_eq!(dead(&inbox).await, [""; 0]);
@@ -134,7 +134,7 @@ async fn enqueued_killer_runs_alone_and_says_so_and_its_neighbours_survive() {
                 live(&inbox, routes, None, async { drop(kill.await) }).await;
             }
         };
-        assert!(warnings("runs alone", restarts).await.len() >= 3);
+        assert!(warnings("code=message_isolated", restarts).await.len() >= 3);
         assert_eq!(dead(&inbox).await, ["videos kills"], "{attempts} {is_leased}");
     }
 }

@@ -312,5 +312,5 @@ async fn five_thousand_retries_keep_the_limit_and_need_linear_requests() {
 async fn warnings_about_retries_without_an_id_are_rate_limited() {
     let service = Service::with_retries(0..200).await;
     let run = service.run(Limit::Concurrency(2), sleep(10 * SECOND));
-    assert_eq!(warnings("this retry", Box::pin(run)).await.len(), 60);
+    assert_eq!(warnings("code=retry_without_id_*", Box::pin(run)).await.len(), 60);
 }

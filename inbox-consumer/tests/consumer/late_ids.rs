@@ -273,7 +273,9 @@ async fn former_error_of_a_blank_id_only_warns() {
     deploy(&mut setup, fallback());
     retry_all(&setup).await;
     assert_eq!(
-        warnings_of(setup.consumer(), "cannot look for its copies").await.len(),
+        warnings_of(setup.consumer(), "code=retry_without_id_unchecked")
+            .await
+            .len(),
         2
     );
     assert_eq!(setup.store().effects(), ["17", "17"]);
@@ -284,7 +286,10 @@ async fn warning_names_a_retry_only_if_it_has_no_late_id() {
     for (source, expected) in [(IdSource::header("Message-Id"), 1), (fallback(), 0)] {
         let setup = dead_letters_before(source, &[("order-17", "17")]).await;
         retry_all(&setup).await;
-        assert_eq!(warnings_of(setup.consumer(), "this retry").await.len(), expected);
+        assert_eq!(
+            warnings_of(setup.consumer(), "code=retry_without_id_*").await.len(),
+            expected
+        );
         assert_eq!(setup.store().effects(), ["17"]);
     }
 }
@@ -293,7 +298,7 @@ async fn warning_names_a_retry_only_if_it_has_no_late_id() {
 async fn warning_names_a_late_id_whose_record_gets_no_fingerprint() {
     let setup = dead_letters_before(fallback(), &[("order-17", "17")]).await;
     retry_all(&setup).await;
-    let warnings = warnings_of(setup.consumer().ignore_payloads(), "inbox forget").await;
+    let warnings = warnings_of(setup.consumer().ignore_payloads(), "code=retry_without_id_assigned").await;
     assert!(
         matches!(&warnings[..], [one] if one.contains("order-17")),
         "{warnings:?}"
@@ -412,7 +417,7 @@ async fn warning_names_a_message_whose_id_a_retry_from_another_stream_has_taken(
     retry_all(&setup).await;
     setup.consumer().run(handle).await.unwrap();
     publish(&setup, "17", "payment 17");
-    let warnings = warnings_of(setup.consumer(), "its effect is missing").await;
+    let warnings = warnings_of(setup.consumer(), "code=duplicate_payload_differs").await;
     assert!(
         matches!(&warnings[..], [one] if one.contains("message 1")),
         "{warnings:?}"

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Route, Routes};
 use inbox_core::{BoxError, Headers, Inbox, MemoryInbox, Message};
-use inbox_test_support::{Logs, all_events};
+use inbox_test_support::{Logs, all_events, has_code};
 use tokio::time::sleep;
 use tracing::{Level, Span};
 
@@ -25,10 +25,16 @@ async fn log_events_contain_the_original_message_id() {
     .await;
     for (level, text, attempts) in [
         (Level::INFO, "billing", vec!["1", "2"]),
-        (Level::WARN, "the message failed", vec!["1", "2"]),
-        (Level::ERROR, "the message became a dead letter", vec!["2"]),
+        (Level::WARN, "code=message_failed", vec!["1", "2"]),
+        (Level::ERROR, "code=dead_letter", vec!["2"]),
     ] {
-        let lines = log.iter().filter(|(_, fields)| fields["message"] == text);
+        let lines = log.iter().filter(|(_, fields)| {
+            if level == Level::INFO {
+                fields["message"] == text
+            } else {
+                has_code(fields, text)
+            }
+        });
         let lines: Vec<_> = lines
             .inspect(|line| assert_eq!(line.0, level))
             .map(|(_, fields)| fields)
@@ -56,11 +62,11 @@ async fn broken_order_lost_lease_and_refused_message_are_logged() {
     })
     .await;
     for (level, text, id) in [
-        (Level::WARN, "out of order", "a 0"),
-        (Level::WARN, "the lease is lost", "slow"),
-        (Level::ERROR, "cannot store the message", "bad huge"),
+        (Level::WARN, "code=out_of_order_*", "a 0"),
+        (Level::WARN, "code=lease_lost", "slow"),
+        (Level::ERROR, "code=message_not_stored", "bad huge"),
     ] {
-        let lines = log.iter().filter(|(_, fields)| fields["message"].contains(text));
+        let lines = log.iter().filter(|(_, fields)| has_code(fields, text));
         let lines: Vec<_> = lines.map(|(level, fields)| (*level, &*fields["message_id"])).collect();
         assert_eq!(lines, [(level, id)], "{text}");
     }
@@ -84,7 +90,7 @@ async fn messages_that_are_older_than_the_retention_cause_one_warning() {
         .await;
         let warnings = log
             .iter()
-            .filter(|(_, fields)| fields["message"].contains("older than the retention"));
+            .filter(|(_, fields)| has_code(fields, "code=message_older_than_retention"));
         assert_eq!(warnings.count(), expected);
     }
 }
@@ -105,17 +111,17 @@ async fn level_warn_names_the_message_and_its_group() {
     let setup = Setup::new();
     setup.publish(["bad order"]);
     setup.consumer().attempts(2).run(handle).await.unwrap();
-    assert_names(&logs, "the message failed", "bad order");
-    assert_names(&logs, "became a dead letter", "bad order");
+    assert_names(&logs, "code=message_failed", "bad order");
+    assert_names(&logs, "code=dead_letter", "bad order");
     assert_eq!(
-        logs.count_lines(&["a dead letter", "subject=\"orders\"", "attempt=2"]),
+        logs.count_lines(&["code=dead_letter", "subject=\"orders\"", "attempt=2"]),
         1
     );
 
     crate::troubles::cause_each_once().await;
-    assert_names(&logs, "out of order", "a 0");
-    assert_names(&logs, "the lease is lost", "slow");
-    assert_names(&logs, "cannot store the message", "bad huge");
+    assert_names(&logs, "code=out_of_order_*", "a 0");
+    assert_names(&logs, "code=lease_lost", "slow");
+    assert_names(&logs, "code=message_not_stored", "bad huge");
 
     let setup = Setup::new();
     setup.publish(["unconfirmed"]);
@@ -125,7 +131,7 @@ async fn level_warn_names_the_message_and_its_group() {
         Ok::<_, BoxError>(())
     };
     consumer.run(cut_off).await.unwrap();
-    assert_names(&logs, "no confirmation from the broker", "unconfirmed");
+    assert_names(&logs, "code=broker_ack_unconfirmed", "unconfirmed");
 }
 
 #[tokio::test(start_paused = true)]
@@ -140,8 +146,8 @@ async fn level_warn_names_the_group_in_warnings_of_routes() {
         .on(Route::header("Type", "Paid"), nothing)
         .ignore_unknown();
     setup.consumer().run_parallel(routes).await.unwrap();
-    assert_names(&logs, "cannot decode the payload for its ordering key", "no text");
-    assert_names(&logs, "no route can read a type", "no type");
+    assert_names(&logs, "code=ordering_key_unreadable", "no text");
+    assert_names(&logs, "code=message_type_unreadable", "no type");
 }
 
 #[tokio::test(start_paused = true)]

@@ -113,7 +113,7 @@ async fn messages_that_are_too_large_are_named_and_wait_while_others_pass() {
         assert_eq!(application.steps.lock().len(), expected_steps);
         for number in 0..12 {
             let id = format!("id=\"bad {number}\"");
-            let named = logs.count_lines(&["out of space for this message", "group=billing", &id]);
+            let named = logs.count_lines(&["code=store_full_for_message", "group=billing", &id]);
             assert_eq!(named, 1, "{id}, {steps:?}");
         }
     }
@@ -223,7 +223,7 @@ async fn commits_that_fail_only_for_some_messages_are_no_outage() {
             let counts = application.run_with_traffic(consumer, Steps::None, 1).await;
             assert_eq!(counts.dead, 3, "{kind}");
         };
-        let outages = warnings("the store is unavailable", run).await;
+        let outages = warnings("code=store_unavailable", run).await;
         assert!(outages.is_empty(), "{outages:?}");
     }
 }

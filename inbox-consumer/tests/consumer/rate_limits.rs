@@ -206,7 +206,7 @@ async fn limit_that_is_removed_in_a_pause_is_gone_at_its_end() {
 #[tokio::test(start_paused = true)]
 async fn operator_sees_a_long_hold_and_ends_it() {
     for scope in [Scope::Route, Scope::Consumer] {
-        let logged = warnings("holds a rate limit back for a long time", async {
+        let logged = warnings("code=long_hold", async {
             let group = Group::start(scope, 10);
             group.broker.publish("limited", "refused", "refused for ever");
             sleep(SECOND).await;

@@ -87,6 +87,6 @@ async fn pool_below_the_concurrency_is_logged() {
             let consumer = Setup::new().consumer().concurrency(workers);
             consumer.until(sleep(MINUTE)).run(handle).await.unwrap();
         };
-        assert_eq!(warnings("pool is smaller", run).await.len(), expected);
+        assert_eq!(warnings("code=pool_too_small", run).await.len(), expected);
     }
 }

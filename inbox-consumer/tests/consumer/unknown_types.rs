@@ -154,11 +154,14 @@ async fn message_that_nobody_knows_is_named_while_it_waits() {
     let run = Consumer::from_store(inbox)
         .until(sleep(4 * MINUTE))
         .run_parallel(old_routes(false));
-    let warnings = warnings("knows its type", async { assert_eq!(run.await.unwrap().dead, 0) }).await;
+    let warnings = warnings("code=enqueued_type_unknown", async {
+        assert_eq!(run.await.unwrap().dead, 0)
+    })
+    .await;
     assert!((2..=3).contains(&warnings.len()), "{warnings:?}");
 }
 
-const IGNORING: &str = "ignoring a stored message";
+const IGNORING: &str = "code=stored_message_ignored";
 
 #[tokio::test(start_paused = true)]
 async fn retry_and_dead_letter_of_a_removed_route_are_named_when_they_are_ignored() {

@@ -73,11 +73,11 @@ async fn expired_lease_on_a_locked_row_is_named_while_it_lasts() {
     let status = consumer.status();
     start(consumer, SECOND);
     assert_eq!(warnings_within(200 * SECOND).await.count("locked 0"), 1);
-    assert!((4..=5).contains(&warnings_within(5 * MINUTE).await.count("has long expired")));
+    assert!((4..=5).contains(&warnings_within(5 * MINUTE).await.count("code=lock_blocks_takeover")));
     assert_eq!((status.get(), effects(&inbox)), (Status::Working, vec!["free".into()]));
 
     drop(tx);
-    assert_eq!(warnings_within(3 * MINUTE).await.count("has long expired"), 0);
+    assert_eq!(warnings_within(3 * MINUTE).await.count("code=lock_blocks_takeover"), 0);
     assert_eq!(effects(&inbox), ["free", "0", "behind"]);
 }
 
@@ -93,8 +93,8 @@ async fn locked_row_is_also_named_if_no_take_is_empty() {
 #[tokio::test(start_paused = true)]
 async fn own_wait_for_a_lock_is_named_while_it_lasts() {
     for (wait, words) in [
-        (WaitPolicy::Wait, "keeps conflicting"),
-        (WaitPolicy::DontWait, "stays in flight"),
+        (WaitPolicy::Wait, "code=transaction_keeps_conflicting"),
+        (WaitPolicy::DontWait, "code=message_stays_in_flight"),
     ] {
         let mut store = Store::new();
         store.lock_timeout = Some(5 * SECOND);
@@ -143,14 +143,14 @@ fn start_beside_a_lock(workers: usize, batch: usize, is_locked: fn(Duration) -> 
 #[tokio::test(start_paused = true)]
 async fn lock_that_many_messages_need_is_named_within_30_seconds() {
     start_beside_a_lock(1, 1, |_| true);
-    assert_eq!(warnings_within(30 * SECOND).await.count("lock timeout"), 1);
-    assert!((1..=3).contains(&warnings_within(5 * MINUTE).await.count("lock timeout")));
+    assert_eq!(warnings_within(30 * SECOND).await.count("code=lock_timeouts"), 1);
+    assert!((1..=3).contains(&warnings_within(5 * MINUTE).await.count("code=lock_timeouts")));
 }
 
 #[tokio::test(start_paused = true)]
 async fn lock_that_splits_batches_is_named_within_30_seconds() {
     start_beside_a_lock(1, 100, |_| true);
-    assert_eq!(warnings_within(30 * SECOND).await.count("lock timeout"), 1);
+    assert_eq!(warnings_within(30 * SECOND).await.count("code=lock_timeouts"), 1);
 }
 
 #[tokio::test(start_paused = true)]
@@ -168,7 +168,7 @@ async fn ten_minute_job_of_another_process_raises_no_alarm() {
     let _tx = lock(&inbox, 1).await;
     start(consumer(&inbox).handler_timeout(10 * MINUTE), SECOND);
     assert_no_warning_within(10 * MINUTE).await;
-    assert!(warnings_within(3 * MINUTE).await.count("has long expired") > 0);
+    assert!(warnings_within(3 * MINUTE).await.count("code=lock_blocks_takeover") > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -177,7 +177,7 @@ async fn slow_batch_of_another_process_raises_no_alarm() {
     let _tx = lock(&inbox, 10).await;
     start(consumer(&inbox).batch(10), SECOND);
     assert_no_warning_within(10 * MINUTE).await;
-    assert!(warnings_within(3 * MINUTE).await.count("has long expired") > 0);
+    assert!(warnings_within(3 * MINUTE).await.count("code=lock_blocks_takeover") > 0);
 }
 
 #[tokio::test(start_paused = true)]
@@ -188,7 +188,7 @@ async fn backlog_raises_no_alarm() {
     for _ in 0..2 {
         start(consumer(&inbox), 30 * SECOND);
     }
-    assert_eq!(warnings_within(16 * MINUTE).await.count("lock"), 0);
+    assert_eq!(warnings_within(16 * MINUTE).await.count("code=lock_*"), 0);
     assert_eq!(effects(&inbox).len(), 30);
 }
 
@@ -209,9 +209,9 @@ async fn pause_raises_no_alarm() {
     abandon(&inbox, "interrupted", 2).await;
     inbox.pause().await.unwrap();
     start(consumer(&inbox), SECOND);
-    assert_eq!(warnings_within(6 * MINUTE).await.count("lock"), 0);
+    assert_eq!(warnings_within(6 * MINUTE).await.count("code=lock_*"), 0);
     inbox.resume().await.unwrap();
-    assert_eq!(warnings_within(2 * MINUTE).await.count("lock"), 0);
+    assert_eq!(warnings_within(2 * MINUTE).await.count("code=lock_*"), 0);
     assert_eq!(effects(&inbox), ["0", "1"]);
 }
 

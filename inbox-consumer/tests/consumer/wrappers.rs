@@ -14,7 +14,7 @@ use crate::route_policies::{enqueue, message};
 use crate::store::{Store, Tx, write};
 use crate::timers::{Billing, MINUTE, SECOND, billing, effects, process};
 
-const BYPASS: &str = "a handler calls `Routes::handle`";
+const BYPASS: &str = "code=route_settings_ignored";
 
 struct Slow {
     limit: Duration,

@@ -241,7 +241,7 @@ async fn old_messages_of_a_mirror_cause_a_warning_with_and_without_checkpoints()
         WAIT.until("the repeated orders", || process.counts.get().processed == 20)
             .await;
         process.stop().await;
-        let warnings = logs.count_lines(&["WARN", "older than the retention"]);
+        let warnings = logs.count_lines(&["WARN", "code=message_older_than_retention"]);
         assert_eq!(warnings, 1, "{checkpointing:?}");
     }
 }
@@ -439,7 +439,7 @@ async fn skipped_payload_is_no_lost_commit_but_the_dead_letter_of_a_placeholder_
         let counts = start(&restored).await.stop().await;
         assert_eq!(counts.reread, 2 + lost_dead_letters, "{id}");
         assert_eq!(counts.dead, lost_dead_letters, "{id}");
-        assert_eq!(logs.count_lines(&["skipped a message"]), 0, "{id}");
+        assert_eq!(logs.count_lines(&["code=duplicate_*"]), 0, "{id}");
         assert_orders(&restored, 0..2);
     }
 }

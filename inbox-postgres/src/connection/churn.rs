@@ -36,6 +36,7 @@ impl ChurnWarning {
         if oldest.is_some_and(is_recent) && !self.warned_at.is_some_and(is_recent) {
             self.warned_at = Some(Instant::now());
             tracing::warn!(
+                code = "postgres_connection_churn",
                 "stale prepared statements closed more than {threshold} connections within a minute. Unless several \
                  migrations just ran, a handler probably switches `search_path` between schemas whose tables differ. \
                  Migrate the remaining schemas, or qualify the table names in the handler's SQL with their schema"
@@ -59,7 +60,7 @@ mod tests {
                 for _ in 0..closures {
                     churn.record_closure(pool_size);
                 }
-                assert_eq!(logs.count("stale prepared statements"), total_warnings);
+                assert_eq!(logs.count("code=postgres_connection_churn"), total_warnings);
                 tokio::time::advance(WINDOW).await;
             }
         }

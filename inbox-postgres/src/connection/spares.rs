@@ -132,7 +132,11 @@ impl SpareSlot {
         let conn = match opened.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(conn) => conn?,
             Err(error) => {
-                tracing::warn!(%error, "cannot open a spare connection; waiting for the pool instead");
+                tracing::warn!(
+                    code = "postgres_spare_connection_failed",
+                    %error,
+                    "cannot open a spare connection; waiting for the pool instead"
+                );
                 return None;
             }
         };

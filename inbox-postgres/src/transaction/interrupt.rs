@@ -49,7 +49,6 @@ pub(crate) fn terminate_later(spares: Arc<Spares>, identity: Identity) {
 }
 
 async fn signal(spares: &Spares, sql: String, identity: Identity) {
-    const PROBLEM: &str = "cannot interrupt a transaction; it keeps its locks until its statement ends";
     let single = SingleQuery {
         // Switch back to the login role, which may signal its own backends. A role set by a pool hook may not.
         setup: "SET LOCAL SESSION AUTHORIZATION DEFAULT; SET LOCAL ROLE NONE",
@@ -58,7 +57,11 @@ async fn signal(spares: &Spares, sql: String, identity: Identity) {
     };
     match spares.interruptions.run(&*spares.pool, single).await {
         Ok(_) => {}
-        Err(error) if error.is_retryable() => tracing::debug!(%error, "{PROBLEM}"),
-        Err(error) => tracing::warn!(%error, "{PROBLEM}"),
+        Err(error) if error.is_retryable() => tracing::debug!(%error, "cannot interrupt a transaction"),
+        Err(error) => tracing::warn!(
+            code = "postgres_interrupt_failed",
+            %error,
+            "cannot interrupt a transaction; it keeps its locks until its statement ends"
+        ),
     }
 }

@@ -79,12 +79,12 @@ impl Simulated {
         let (logs, _collecting) = Logs::warnings();
         self.consume(inbox).await;
         self.consume(inbox).await;
-        for warning in [NO_TRIGGERS, WORKER, PROPAGATED_SET] {
-            assert_eq!(
-                logs.count(warning),
-                usize::from(expected.contains(&warning)),
-                "{warning}"
-            );
+        for (warning, code) in [
+            (NO_TRIGGERS, "code=citus_trigger_missing"),
+            (WORKER, "code=citus_worker_connection"),
+            (PROPAGATED_SET, "code=citus_set_propagation"),
+        ] {
+            assert_eq!(logs.count(code), usize::from(expected.contains(&warning)), "{warning}");
         }
     }
 }

@@ -49,7 +49,7 @@ async fn check_and_the_log_name_a_limit_that_leaves_no_room_for_spare_connection
         for _ in 0..2 {
             inbox.probe().await.unwrap();
         }
-        assert_eq!(warnings.count(SETTING), usize::from(is_named));
+        assert_eq!(warnings.count("code=postgres_connection_limit"), usize::from(is_named));
         inbox.store().pool().close().await;
     }
 

@@ -22,7 +22,7 @@ const STATEMENTS: [&str; 3] = [
     "SELECT * FROM prices",
 ];
 
-const CHURN_WARNING: &str = "stale prepared statements closed";
+const CHURN_WARNING: &str = "code=postgres_connection_churn";
 
 /// No connection can run this.
 const ALWAYS_STALE: &str =

@@ -19,8 +19,8 @@ async fn assert_works_and_warns(database: &Database, inbox: Inbox<Store>) {
     run_during(run, finished(&broker, database)).await;
     assert_eq!(database.counts().await, (2, 2));
     assert!(dead_letters(&inbox).await.is_empty());
-    assert_eq!(warnings.count("cannot store the fingerprints"), 1);
-    assert_eq!(warnings.count("whose id is a placeholder"), 1);
+    assert_eq!(warnings.count("code=fingerprints_disabled"), 1);
+    assert_eq!(warnings.count("code=duplicate_placeholder_id"), 1);
 }
 
 #[tokio::test]

@@ -108,6 +108,7 @@ impl ReorderDetector {
         let is_change = self.last_priority.replace(level).is_some_and(|last| last != level);
         if is_change && !mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
+                code = "rabbitmq_mixed_priorities",
                 queue = self.queue,
                 "messages with different priorities overtake each other in RabbitMQ, whatever their ordering keys; \
                  configure the producers to set no property `priority`"

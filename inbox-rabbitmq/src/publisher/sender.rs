@@ -89,6 +89,7 @@ impl Sender {
         let routing = match conn.observed.version() {
             Some(version) if version < Version::KEEPS_ROUTES && !is_single_node => {
                 tracing::warn!(
+                    code = "rabbitmq_unsafe_version",
                     %version,
                     "in a cluster, this version of RabbitMQ confirms messages that a classic queue misses while its \
                      node is down; upgrade to {} or later, or bind only quorum queues; without a cluster, call \

@@ -19,15 +19,29 @@ pub(crate) fn warn_about_arguments(queue: &str, arguments: &BTreeMap<String, AMQ
     let overflow = arguments.get("x-overflow").and_then(AMQPValue::as_long_string);
     let rejects = overflow.is_some_and(|overflow| overflow.as_bytes().starts_with(b"reject-publish"));
     for setting in arguments.keys() {
-        let effect = match setting.as_str() {
-            "x-message-ttl" => "deletes messages that wait too long; remove it",
-            "x-expires" => "deletes the queue with its messages if no consumer runs; remove it",
-            "x-max-length" | "x-max-length-bytes" if !rejects => {
-                "deletes the oldest messages of a full queue; set `x-overflow` to `reject-publish`"
-            }
-            _ => continue,
-        };
-        tracing::warn!(queue, setting, "messages can be lost, because this argument {effect}");
+        match setting.as_str() {
+            "x-message-ttl" => tracing::warn!(
+                code = "rabbitmq_loss_message_ttl",
+                queue,
+                setting,
+                "messages can be lost, because this argument deletes messages that wait too long; remove it"
+            ),
+            "x-expires" => tracing::warn!(
+                code = "rabbitmq_loss_queue_expiry",
+                queue,
+                setting,
+                "messages can be lost, because this argument deletes the queue with its messages if no consumer runs; \
+                 remove it"
+            ),
+            "x-max-length" | "x-max-length-bytes" if !rejects => tracing::warn!(
+                code = "rabbitmq_loss_max_length",
+                queue,
+                setting,
+                "messages can be lost, because this argument deletes the oldest messages of a full queue; set \
+                 `x-overflow` to `reject-publish`"
+            ),
+            _ => {}
+        }
     }
 }
 
@@ -61,8 +75,7 @@ impl LossWarnings {
 
     pub(crate) fn observe(&mut self, delivery: &Delivery) {
         for risk in self.unseen.extract_if(.., |risk| risk.shows_in(delivery)) {
-            let (setting, cause) = risk.description();
-            tracing::warn!(queue = self.queue, setting, "messages can be lost, because {cause}");
+            risk.warn(&self.queue);
         }
     }
 }
@@ -81,26 +94,35 @@ impl Risk {
         }
     }
 
-    const fn description(self) -> (&'static str, &'static str) {
+    fn warn(self, queue: &str) {
         match self {
-            Self::Expiration => (
-                "expiration",
-                "a producer sets this property, and RabbitMQ deletes its messages if they wait too long; remove it",
+            Self::Expiration => tracing::warn!(
+                code = "rabbitmq_loss_expiration",
+                queue,
+                setting = "expiration",
+                "messages can be lost, because a producer sets this property, and RabbitMQ deletes its messages if \
+                 they wait too long; remove it"
             ),
-            Self::Transient => (
-                "delivery_mode",
-                "a producer does not make them persistent, and a classic queue forgets them when its node restarts; \
-                 set this property to 2",
+            Self::Transient => tracing::warn!(
+                code = "rabbitmq_loss_transient",
+                queue,
+                setting = "delivery_mode",
+                "messages can be lost, because a producer does not make them persistent, and a classic queue forgets \
+                 them when its node restarts; set this property to 2"
             ),
-            Self::DeliveryLimit => (
-                "delivery-limit",
-                "one was delivered more than ten times, and a quorum queue deletes it at its limit, which is 20 by \
-                 default in RabbitMQ 4; make sure that a policy sets it to 1000000",
+            Self::DeliveryLimit => tracing::warn!(
+                code = "rabbitmq_loss_delivery_limit",
+                queue,
+                setting = "delivery-limit",
+                "messages can be lost, because one was delivered more than ten times, and a quorum queue deletes it at \
+                 its limit, which is 20 by default in RabbitMQ 4; make sure that a policy sets it to 1000000"
             ),
-            Self::Stream => (
-                "x-queue-type",
-                "one comes from a stream, and a subscription to a stream skips all that were published before it; \
-                 consume from a classic or quorum queue",
+            Self::Stream => tracing::warn!(
+                code = "rabbitmq_loss_stream",
+                queue,
+                setting = "x-queue-type",
+                "messages can be lost, because one comes from a stream, and a subscription to a stream skips all that \
+                 were published before it; consume from a classic or quorum queue"
             ),
         }
     }

@@ -91,5 +91,11 @@ fn settings_that_delete_messages_are_reported_without_a_connection() {
     for queue in [expiring, Queue::existing("billing")] {
         RabbitMq::connect_lazy(Endpoint::new("amqp://127.0.0.1").unwrap(), queue);
     }
-    assert_eq!((logs.count("x-message-ttl"), logs.count("existing queue")), (1, 1));
+    assert_eq!(
+        (
+            logs.count("code=rabbitmq_loss_message_ttl"),
+            logs.count("code=rabbitmq_settings_unchecked")
+        ),
+        (1, 1)
+    );
 }

@@ -10,7 +10,7 @@ use inbox_test_support::Logs;
 
 use crate::support::{KINDS, Orders, WAIT, fetch};
 
-const WARNING: &str = "messages can be lost";
+const WARNING: &str = "code=rabbitmq_loss_*";
 
 fn persistent() -> BasicProperties {
     BasicProperties::default().with_delivery_mode(2)

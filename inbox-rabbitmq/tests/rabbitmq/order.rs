@@ -182,7 +182,10 @@ async fn priorities_are_reported_exactly_if_the_queue_obeys_them() {
         let is_mixed = !numbers(&fetched).is_sorted();
         assert_eq!(is_mixed, obeys.unwrap_or(is_mixed));
         assert_eq!(fetched.iter().any(|fetched| fetched.is_out_of_order), is_mixed);
-        assert_eq!(logs.count_lines(&["different priorities"]), usize::from(is_mixed));
+        assert_eq!(
+            logs.count_lines(&["code=rabbitmq_mixed_priorities"]),
+            usize::from(is_mixed)
+        );
     }
 }
 

@@ -103,7 +103,8 @@ async fn node_that_is_down_causes_no_dead_letter_no_silent_loss_and_no_wait_for_
     }
     let is_confirmed = publish(&publisher, "shared").await.is_ok();
     assert!(is_old || !is_confirmed);
-    assert_eq!(logs.count_lines(&["upgrade to 3.11"]) > 0, is_old);
+    assert_eq!(logs.count("code=rabbitmq_unsafe_version") > 0, is_old);
+    assert_eq!(logs.count("upgrade to 3.11") > 0, is_old);
 
     cluster.start_again(LOST_NODE);
     after_outage(async || publish(&publisher, "classic").await.map(Some)).await;

@@ -38,10 +38,11 @@ impl AttachedFiles {
         let is_attached_file = !matches!(name, "main" | "temp") && !file.is_empty();
         if is_attached_file && !self.has_warned.swap(true, Ordering::Relaxed) {
             tracing::warn!(
+                code = "sqlite_attached_file",
                 name,
                 file,
-                "another file is attached to this transaction's connection; SQLite does not commit files together in WAL \
-                 mode, so a crash can lose or repeat effects unless they are in the inbox's file"
+                "another file is attached to this transaction's connection; SQLite does not commit files together in \
+                 WAL mode, so a crash can lose or repeat effects unless they are in the inbox's file"
             );
         }
     }

@@ -16,7 +16,11 @@ fn is_url(path: &Path) -> bool {
 
 pub(crate) fn warn_if_url(path: &Path) {
     if is_url(path) {
-        tracing::warn!(path = %path.display(), "{PROBLEM}; {REMEDY}");
+        tracing::warn!(
+            code = "sqlite_path_is_url",
+            path = %path.display(),
+            "{PROBLEM}; {REMEDY}"
+        );
     }
 }
 

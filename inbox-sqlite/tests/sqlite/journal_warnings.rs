@@ -26,10 +26,10 @@ fn warning_for_duplicate(mut connection: Connection) -> String {
 fn default_connection_is_warned_only_about_its_journal_mode() {
     let folder = tempfile::tempdir().unwrap();
     let warning = warning_for_duplicate(Connection::open(folder.path().join("test.db")).unwrap());
-    assert!(warning.contains("is not in WAL mode"), "{warning}");
+    assert!(warning.contains("sqlite_not_in_wal_mode"), "{warning}");
     assert!(warning.contains("PRAGMA journal_mode = wal"), "{warning}");
     assert!(
-        !warning.contains("UTF-8") && !warning.contains("cannot sync"),
+        !warning.contains("UTF-8") && !warning.contains("sqlite_path_not_utf8"),
         "{warning}"
     );
 }
@@ -44,6 +44,6 @@ fn wal_connection_is_warned_only_about_its_non_utf_8_path() {
     let connection = Connection::open(folder.path().join(std::ffi::OsStr::from_bytes(b"\xff.db"))).unwrap();
     connection.pragma_update(None, "journal_mode", "wal").unwrap();
     let warning = warning_for_duplicate(connection);
-    assert!(warning.contains("path is not UTF-8"), "{warning}");
+    assert!(warning.contains("sqlite_path_not_utf8"), "{warning}");
     assert!(!warning.contains("journal_mode"), "{warning}");
 }

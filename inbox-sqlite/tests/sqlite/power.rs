@@ -129,6 +129,6 @@ fn duplicates_warn_once_per_file_with_another_journal() {
             assert_eq!(claim.is_new(), delivery == 0);
             tx.commit().unwrap();
         }
-        assert_eq!(logs.count("is not in WAL mode"), warnings, "{mode}");
+        assert_eq!(logs.count("code=sqlite_not_in_wal_mode"), warnings, "{mode}");
     }
 }

@@ -64,7 +64,7 @@ impl VisibilityBatcher {
             let text = "a message has waited for 12 hours, and SQS hides none for longer; it will deliver it again, which \
                         counts as a receive";
             if self.limit_reached.is_due() {
-                tracing::warn!(queue, "{text}");
+                tracing::warn!(code = "sqs_visibility_limit_reached", queue, "{text}");
             }
             return Err(Error::new(ErrorKind::Unavailable, text));
         }
@@ -72,6 +72,7 @@ impl VisibilityBatcher {
             if error.kind() == ErrorKind::Denied && self.denied.is_due() {
                 let error = format!("{error:#}");
                 tracing::warn!(
+                    code = "sqs_visibility_denied",
                     queue,
                     error,
                     "cannot keep messages hidden, so SQS will deliver them again"

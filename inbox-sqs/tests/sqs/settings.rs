@@ -25,24 +25,40 @@ async fn warnings_of(endpoint: &Endpoint, meanwhile: impl FnOnce()) -> Logs {
 
 #[tokio::test(start_paused = true)]
 async fn each_setting_that_loses_messages_is_named_once() {
-    for (setting, value, words) in [
+    for (setting, value, code, words) in [
         (
             "MessageRetentionPeriod",
             "3600",
-            "after 1h, even if they were not processed; raise its MessageRetentionPeriod",
+            "code=sqs_short_retention",
+            "retention=1h ",
         ),
-        ("RedrivePolicy", r#"{"maxReceiveCount": 5}"#, "after 5 receives"),
-        ("RedrivePolicy", r#"{"maxReceiveCount": "10"}"#, "raise maxReceiveCount"),
+        (
+            "RedrivePolicy",
+            r#"{"maxReceiveCount": 5}"#,
+            "code=sqs_low_max_receive_count",
+            "max_receive_count=5 ",
+        ),
+        (
+            "RedrivePolicy",
+            r#"{"maxReceiveCount": "10"}"#,
+            "code=sqs_low_max_receive_count",
+            "max_receive_count=10 ",
+        ),
         (
             "ContentBasedDeduplication",
             "true",
-            "turn ContentBasedDeduplication off",
+            "code=sqs_content_deduplication",
+            "ContentBasedDeduplication off",
         ),
     ] {
         let endpoint = Endpoint::default();
         endpoint.state().settings.insert(setting, value);
         let warnings = warnings_of(&endpoint, || {}).await;
-        assert_eq!((warnings.count(words), warnings.count("")), (1, 1), "{warnings:?}");
+        assert_eq!(
+            (warnings.count_lines(&[code, words]), warnings.count("")),
+            (1, 1),
+            "{warnings:?}"
+        );
     }
 }
 
@@ -63,7 +79,10 @@ async fn without_the_permission_to_read_them_it_warns_once_and_works() {
     endpoint.state().replies.insert(SETTINGS, DENIED);
     let warnings = warnings_of(&endpoint, || {}).await;
     assert_eq!(
-        (warnings.count("allow sqs:GetQueueAttributes"), warnings.count("")),
+        (
+            warnings.count_lines(&["code=sqs_settings_unchecked", "allow sqs:GetQueueAttributes"]),
+            warnings.count("")
+        ),
         (1, 1)
     );
     assert_eq!(endpoint.requests(SETTINGS), 1);
@@ -76,7 +95,10 @@ async fn after_another_failure_they_are_read_later() {
     endpoint.state().settings.insert("MessageRetentionPeriod", "60");
     let warnings = warnings_of(&endpoint, || endpoint.state().replies.clear()).await;
     assert_eq!(
-        (warnings.count("deletes messages after 1m"), warnings.count("")),
+        (
+            warnings.count_lines(&["code=sqs_short_retention", "retention=1m "]),
+            warnings.count("")
+        ),
         (1, 1)
     );
 }
@@ -90,7 +112,7 @@ async fn only_a_fifo_queue_promises_an_order() {
         (DeliveryOrder::Kept, 0)
     );
     assert_eq!(
-        (order(URL.into()), warnings.count("use a FIFO queue")),
+        (order(URL.into()), warnings.count("code=sqs_queue_unordered")),
         (DeliveryOrder::Unknown, 1)
     );
 }

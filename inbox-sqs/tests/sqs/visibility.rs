@@ -75,10 +75,16 @@ async fn a_message_is_hidden_for_twelve_hours_and_then_has_one_effect() {
         sleep(Duration::from_millis(100)).await;
         assert!(all_are_hidden(&endpoint));
     }
-    assert_eq!(warnings.count("12 hours"), 0);
+    assert_eq!(warnings.count("code=sqs_visibility_limit_reached"), 0);
     sleep(Duration::from_mins(30)).await;
     assert!(!all_are_hidden(&endpoint));
-    assert_eq!((warnings.count("12 hours"), endpoint.requests(RECEIVE)), (1, 2));
+    assert_eq!(
+        (
+            warnings.count("code=sqs_visibility_limit_reached"),
+            endpoint.requests(RECEIVE)
+        ),
+        (1, 2)
+    );
 
     consumer.inbox.resume().await.unwrap();
     drained(&endpoint).await;
@@ -128,5 +134,8 @@ async fn a_missing_permission_to_extend_is_logged_once() {
     for _ in 0..3 {
         assert_eq!(broker.extend(&receipt).await.unwrap_err().kind(), ErrorKind::Denied);
     }
-    assert_eq!(warnings.count("allow sqs:ChangeMessageVisibility"), 1);
+    assert_eq!(
+        warnings.count_lines(&["code=sqs_visibility_denied", "allow sqs:ChangeMessageVisibility"]),
+        1
+    );
 }

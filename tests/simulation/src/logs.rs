@@ -51,7 +51,6 @@ impl Subscriber for Logs {
             text("partition"),
             text("position")
         ));
-        let says = |words| text("message").contains(words);
         let is = |code| has_code(&fields.0, code);
         let (kind, end) = match number("position") {
             first if *event.metadata().level() == Level::ERROR => (
@@ -65,7 +64,7 @@ impl Subscriber for Logs {
                 (Kind::Passed, Some(u64::MAX))
             }
             Some(_) if is("code=replay_in_doubt") => (Kind::InDoubt, number("until")),
-            _ if says("older than the retention") => (Kind::OldMessage, None),
+            _ if is("code=message_older_than_retention") => (Kind::OldMessage, None),
             _ => return,
         };
         let positions = number("position").zip(end).map(|(first, end)| first..end);

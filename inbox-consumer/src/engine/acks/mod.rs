@@ -281,6 +281,7 @@ impl Acknowledger {
         join(self.flush(), nacked).await;
         if let Err(error) = self.broker.close().await {
             tracing::warn!(
+                code = "broker_close_failed",
                 error = format!("{error:#}"),
                 "cannot close the broker; it may redeliver messages"
             );

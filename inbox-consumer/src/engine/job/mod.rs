@@ -361,6 +361,7 @@ impl JobState {
         if self.batch_limit != BatchLimit::Alone {
             log::warn!(
                 self,
+                code = "message_isolated",
                 "the message runs alone, because it may cause crashes; all others wait for it"
             );
         }

@@ -83,7 +83,11 @@ impl BrokerHealth {
 
     pub(crate) fn warn(&self, error: &Error) {
         if self.warnings.allows(WARNING_INTERVAL) {
-            tracing::warn!(error = error.details(), "the broker is unavailable; trying again");
+            tracing::warn!(
+                code = "broker_unavailable",
+                error = error.details(),
+                "the broker is unavailable; trying again"
+            );
         }
     }
 

@@ -150,13 +150,17 @@ impl SpaceMonitor {
         let subject = &*cut_text(&message.subject);
         if self.allows_message_warning(message.id) {
             tracing::warn!(
-                parent: span, %group, id, subject, error = error.details(),
+                parent: span,
+                code = "store_full_for_message",
+                %group, id, subject, error = error.details(),
                 "the store is out of space for this message, although others commit; it holds up its ordering key, and \
                  uses no attempt. Free some space, or discard the message if it needs too much"
             );
         } else if self.warnings.allows(WARNING_INTERVAL) {
             tracing::warn!(
-                parent: span, %group, id, subject, error = error.details(),
+                parent: span,
+                code = "store_full",
+                %group, id, subject, error = error.details(),
                 "the store is out of space; messages such as this one wait until you free some, and use no attempts"
             );
         }

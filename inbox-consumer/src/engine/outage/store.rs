@@ -112,6 +112,7 @@ impl StoreHealth {
     fn warn(&self, error: &Error) {
         if self.warnings.allows(WARNING_INTERVAL) {
             tracing::warn!(
+                code = "store_unavailable",
                 error = error.details(),
                 "the store is unavailable; the consumer waits for it"
             );
@@ -131,8 +132,10 @@ impl StoreHealth {
         let report = || {
             if self.no_response_warnings.allows(WARNING_INTERVAL) {
                 tracing::warn!(
+                    code = "store_not_responding",
                     group = %self.group,
-                    "the store has not answered for {OUTAGE_THRESHOLD:?}; check that it runs, and that the pool has a free connection"
+                    "the store has not answered for {OUTAGE_THRESHOLD:?}; check that it runs, and that the pool has a \
+                     free connection"
                 );
             }
             *outage = Some(self.request_outages.begin(meter::store_outage(&self.group)));

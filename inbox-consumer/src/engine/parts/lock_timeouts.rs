@@ -44,9 +44,11 @@ impl LockTimeouts {
         if let Some(job) = failed.or(jobs.first()) {
             log::warn!(
                 job,
+                code = "lock_timeouts",
                 ?waited,
                 error = error.details(),
-                "transactions keep reaching their lock timeout, or that of the pool, and each holds up a worker; trying again"
+                "transactions keep reaching their lock timeout, or that of the pool, and each holds up a worker; \
+                 trying again"
             );
         }
     }

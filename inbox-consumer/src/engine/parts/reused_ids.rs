@@ -39,9 +39,10 @@ impl ReusedIds {
     pub(crate) fn disable_fingerprints(&self, group: &ConsumerGroup, rejection: &Error) {
         self.stores_fingerprints.store(false, Ordering::Relaxed);
         tracing::warn!(
+            code = "fingerprints_disabled",
             %group, error = rejection.details(),
-            "cannot store the fingerprints of payloads, so two messages with one id go unnoticed; add or grant the column \
-             `fingerprint` and restart, or call `ignore_payloads`"
+            "cannot store the fingerprints of payloads, so two messages with one id go unnoticed; add or grant the \
+             column `fingerprint` and restart, or call `ignore_payloads`"
         );
     }
 
@@ -74,10 +75,11 @@ impl ReusedIds {
                 meter::differing_duplicate(group);
                 if self.warnings.lock().try_acquire() {
                     tracing::warn!(
+                        code = "duplicate_payload_differs",
                         %group, id = message.original_id, subject = message.subject, origin = message.origin,
-                        "skipped a message that has the id of an earlier one, but another payload. Unless it is a copy, its \
-                         effect is missing; give each message its own id, and call `compare_payloads` to keep such messages \
-                         as dead letters. If the producer's copies differ, call `ignore_payloads`"
+                        "skipped a message that has the id of an earlier one, but another payload. Unless it is a \
+                         copy, its effect is missing; give each message its own id, and call `compare_payloads` to \
+                         keep such messages as dead letters. If the producer's copies differ, call `ignore_payloads`"
                     );
                 }
             }
@@ -85,9 +87,10 @@ impl ReusedIds {
                 if has_placeholder_id(message) && self.warnings.lock().try_acquire() =>
             {
                 tracing::warn!(
+                    code = "duplicate_placeholder_id",
                     %group, id = message.original_id, subject = message.subject, origin = message.origin,
-                    "skipped a message whose id is a placeholder, and cannot compare its payload with that of the earlier \
-                     one. Its effect is probably missing; let the producer set a unique id"
+                    "skipped a message whose id is a placeholder, and cannot compare its payload with that of the \
+                     earlier one. Its effect is probably missing; let the producer set a unique id"
                 );
             }
             _ => {}

@@ -19,13 +19,11 @@ impl AgeCheck {
         let age = || SystemTime::now().duration_since(message.published_at?).ok();
         if let Some(retention) = self.0.take_if(|retention| age() > Some(*retention)) {
             tracing::warn!(
-                %group,
-                message_id = message.original_id,
-                origin = message.origin,
-                ?retention,
-                "the broker delivers messages that are older than the retention, so their effects can be repeated; unless \
-                 this is a backlog that the group has never had, stop the consumer and move the subscription forward, and keep \
-                 records for longer than the broker keeps messages"
+                code = "message_older_than_retention",
+                %group, message_id = message.original_id, origin = message.origin, ?retention,
+                "the broker delivers messages that are older than the retention, so their effects can be repeated; \
+                 unless this is a backlog that the group has never had, stop the consumer and move the subscription \
+                 forward, and keep records for longer than the broker keeps messages"
             );
         }
     }

@@ -15,6 +15,7 @@ use crate::broker::erased::AnyReceipt;
 use crate::broker::{DeliveryOrder, FetchLimit, Fetched};
 use crate::engine::acks::Reply;
 use crate::engine::acks::outcomes::DeliveryOutcome;
+use crate::engine::counts::Reordering;
 use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, ParkReason, Task};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
@@ -278,15 +279,9 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
         None => {}
     }
     if fetched.is_out_of_order {
-        parts.counts.out_of_order(
-            &job,
-            "the broker did not deliver an earlier message, or the database has lost this one",
-        );
+        parts.counts.out_of_order(&job, Reordering::Gap);
     } else if job.key().is_some() && *order == DeliveryOrder::Unknown && (is_suspect || fetched.deliveries > 1) {
-        parts.counts.out_of_order(
-            &job,
-            "it is a redelivery, and this broker does not hold later messages back",
-        );
+        parts.counts.out_of_order(&job, Reordering::Redelivery);
     }
     job
 }

@@ -72,7 +72,11 @@ impl Election {
         let mut active_since = Instant::now();
         while !stop.is_cancelled() {
             if self.token.is_some() && broker.fetch_outage_duration().min(active_since.elapsed()) > self.lease {
-                tracing::warn!(group = %inbox.group(), "the broker does not answer; making way for another consumer");
+                tracing::warn!(
+                    code = "standby_broker_unreachable",
+                    group = %inbox.group(),
+                    "the broker does not answer; making way for another consumer"
+                );
                 drop(role.send_replace(Ok(Role::StandingBy)));
                 self.resign(store).await;
                 stop.run_until_cancelled(sleep(3 * POLL_INTERVAL)).await;
@@ -138,7 +142,11 @@ impl Election {
 fn log_change(group: &ConsumerGroup, old_role: Role, new_role: Role) {
     match (old_role, new_role) {
         (Role::Undecided, Role::StandingBy) => tracing::info!(%group, "another consumer is active; standing by"),
-        (Role::Active, Role::StandingBy) => tracing::warn!(%group, "another consumer has taken over; standing by"),
+        (Role::Active, Role::StandingBy) => tracing::warn!(
+            code = "standby_taken_over",
+            %group,
+            "another consumer has taken over; standing by"
+        ),
         (Role::StandingBy, Role::Active) => tracing::info!(%group, "this consumer is active now"),
         _ => {}
     }

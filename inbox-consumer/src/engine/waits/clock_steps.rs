@@ -243,6 +243,7 @@ fn is_due_between(pending: &PendingMessage, from: SystemTime, until: SystemTime)
 fn warn(inbox: &AnyInbox, Counts { late, others }: Counts, until: SystemTime) {
     let due_before = format_rfc3339_seconds(until);
     tracing::warn!(
+        code = "database_clock_went_back",
         group = %inbox.group(), messages = late, others, %due_before,
         "the store's clock has gone back, or messages have a wrong date. Earlier messages and timers wait that much \
          longer, and so do a crashed process's messages and their ordering keys. To free the waiting messages, run \

@@ -58,10 +58,10 @@ pub(crate) async fn watch_loop(parts: Arc<Parts>, shard: usize) {
             Ok(Some(stuck)) => {
                 gauge.get_or_insert_with(|| meter::store_outage(group));
                 tracing::warn!(
-                    %group,
-                    message_id = stuck.message.original_id,
-                    ordering_key = stuck.ordering_key,
-                    "the lease of a message has long expired, but its row is still locked; end the session that holds the lock"
+                    code = "lock_blocks_takeover",
+                    %group, message_id = stuck.message.original_id, ordering_key = stuck.ordering_key,
+                    "the lease of a message has long expired, but its row is still locked; end the session that holds \
+                     the lock"
                 );
             }
             Ok(None) => gauge = None,

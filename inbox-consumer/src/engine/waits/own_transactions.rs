@@ -16,6 +16,7 @@ pub(crate) fn record_conflict(job: &Job, before: Duration) {
     if warning_count(waited) > warning_count(before) {
         log::warn!(
             job,
+            code = "transaction_keeps_conflicting",
             ?waited,
             "the message keeps conflicting with another transaction; trying again"
         );
@@ -39,6 +40,10 @@ pub(crate) fn record_delay(job: &mut Job, delay: Duration, options: &Options) {
     // estimate does not trigger a warning before we have waited at all.
     job.in_flight_for += delay.min(WARN_THRESHOLD);
     if warning_count(job.in_flight_for.saturating_sub(permitted)) > warning_count(before) {
-        log::warn!(job, "the message stays in flight in another transaction; trying again");
+        log::warn!(
+            job,
+            code = "message_stays_in_flight",
+            "the message stays in flight in another transaction; trying again"
+        );
     }
 }

@@ -331,6 +331,7 @@ impl<'p> ResultCollector<'p> {
             if self.parts.options.time == TimeSource::Store {
                 log::warn!(
                     job,
+                    code = "hold_without_rate_limit",
                     "only this message is held back; give its route a `rate_limit` to stop the others"
                 );
             }

@@ -63,11 +63,12 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningB
     if comparison == Comparison::Off && warnings.try_acquire() {
         log::warn!(
             job,
+            code = "retry_without_id_assigned",
             late_id = &*cut_text(&current.message.original_id),
             origin = job.message().origin,
             "this retry had no id, and claims the one that this consumer's source finds. If it is from a stream with \
-             another source of ids, a later message with that id can be skipped. Only if that one's effect is missing, run \
-             `inbox forget` for the `late_id`, and have it sent again"
+             another source of ids, a later message with that id can be skipped. Only if that one's effect is \
+             missing, run `inbox forget` for the `late_id`, and have it sent again"
         );
     }
     job.late_id = Some(Box::new(LateId::new(current, comparison)));
@@ -79,9 +80,10 @@ fn warn_unchecked_duplicates(job: &Job, warnings: &mut WarningBudget) {
     }
     log::warn!(
         job,
+        code = "retry_without_id_unchecked",
         origin = job.message().origin,
-        "this retry seems to have had no id, and the consumer cannot look for its copies. If one has run or will run, the \
-         effect is repeated; see \"Missing ids\" in the guide"
+        "this retry seems to have had no id, and the consumer cannot look for its copies. If one has run or will run, \
+         the effect is repeated; see \"Missing ids\" in the guide"
     );
 }
 

@@ -52,7 +52,11 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
             let only = jobs.first().filter(|_| jobs.len() == 1);
             let message_id = only.map(|job| cut_text(&job.message().original_id));
             let message_id = message_id.as_deref();
-            tracing::warn!(%group, message_id, error = error.details(), "a handler has committed the transaction");
+            tracing::warn!(
+                code = "handler_committed",
+                %group, message_id, error = error.details(),
+                "a handler has committed the transaction"
+            );
             TxOutcome::Committed
         }
         Some(EarlyEnd::PartlyRolledBack) => TxOutcome::AbortedByMessage,

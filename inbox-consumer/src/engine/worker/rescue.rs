@@ -13,7 +13,7 @@ use inbox_core::{
 };
 
 use super::early_end::mark_aliases_processed;
-use crate::engine::counts::LiveCounts;
+use crate::engine::counts::{LiveCounts, Reordering};
 use crate::engine::job::late_id::error_to_store;
 use crate::engine::job::{Job, Origin, ParkReason};
 use crate::engine::parts::Shard;
@@ -36,7 +36,7 @@ pub(super) async fn rescue(
         parked = park(shard, store, job, &error).await?;
     }
     if let ParkResult::Rejected(rejection) = parked {
-        counts.not_stored(job, &rejection);
+        counts.payload_dropped(job, &rejection);
         error = payload_dropped_error(&error, &rejection);
         job.pending.message.payload = Vec::new();
         if let ParkResult::Rejected(rejection) = park(shard, store, job, &error).await? {
@@ -51,7 +51,7 @@ pub(super) async fn rescue(
     let retry = || with_store_timeout(&shard.inbox, retry_unchanged(store, &job.pending));
     shard.health.retry_during_shutdown(retry).await?;
     if job.origin == Origin::Store && job.key().is_some() {
-        counts.out_of_order(job, "a handler's commit has moved it to the end of its key");
+        counts.out_of_order(job, Reordering::EarlyCommit);
     }
     Ok(ParkReason::Unattempted)
 }

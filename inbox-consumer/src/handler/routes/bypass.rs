@@ -93,6 +93,7 @@ fn log(group: &str, message: &Message, mut lost: Vec<&str>) {
     lost.sort_unstable();
     lost.dedup();
     tracing::error!(
+        code = "route_settings_ignored",
         group,
         message_id = &*cut_text(&message.original_id),
         lost = lost.join(", "),

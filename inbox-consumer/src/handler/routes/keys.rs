@@ -64,6 +64,7 @@ impl Keys {
         let subject = &*cut_text(&message.subject);
         if route.is_some() || self.shared.is_some() {
             tracing::warn!(
+                code = "ordering_key_unreadable",
                 group,
                 message_id,
                 subject,
@@ -73,6 +74,7 @@ impl Keys {
             );
         } else if self.has_keys() {
             tracing::warn!(
+                code = "ordering_key_without_route",
                 group,
                 message_id,
                 subject,

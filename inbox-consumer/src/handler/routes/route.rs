@@ -279,9 +279,10 @@ impl Route {
         let (message, has_warned) = (candidate.message, &self.has_warned);
         if !has_warned.load(Relaxed) && CloudEvent::is_structured(message) && !has_warned.swap(true, Relaxed) {
             tracing::warn!(
+                code = "cloud_event_not_unwrapped",
                 group = group.get(), message_id = message.original_id, route = %self,
-                "this route gets the whole envelope of a CloudEvent, whose fields such as `id` are not those of its data; \
-                 to get the data, use `Route::cloud_event`"
+                "this route gets the whole envelope of a CloudEvent, whose fields such as `id` are not those of its \
+                 data; to get the data, use `Route::cloud_event`"
             );
         }
         Ok(Cow::Borrowed(message))
@@ -308,9 +309,10 @@ impl Route {
         };
         if !shadowed.has_warned_shadowed.swap(true, Relaxed) {
             tracing::warn!(
+                code = "route_shadowed",
                 group = group.get(), message_id = candidate.message.original_id, route = %self, later_route = %shadowed,
-                "a route takes an enqueued message or a timer by its content, although a later route is for its subject; if \
-                 the message is meant for that one, move it up"
+                "a route takes an enqueued message or a timer by its content, although a later route is for its \
+                 subject; if the message is meant for that one, move it up"
             );
         }
     }

@@ -30,11 +30,12 @@ impl UntypedWarning {
             return;
         }
         tracing::warn!(
+            code = "message_type_unreadable",
             group = group.get(), message_id = ignored.message.original_id, subject = ignored.message.subject,
             route = %first, found = ignored.outline(),
-            "ignored a message in which no route can read a type, so `ignore_unknown` may drop messages that you need; check \
-             the path of the routes' field, the case of their header's name, and the format of the payload. If the message \
-             is not for you, name it with `ignore`"
+            "ignored a message in which no route can read a type, so `ignore_unknown` may drop messages that you need; \
+             check the path of the routes' field, the case of their header's name, and the format of the payload. If \
+             the message is not for you, name it with `ignore`"
         );
     }
 }

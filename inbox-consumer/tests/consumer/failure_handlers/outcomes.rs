@@ -188,15 +188,21 @@ async fn each_result_logs_one_warning_with_its_error() {
     setup.publish(["a run-fails else-conflicts/2", "b run-fails else-rejects"]);
     finish(setup.consumer(), plain(&app, orders(2))).await;
     assert_eq!(
-        (logs.count("failure_handled"), logs.count("failure_not_handled")),
+        (
+            logs.count("code=failure_handled"),
+            logs.count("code=failure_not_handled")
+        ),
         (1, 1)
     );
-    assert_eq!(logs.count_lines(&["failure_handled", "a run-fails", "declined"]), 1);
     assert_eq!(
-        logs.count_lines(&["failure_not_handled", "b run-fails", "own error"]),
+        logs.count_lines(&["code=failure_handled", "a run-fails", "declined"]),
         1
     );
-    assert_eq!(logs.count_errors("became a dead letter"), 1);
+    assert_eq!(
+        logs.count_lines(&["code=failure_not_handled", "b run-fails", "own error"]),
+        1
+    );
+    assert_eq!(logs.count_errors("code=dead_letter"), 1);
 }
 
 #[tokio::test(start_paused = true)]

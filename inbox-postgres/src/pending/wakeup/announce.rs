@@ -233,11 +233,14 @@ fn notify(topics: impl Iterator<Item = Topic>) -> String {
 }
 
 fn log(error: &Error) {
-    const PROBLEM: &str = "cannot wake the consumers of other processes; they find new messages by polling";
     if error.is_retryable() {
-        tracing::debug!(%error, "{PROBLEM}");
+        tracing::debug!(%error, "cannot wake the consumers of other processes");
     } else {
-        tracing::warn!(%error, "{PROBLEM}");
+        tracing::warn!(
+            code = "postgres_notify_failed",
+            %error,
+            "cannot wake the consumers of other processes; they find new messages by polling"
+        );
     }
 }
 

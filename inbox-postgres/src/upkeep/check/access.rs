@@ -66,8 +66,13 @@ impl<P: Pool> Maintenance<'_, P> {
     pub(crate) async fn warn_of_row_security(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if let Some(mut row) = tx.rows(self.db.query(&self.state.access.with_hidden_rows)).await?.pop() {
             let table: String = row.take(0)?;
-            let warn = || tracing::warn!("{}; {ROW_SECURITY_REMEDY}", row_security_problem(&table));
-            self.state.row_security_warning.call_once(warn);
+            self.state.row_security_warning.call_once(|| {
+                tracing::warn!(
+                    code = "postgres_row_security",
+                    "{}; {ROW_SECURITY_REMEDY}",
+                    row_security_problem(&table)
+                );
+            });
         }
         Ok(())
     }

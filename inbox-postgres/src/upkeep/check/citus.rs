@@ -22,12 +22,24 @@ WHERE NOT pg_catalog.citus_is_coordinator() AND EXISTS (SELECT FROM pg_catalog.p
 const PROPAGATES_SET: &str =
     "SELECT 'local'::text WHERE current_setting('citus.propagate_set_commands', true) = 'local'";
 
+enum Node {
+    Coordinator,
+    Worker,
+}
+
 impl<P: Pool> Maintenance<'_, P> {
     /// Adds warnings about the Citus setup to `health`. Call this only if Citus is installed. `tx` must not have
     /// written anything yet, because a failed query here rolls it back.
     pub(super) async fn check_citus(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
+        self.check_citus_node(tx, health).await?;
+        Self::check_citus_settings(tx, health).await
+    }
+
+    /// Adds the warning that applies to the connected node, if any, and returns the node's role.
+    async fn check_citus_node(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<Node> {
         if probe(tx, "the Citus node's role", IS_WORKER).await?.is_empty() {
             check_triggers(&self.db.names, tx, health).await?;
+            Ok(Node::Coordinator)
         } else {
             // This is a worker, so skip `check_triggers`. Its advice to install triggers would not help, and the SQL
             // that it suggests must not run on a worker.
@@ -36,7 +48,11 @@ impl<P: Pool> Maintenance<'_, P> {
                  processed once per node",
                 "connect only to the coordinator, and do not run `setup` on a worker",
             );
+            Ok(Node::Worker)
         }
+    }
+
+    async fn check_citus_settings(tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
         if !probe(tx, "the Citus settings", PROPAGATES_SET).await?.is_empty() {
             health.warning(
                 "citus.propagate_set_commands is local, which breaks chained and strict transactions",
@@ -53,10 +69,32 @@ impl<P: Pool> Maintenance<'_, P> {
             return Ok(());
         }
         let mut health = Health::new();
-        let checked = self.check_citus(tx, &mut health).await;
+        let node = self.check_citus_node(tx, &mut health).await?;
         for finding in health.findings() {
-            tracing::warn!("{}; {}", finding.problem, finding.remedy);
+            match node {
+                Node::Worker => tracing::warn!(
+                    code = "citus_worker_connection",
+                    "{}; {}",
+                    finding.problem,
+                    finding.remedy
+                ),
+                Node::Coordinator => tracing::warn!(
+                    code = "citus_trigger_missing",
+                    "{}; {}",
+                    finding.problem,
+                    finding.remedy
+                ),
+            }
         }
-        checked
+        let mut health = Health::new();
+        Self::check_citus_settings(tx, &mut health).await?;
+        if !health.findings().is_empty() {
+            tracing::warn!(
+                code = "citus_set_propagation",
+                "citus.propagate_set_commands is local, which breaks chained and strict transactions; set \
+                 citus.propagate_set_commands = 'none' for this role"
+            );
+        }
+        Ok(())
     }
 }

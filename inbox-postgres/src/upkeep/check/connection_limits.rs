@@ -69,7 +69,12 @@ impl<P: Pool> Maintenance<'_, P> {
             tracing::debug!(%error, "cannot read the limits of connections");
         }
         for finding in health.findings() {
-            tracing::warn!("{}; {}", finding.problem, finding.remedy);
+            tracing::warn!(
+                code = "postgres_connection_limit",
+                "{}; {}",
+                finding.problem,
+                finding.remedy
+            );
         }
     }
 }

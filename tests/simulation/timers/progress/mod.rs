@@ -59,13 +59,13 @@ pub(crate) async fn run() -> Verdict {
     };
     let mut warnings = Box::pin(events(Level::WARN, "", history)).await;
     for &wait in &world.waits {
-        let is_named = warnings.iter().any(|warning| warning["message"].contains(wait));
+        let is_named = warnings.iter().any(|warning| has_code(warning, wait));
         world.verdict.demand("a name for a wait", is_named, || wait.into());
     }
     if hazards.iter().all(|hazard| matches!(hazard, Deployment | Pause)) {
         let pauses = ["code=group_paused", "code=timers_paused"];
         warnings.retain(|warning| {
-            !warning["message"].contains("the message failed") && !pauses.iter().any(|code| has_code(warning, code))
+            !has_code(warning, "code=message_failed") && !pauses.iter().any(|code| has_code(warning, code))
         });
         world
             .verdict
@@ -138,7 +138,7 @@ impl World {
                 self.service.truth.lock().is_disk_full = true;
                 self.enqueue("fast", 2).await;
                 if self.service.truth.lock().crashes.is_empty() {
-                    self.waits.insert("the store is out of space");
+                    self.waits.insert("code=store_full*");
                 }
                 self.wait(60 * SECOND).await;
                 self.service.truth.lock().is_disk_full = false;
@@ -159,7 +159,7 @@ impl World {
         let kind = match last_crash {
             Some(time) if began <= time => return,
             Some(_) if had_suspect && !has_passed => {
-                self.waits.insert("the message runs alone");
+                self.waits.insert("code=message_isolated");
                 return;
             }
             Some(_) => "a pass after a kill",

@@ -34,8 +34,8 @@ async fn survives<Old: Store, New: Store>(old: &Inbox<Old>, change: impl AsyncFn
         "code=checkpoints_disabled",
         "code=follow_up_may_repeat",
         "code=records_gone",
-        "out of order",
-        "another payload",
+        "code=out_of_order_*",
+        "code=duplicate_payload_differs",
     ] {
         assert_eq!(logs.count_lines(&[search]), 0, "{}", logs.take_text());
     }

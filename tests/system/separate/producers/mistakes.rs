@@ -5,7 +5,7 @@ use inbox::{BoxError, IdSource, Json, Route, Routes};
 use crate::recipes::{self, Tx};
 use crate::replay::{REUSED_ID, Replay};
 
-const UNTYPED: &str = "ignored a message in which no route can read a type";
+const UNTYPED: &str = "code=message_type_unreadable";
 
 #[derive(serde::Deserialize)]
 struct Event {

@@ -11,8 +11,8 @@ use crate::brokers;
 use crate::captures::{BrokerKind, CAPTURES, Capture};
 use crate::recipes::Tx;
 
-/// How the warning of two messages with one id begins.
-pub(crate) const REUSED_ID: &str = "skipped a message that has the id of an earlier one, but another payload";
+/// Finds the warning about two messages with the same id.
+pub(crate) const REUSED_ID: &str = "code=duplicate_payload_differs";
 
 pub(crate) struct Replay {
     capture: &'static Capture,

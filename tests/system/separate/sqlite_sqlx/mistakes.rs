@@ -10,8 +10,8 @@ use sqlx_sqlite::SqliteConnection;
 
 use crate::{Database, id, open_inbox, open_pool};
 
-const ATTACHED: &str = "another file is attached";
-const URL: &str = "looks like a URL";
+const ATTACHED: &str = "code=sqlite_attached_file";
+const URL: &str = "code=sqlite_path_is_url";
 const ADD_DATABASES_WITHOUT_FILES: &str = "CREATE TEMP TABLE notes (note); ATTACH ':memory:' AS cache";
 const ATTACH: &str = "ATTACH ?1 AS ledger";
 
@@ -90,7 +90,7 @@ async fn file_that_is_named_like_a_url_opens_with_a_warning() {
         assert_eq!(warnings(URL, open_again).await.len(), usize::from(is_url), "{name}");
         let health = inbox::Upkeep::check(first.store()).await.unwrap();
         assert!(health.is_healthy(), "{health}");
-        assert_eq!(health.to_string().contains(URL), is_url, "{health}");
+        assert_eq!(health.to_string().contains("looks like a URL"), is_url, "{health}");
     }
 }
 

@@ -16,12 +16,11 @@ pub(super) fn warn_if_changed(options: &Options, job: &Job) {
         return;
     };
     tracing::warn!(
-        group = %job.pending.group,
-        message_id = &*cut_text(&job.message().original_id),
-        stored_key = job.key().map(cut_text).as_deref(),
-        ordering_key = &*cut_text(&ordering_key),
-        "the message may be processed out of order, because it was stored with another ordering key than this \
-         consumer gives it; check the data of that key"
+        code = "out_of_order_key_changed",
+        group = %job.pending.group, message_id = &*cut_text(&job.message().original_id),
+        stored_key = job.key().map(cut_text).as_deref(), ordering_key = &*cut_text(&ordering_key),
+        "the message may be processed out of order, because it was stored with another ordering key than this consumer \
+         gives it; check the data of that key"
     );
 }
 

@@ -72,6 +72,7 @@ impl UnknownTypes {
         if waited >= WARN_THRESHOLD && self.warnings.allows(WARN_THRESHOLD) {
             log::warn!(
                 job,
+                code = "enqueued_type_unknown",
                 reason = problem,
                 "the message waits for a consumer that knows its type"
             );
@@ -118,11 +119,9 @@ impl UnknownTypes {
 fn warn_ignored(job: &Job) {
     let message = job.message();
     tracing::warn!(
-        group = %job.pending.group,
-        message_id = &*cut_text(&message.original_id),
-        subject = &*cut_text(&message.subject),
-        origin = message.origin,
-        error = &*cut_text(&job.pending.error),
+        code = "stored_message_ignored",
+        group = %job.pending.group, message_id = &*cut_text(&message.original_id),
+        subject = &*cut_text(&message.subject), origin = message.origin, error = &*cut_text(&job.pending.error),
         "ignoring a stored message with an earlier error, because no route matches it; `ignore_unknown` lets it count \
          as processed. If you need its effect, deploy its route, run `inbox forget` for it, and publish it again"
     );
