@@ -164,8 +164,8 @@ impl Broker for Sqs {
         tracing::warn!(
             code = "sqs_queue_unordered",
             queue,
-            "a standard queue delivers in any order, so messages with one ordering key can overtake each other; use a \
-             FIFO queue"
+            help = "To preserve the order, use a FIFO queue.",
+            "a standard SQS queue does not preserve order, so messages with the same ordering key can run out of order"
         );
         DeliveryOrder::Unknown
     }

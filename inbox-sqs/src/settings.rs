@@ -58,8 +58,9 @@ impl SettingsCheck {
             tracing::warn!(
                 code = "sqs_settings_unchecked",
                 queue = queue.name(),
-                "cannot check whether the queue's settings lose messages; allow sqs:GetQueueAttributes, or check \
-                 MessageRetentionPeriod, maxReceiveCount and ContentBasedDeduplication yourself"
+                help = "Either allow sqs:GetQueueAttributes, or check MessageRetentionPeriod, maxReceiveCount and \
+                        ContentBasedDeduplication yourself.",
+                "no permission to read the SQS queue's settings, so settings that lose messages would go unnoticed"
             );
         }
     }
@@ -74,10 +75,9 @@ fn warn_about(queue: &str, settings: &HashMap<QueueAttributeName, String>) {
     {
         tracing::warn!(
             code = "sqs_short_retention",
-            queue,
-            "the queue deletes messages after {}, even if they were not processed; raise its MessageRetentionPeriod to \
-             14 days",
-            format_duration(retention)
+            queue, retention = %format_duration(retention),
+            help = "Raise the queue's MessageRetentionPeriod to 14 days.",
+            "the SQS queue has a short retention period, so a long outage would delete unprocessed messages"
         );
     }
     let receives = get(QueueAttributeName::RedrivePolicy).and_then(max_receive_count);
@@ -85,16 +85,19 @@ fn warn_about(queue: &str, settings: &HashMap<QueueAttributeName, String>) {
         tracing::warn!(
             code = "sqs_low_max_receive_count",
             queue,
-            "the queue moves a message away after {receives} receives, even if it never ran; raise maxReceiveCount to \
-             1000 or remove the redrive policy, because the inbox keeps dead letters itself"
+            max_receive_count = receives,
+            help = "Raise maxReceiveCount to 1000, or remove the redrive policy, because the inbox keeps dead letters \
+                    itself.",
+            "the SQS queue's `maxReceiveCount` is low, so SQS can move messages to its dead-letter queue before they \
+             ever run"
         );
     }
     if get(QueueAttributeName::ContentBasedDeduplication) == Some("true") {
         tracing::warn!(
             code = "sqs_content_deduplication",
             queue,
-            "the queue drops a message whose body equals that of another one within five minutes, even if their ids \
-             differ; turn ContentBasedDeduplication off, and let producers set MessageDeduplicationId"
+            help = "Turn ContentBasedDeduplication off, and have the producers set MessageDeduplicationId.",
+            "the SQS queue drops messages whose body repeats within five minutes, even if their ids differ"
         );
     }
 }

@@ -108,7 +108,10 @@ impl LiveCounts {
             job,
             code = "message_failed",
             error = error.details(),
-            "the message failed"
+            help = "Check `error`. A message that is not retried goes to the dead letter queue, or to its failure \
+                    handler.",
+            "an attempt to process a message failed; it is retried unless the failure is permanent or no attempts \
+             remain"
         );
     }
 
@@ -119,7 +122,9 @@ impl LiveCounts {
             job,
             code = "dead_letter",
             error = job.pending.error,
-            "the message became a dead letter"
+            help = "Fix the cause in `error`, then run `inbox pending retry`. If `error` says that effects may be \
+                    stored or that the message may be a copy, check your data first.",
+            "a message went to the dead letter queue, and will not be retried automatically"
         );
     }
 
@@ -132,14 +137,22 @@ impl LiveCounts {
             code = "failure_handled",
             error = error.details(),
             help = "Check `error`. If a bug or an outage caused it, pause the group and repair the affected data.",
-            "the message failed and its failure handler committed; there is no dead letter to retry"
+            "a message failed permanently and its failure handler committed; there is no dead letter to retry"
         );
     }
 
     pub(crate) fn lost_lease(&self, job: &Job) {
         self.add(|counts| counts.lost_leases += 1);
         meter::lost_leases(&job.pending.group, 1);
-        log::warn!(job, code = "lease_lost", "the lease is lost; cancelling the work");
+        log::warn!(
+            job,
+            code = "lease_lost",
+            help = "This instance no longer has its exclusive claim on the message. Look for a frozen process or a \
+                    database outage, and check for duplicate calls to other services. A step that blocks the runtime \
+                    should use `spawn_blocking`.",
+            "the lease is lost, so this message's work is canceled; another instance may rerun it and repeat external \
+             effects"
+        );
     }
 
     pub(crate) fn out_of_order(&self, job: &Job, cause: Reordering) {
@@ -150,19 +163,28 @@ impl LiveCounts {
                 job,
                 code = "out_of_order_gap",
                 reason = "the broker did not deliver an earlier message, or the database has lost this one",
-                "the message may be processed out of order"
+                help = "Check the data that belongs to this message's ordering key, and look for a broker failover or \
+                        a database restore.",
+                "a message may be processed out of order, because an earlier one was not delivered or the database \
+                 lost commits"
             ),
             Reordering::Redelivery => log::warn!(
                 job,
                 code = "out_of_order_redelivery",
                 reason = "it is a redelivery, and this broker does not hold later messages back",
-                "the message may be processed out of order"
+                help = "Check the data that belongs to this message's ordering key. To prevent this, use a broker or \
+                        queue type that preserves order.",
+                "a redelivered message may be processed out of order, because this broker does not hold back later \
+                 messages"
             ),
             Reordering::EarlyCommit => log::warn!(
                 job,
                 code = "out_of_order_early_commit",
                 reason = "a handler's commit has moved it to the end of its key",
-                "the message may be processed out of order"
+                help = "Check the data that belongs to this message's ordering key. Fix the handler, which must not \
+                        commit the transaction.",
+                "a message may be processed out of order, because a handler's own commit moved it behind later \
+                 messages"
             ),
         }
     }
@@ -174,7 +196,9 @@ impl LiveCounts {
             job,
             code = "message_not_stored",
             error = error.details(),
-            "cannot store the message; the broker keeps it"
+            help = "`error` names the database's limit. Raise it, or fix what makes the message fail. Later messages \
+                    with the same ordering key wait.",
+            "the database refused to store a message for a later attempt; the broker still has it, so it is delayed"
         );
     }
 
@@ -186,7 +210,9 @@ impl LiveCounts {
             job,
             code = "dead_letter_payload_dropped",
             error = error.details(),
-            "cannot store the message; the broker keeps it"
+            help = "Check which of its effects were committed. Only if none were, discard it, run `inbox forget` for \
+                    it, and have it republished.",
+            "the database refused to store a dead letter; storing it without its payload, so it cannot be retried"
         );
     }
 
@@ -196,7 +222,8 @@ impl LiveCounts {
             parent: &context.span,
             code = "broker_ack_unconfirmed",
             group = %context.group, message_id = &*cut_text(&context.message_id), %error,
-            "no confirmation from the broker; it may redeliver the message"
+            help = "If this persists, check `error` and the connection to the broker.",
+            "the broker did not confirm an ack or nack; the message may be redelivered, and is deduplicated as usual"
         );
     }
 

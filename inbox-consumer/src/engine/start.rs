@@ -47,7 +47,9 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
         tracing::warn!(
             code = "pool_too_small",
             group = %inbox.group(), connections, concurrency = options.concurrency,
-            "the pool is smaller than the concurrency, so workers wait for connections; give it one more than that"
+            help = "Give the pool at least one more connection than `concurrency`.",
+            "the connection pool is smaller than the consumer's concurrency, so workers wait for connections; no data \
+             is at risk"
         );
     }
     Ok(parts

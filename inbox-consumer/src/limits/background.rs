@@ -119,7 +119,9 @@ async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usi
                         code = "long_hold",
                         group = %inbox.group(), scope = limit.bucket.scope,
                         until = %humantime::format_rfc3339_seconds(until), reason = state.held_for,
-                        "a handler holds a rate limit back for a long time; `inbox holds` says how to end that"
+                        help = "`until` gives the end of the pause. `inbox holds` shows how to end it early.",
+                        "a handler paused all messages under a rate limit for a long time; they are delayed but not \
+                         lost"
                     );
                 }
             }

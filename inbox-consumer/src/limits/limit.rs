@@ -198,7 +198,8 @@ impl RateLimit {
             tracing::warn!(
                 code = "hold_not_shared",
                 %group, error,
-                "cannot hold the other processes back; they stop when they get the same answer"
+                help = "Expect extra calls to the throttled service, and check `error`.",
+                "could not store a rate limit pause, so other instances keep running until they are throttled too"
             );
         }
     }
@@ -279,7 +280,8 @@ impl RateLimit {
                 tracing::error!(
                     code = "rate_limit_unreadable",
                     %group, error,
-                    "cannot read the rate limit, so its messages wait"
+                    help = "Fix the cause in `error`, such as a missing table or privilege.",
+                    "cannot read a rate limit from the database; its messages wait until this is fixed"
                 );
                 ERROR_RETRY_DELAY
             }

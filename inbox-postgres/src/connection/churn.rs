@@ -37,9 +37,11 @@ impl ChurnWarning {
             self.warned_at = Some(Instant::now());
             tracing::warn!(
                 code = "postgres_connection_churn",
-                "stale prepared statements closed more than {threshold} connections within a minute. Unless several \
-                 migrations just ran, a handler probably switches `search_path` between schemas whose tables differ. \
-                 Migrate the remaining schemas, or qualify the table names in the handler's SQL with their schema"
+                help = "Unless several migrations just ran, a handler probably switches `search_path` between schemas \
+                        whose tables differ. Migrate the remaining schemas, or qualify the table names in the \
+                        handler's SQL with their schema.",
+                "closed more than {threshold} PostgreSQL connections within a minute because of stale prepared \
+                 statements; reconnecting slows processing"
             );
         }
     }

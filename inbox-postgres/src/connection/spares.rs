@@ -135,7 +135,10 @@ impl SpareSlot {
                 tracing::warn!(
                     code = "postgres_spare_connection_failed",
                     %error,
-                    "cannot open a spare connection; waiting for the pool instead"
+                    help = "Check `error`, and leave room for the extra connections in `max_connections` and any \
+                            `CONNECTION LIMIT`.",
+                    "could not open an extra PostgreSQL connection outside the pool; waiting for a pooled connection, \
+                     which may cause delays"
                 );
                 return None;
             }

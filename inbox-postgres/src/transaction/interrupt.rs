@@ -61,7 +61,9 @@ async fn signal(spares: &Spares, sql: String, identity: Identity) {
         Err(error) => tracing::warn!(
             code = "postgres_interrupt_failed",
             %error,
-            "cannot interrupt a transaction; it keeps its locks until its statement ends"
+            help = "Check `error`. If messages are stuck, end the statement's session with `pg_terminate_backend`.",
+            "could not stop a canceled handler's SQL statement; it keeps its locks until it ends, which can delay \
+             messages"
         ),
     }
 }

@@ -110,8 +110,9 @@ impl ReorderDetector {
             tracing::warn!(
                 code = "rabbitmq_mixed_priorities",
                 queue = self.queue,
-                "messages with different priorities overtake each other in RabbitMQ, whatever their ordering keys; \
-                 configure the producers to set no property `priority`"
+                help = "Configure the producers not to set the `priority` property.",
+                "RabbitMQ messages have different priorities, so they can be processed out of order despite their \
+                 ordering keys"
             );
         }
         is_change

@@ -91,10 +91,13 @@ impl Sender {
                 tracing::warn!(
                     code = "rabbitmq_unsafe_version",
                     %version,
-                    "in a cluster, this version of RabbitMQ confirms messages that a classic queue misses while its \
-                     node is down; upgrade to {} or later, or bind only quorum queues; without a cluster, call \
-                     `RabbitMqPublisher::single_node`",
-                    Version::KEEPS_ROUTES
+                    help = format!(
+                        "Either upgrade to {} or later, or bind only quorum queues. Without a cluster, call \
+                         `RabbitMqPublisher::single_node`.",
+                        Version::KEEPS_ROUTES
+                    ),
+                    "in a cluster, this RabbitMQ version can confirm and then lose messages while a classic queue's \
+                     node is down"
                 );
                 DownQueueRouting::Forgotten
             }

@@ -24,21 +24,22 @@ pub(crate) fn warn_about_arguments(queue: &str, arguments: &BTreeMap<String, AMQ
                 code = "rabbitmq_loss_message_ttl",
                 queue,
                 setting,
-                "messages can be lost, because this argument deletes messages that wait too long; remove it"
+                help = "Remove this queue argument.",
+                "the RabbitMQ queue sets `x-message-ttl`, so messages that wait too long are deleted unprocessed"
             ),
             "x-expires" => tracing::warn!(
                 code = "rabbitmq_loss_queue_expiry",
                 queue,
                 setting,
-                "messages can be lost, because this argument deletes the queue with its messages if no consumer runs; \
-                 remove it"
+                help = "Remove this queue argument.",
+                "the RabbitMQ queue sets `x-expires`, so the queue and its messages are deleted if no consumer runs"
             ),
             "x-max-length" | "x-max-length-bytes" if !rejects => tracing::warn!(
                 code = "rabbitmq_loss_max_length",
                 queue,
                 setting,
-                "messages can be lost, because this argument deletes the oldest messages of a full queue; set \
-                 `x-overflow` to `reject-publish`"
+                help = "Set `x-overflow` to `reject-publish`.",
+                "the RabbitMQ queue has a length limit, and deletes its oldest unprocessed messages when it is full"
             ),
             _ => {}
         }
@@ -100,29 +101,33 @@ impl Risk {
                 code = "rabbitmq_loss_expiration",
                 queue,
                 setting = "expiration",
-                "messages can be lost, because a producer sets this property, and RabbitMQ deletes its messages if \
-                 they wait too long; remove it"
+                help = "Have the producer remove this property.",
+                "a producer sets the `expiration` property, so RabbitMQ deletes its messages unprocessed if they wait \
+                 too long"
             ),
             Self::Transient => tracing::warn!(
                 code = "rabbitmq_loss_transient",
                 queue,
                 setting = "delivery_mode",
-                "messages can be lost, because a producer does not make them persistent, and a classic queue forgets \
-                 them when its node restarts; set this property to 2"
+                help = "Have the producer set `delivery_mode` to 2.",
+                "a producer sends non-persistent messages, which a classic RabbitMQ queue loses when its node restarts"
             ),
             Self::DeliveryLimit => tracing::warn!(
                 code = "rabbitmq_loss_delivery_limit",
                 queue,
                 setting = "delivery-limit",
-                "messages can be lost, because one was delivered more than ten times, and a quorum queue deletes it at \
-                 its limit, which is 20 by default in RabbitMQ 4; make sure that a policy sets it to 1000000"
+                help = "Make sure that a policy sets `delivery-limit` to 1000000. The default in RabbitMQ 4 is 20.",
+                "a message was delivered more than ten times; a RabbitMQ quorum queue deletes messages that reach its \
+                 delivery limit"
             ),
             Self::Stream => tracing::warn!(
                 code = "rabbitmq_loss_stream",
                 queue,
                 setting = "x-queue-type",
-                "messages can be lost, because one comes from a stream, and a subscription to a stream skips all that \
-                 were published before it; consume from a classic or quorum queue"
+                help = "Consume from a classic or quorum queue. Each subscription to a stream skips all earlier \
+                        messages.",
+                "the RabbitMQ queue is a stream, so messages published while no consumer is subscribed are never \
+                 processed"
             ),
         }
     }

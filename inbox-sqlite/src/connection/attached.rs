@@ -41,8 +41,10 @@ impl AttachedFiles {
                 code = "sqlite_attached_file",
                 name,
                 file,
-                "another file is attached to this transaction's connection; SQLite does not commit files together in \
-                 WAL mode, so a crash can lose or repeat effects unless they are in the inbox's file"
+                help = "Write effects only to the inbox's file, because SQLite commits each file separately in WAL \
+                        mode. Reading is safe. Logged once.",
+                "another SQLite file is attached to this connection; a crash can lose or repeat effects written to \
+                 that file"
             );
         }
     }

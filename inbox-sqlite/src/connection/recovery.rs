@@ -95,8 +95,8 @@ fn warn_about_path() {
         tracing::warn!(
             code = "sqlite_path_not_utf8",
             help = "Move the database to a path that is valid UTF-8. This is a precaution, logged once.",
-            "cannot sync this connection's write-ahead log because its path is not UTF-8; a power failure can undo \
-             effects"
+            "cannot sync SQLite's write-ahead log because its path is not UTF-8; a power failure can undo acknowledged \
+             messages' effects"
         );
     }
 }

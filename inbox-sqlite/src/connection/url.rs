@@ -19,7 +19,10 @@ pub(crate) fn warn_if_url(path: &Path) {
         tracing::warn!(
             code = "sqlite_path_is_url",
             path = %path.display(),
-            "{PROBLEM}; {REMEDY}"
+            help = "Pass the path without `sqlite:`. If this file already has records, move them first, or effects can \
+                    repeat.",
+            "the SQLite path looks like a URL, so `sqlite:` becomes part of the filename; this may be the wrong \
+             database"
         );
     }
 }

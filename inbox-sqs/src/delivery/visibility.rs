@@ -64,7 +64,14 @@ impl VisibilityBatcher {
             let text = "a message has waited for 12 hours, and SQS hides none for longer; it will deliver it again, which \
                         counts as a receive";
             if self.limit_reached.is_due() {
-                tracing::warn!(code = "sqs_visibility_limit_reached", queue, "{text}");
+                tracing::warn!(
+                    code = "sqs_visibility_limit_reached",
+                    queue,
+                    help = "Each redelivery counts toward `maxReceiveCount`. End the pause or database outage before \
+                            the queue's retention period expires.",
+                    "a message reached SQS's 12-hour visibility limit; SQS will redeliver it, and it is deduplicated \
+                     as usual"
+                );
             }
             return Err(Error::new(ErrorKind::Unavailable, text));
         }
@@ -75,7 +82,10 @@ impl VisibilityBatcher {
                     code = "sqs_visibility_denied",
                     queue,
                     error,
-                    "cannot keep messages hidden, so SQS will deliver them again"
+                    help = "Check `error` for a missing permission or expired credentials. Each redelivery counts \
+                            toward `maxReceiveCount`.",
+                    "SQS denied a request to extend visibility timeouts; messages will be redelivered, and are \
+                     deduplicated as usual"
                 );
             }
         })

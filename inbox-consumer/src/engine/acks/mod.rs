@@ -283,7 +283,9 @@ impl Acknowledger {
             tracing::warn!(
                 code = "broker_close_failed",
                 error = format!("{error:#}"),
-                "cannot close the broker; it may redeliver messages"
+                help = "No action is needed unless this happens often. If it does, check `error`.",
+                "could not close the broker connection cleanly; some messages may be redelivered, and are deduplicated \
+                 as usual"
             );
         }
     }

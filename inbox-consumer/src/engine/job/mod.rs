@@ -362,7 +362,8 @@ impl JobState {
             log::warn!(
                 self,
                 code = "message_isolated",
-                "the message runs alone, because it may cause crashes; all others wait for it"
+                help = "If the process crashes again, keep restarting it, and have the developers check this message.",
+                "a message may have crashed the process, so it runs alone; this consumer's other messages wait for it"
             );
         }
         self.batch_limit = BatchLimit::Alone;

@@ -86,7 +86,9 @@ impl BrokerHealth {
             tracing::warn!(
                 code = "broker_unavailable",
                 error = error.details(),
-                "the broker is unavailable; trying again"
+                help = "If this persists, check `error`, the broker and the network. The consumer or relay resumes by \
+                        itself.",
+                "the broker is unavailable, retrying; messages are delayed"
             );
         }
     }

@@ -153,15 +153,18 @@ impl SpaceMonitor {
                 parent: span,
                 code = "store_full_for_message",
                 %group, id, subject, error = error.details(),
-                "the store is out of space for this message, although others commit; it holds up its ordering key, and \
-                 uses no attempt. Free some space, or discard the message if it needs too much"
+                help = "Free some space, or discard the message if it needs too much. Waiting uses no attempts.",
+                "the database is out of space for this message, although others commit; it waits, and blocks its \
+                 ordering key"
             );
         } else if self.warnings.allows(WARNING_INTERVAL) {
             tracing::warn!(
                 parent: span,
                 code = "store_full",
                 %group, id, subject, error = error.details(),
-                "the store is out of space; messages such as this one wait until you free some, and use no attempts"
+                help = "Free some space. Do not restart the process meanwhile, or steps that ran before the \
+                        transaction run again.",
+                "the database is out of space; messages wait until space is freed, without using up their attempts"
             );
         }
     }

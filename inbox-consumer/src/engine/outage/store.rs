@@ -114,7 +114,8 @@ impl StoreHealth {
             tracing::warn!(
                 code = "store_unavailable",
                 error = error.details(),
-                "the store is unavailable; the consumer waits for it"
+                help = "If this persists, check `error`, and run `inbox check`. Processing resumes by itself.",
+                "the database is unavailable, retrying; messages are delayed but not lost"
             );
         }
     }
@@ -134,8 +135,8 @@ impl StoreHealth {
                 tracing::warn!(
                     code = "store_not_responding",
                     group = %self.group,
-                    "the store has not answered for {OUTAGE_THRESHOLD:?}; check that it runs, and that the pool has a \
-                     free connection"
+                    help = "Check that the database is running, and that the connection pool has a free connection.",
+                    "the database has not responded for {OUTAGE_THRESHOLD:?}; messages are delayed but not lost"
                 );
             }
             *outage = Some(self.request_outages.begin(meter::store_outage(&self.group)));

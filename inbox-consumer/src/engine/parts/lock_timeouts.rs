@@ -47,8 +47,10 @@ impl LockTimeouts {
                 code = "lock_timeouts",
                 ?waited,
                 error = error.details(),
-                "transactions keep reaching their lock timeout, or that of the pool, and each holds up a worker; \
-                 trying again"
+                help = "Each wait ties up a worker. Look for a long transaction, such as a migration, or an exhausted \
+                        connection pool.",
+                "transactions keep timing out waiting for a database lock or a pooled connection; retrying, so \
+                 messages are delayed"
             );
         }
     }

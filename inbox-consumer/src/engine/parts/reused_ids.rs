@@ -41,8 +41,10 @@ impl ReusedIds {
         tracing::warn!(
             code = "fingerprints_disabled",
             %group, error = rejection.details(),
-            "cannot store the fingerprints of payloads, so two messages with one id go unnoticed; add or grant the \
-             column `fingerprint` and restart, or call `ignore_payloads`"
+            help = "Add the `fingerprint` column or grant access to it, and restart. To accept the risk, call \
+                    `ignore_payloads`.",
+            "cannot store payload hashes, so a different message that reuses an id is skipped as a duplicate without \
+             warning"
         );
     }
 
@@ -77,9 +79,11 @@ impl ReusedIds {
                     tracing::warn!(
                         code = "duplicate_payload_differs",
                         %group, id = message.original_id, subject = message.subject, origin = message.origin,
-                        "skipped a message that has the id of an earlier one, but another payload. Unless it is a \
-                         copy, its effect is missing; give each message its own id, and call `compare_payloads` to \
-                         keep such messages as dead letters. If the producer's copies differ, call `ignore_payloads`"
+                        help = "Give each message its own id, and call `compare_payloads` to keep such messages as \
+                                dead letters. If the producer's duplicates legitimately differ, call \
+                                `ignore_payloads`.",
+                        "skipped a message with an earlier message's id but a different payload; unless it is a \
+                         duplicate, its effect is missing"
                     );
                 }
             }
@@ -89,8 +93,10 @@ impl ReusedIds {
                 tracing::warn!(
                     code = "duplicate_placeholder_id",
                     %group, id = message.original_id, subject = message.subject, origin = message.origin,
-                    "skipped a message whose id is a placeholder, and cannot compare its payload with that of the \
-                     earlier one. Its effect is probably missing; let the producer set a unique id"
+                    help = "Have the producer set a unique id. The payload could not be compared with the earlier \
+                            message's.",
+                    "skipped a message as a duplicate, but its id is a placeholder like `null`; its effect is probably \
+                     missing"
                 );
             }
             _ => {}

@@ -21,9 +21,10 @@ impl AgeCheck {
             tracing::warn!(
                 code = "message_older_than_retention",
                 %group, message_id = message.original_id, origin = message.origin, ?retention,
-                "the broker delivers messages that are older than the retention, so their effects can be repeated; \
-                 unless this is a backlog that the group has never had, stop the consumer and move the subscription \
-                 forward, and keep records for longer than the broker keeps messages"
+                help = "Unless this is a backlog that the group has never processed, stop the consumer and move the \
+                        subscription forward. Keep records for longer than the broker keeps messages. Logged once.",
+                "received a message older than the retention of deduplication records; if it was processed before, its \
+                 effects can repeat"
             );
         }
     }

@@ -75,7 +75,9 @@ impl Election {
                 tracing::warn!(
                     code = "standby_broker_unreachable",
                     group = %inbox.group(),
-                    "the broker does not answer; making way for another consumer"
+                    help = "Check the broker, and this instance's connection to it.",
+                    "the active consumer cannot reach the broker, so it steps down to let another instance take over; \
+                     messages are delayed"
                 );
                 drop(role.send_replace(Ok(Role::StandingBy)));
                 self.resign(store).await;
@@ -145,7 +147,9 @@ fn log_change(group: &ConsumerGroup, old_role: Role, new_role: Role) {
         (Role::Active, Role::StandingBy) => tracing::warn!(
             code = "standby_taken_over",
             %group,
-            "another consumer has taken over; standing by"
+            help = "No action is needed unless this happens often. If it does, look for a frozen process or a slow \
+                    database.",
+            "another instance took over as the active consumer; this instance is now on standby"
         ),
         (Role::StandingBy, Role::Active) => tracing::info!(%group, "this consumer is active now"),
         _ => {}

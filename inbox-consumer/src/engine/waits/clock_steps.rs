@@ -245,9 +245,12 @@ fn warn(inbox: &AnyInbox, Counts { late, others }: Counts, until: SystemTime) {
     tracing::warn!(
         code = "database_clock_went_back",
         group = %inbox.group(), messages = late, others, %due_before,
-        "the store's clock has gone back, or messages have a wrong date. Earlier messages and timers wait that much \
-         longer, and so do a crashed process's messages and their ordering keys. To free the waiting messages, run \
-         `inbox pending retry --due-before {due_before}` with this `--group`. That also runs {others} other messages \
-         now, which may be delayed on purpose, so try `--dry-run` first"
+        help = format!(
+            "To release the waiting messages, run `inbox pending retry --due-before {due_before}` with this `--group`. \
+             That also runs {others} other messages now, which may be delayed on purpose, so try `--dry-run` first. A \
+             crashed instance's messages and their ordering keys stay delayed."
+        ),
+        "the database clock moved backward, or messages have future timestamps; earlier messages and timers are \
+         delayed by the difference"
     );
 }

@@ -60,8 +60,9 @@ pub(crate) async fn watch_loop(parts: Arc<Parts>, shard: usize) {
                 tracing::warn!(
                     code = "lock_blocks_takeover",
                     %group, message_id = stuck.message.original_id, ordering_key = stuck.ordering_key,
-                    "the lease of a message has long expired, but its row is still locked; end the session that holds \
-                     the lock"
+                    help = "Its lease expired long ago. Find the session that holds the lock, and end it.",
+                    "a stalled message cannot be taken over, because a database session still locks its row; the \
+                     message is delayed"
                 );
             }
             Ok(None) => gauge = None,

@@ -18,7 +18,8 @@ pub(crate) fn record_conflict(job: &Job, before: Duration) {
             job,
             code = "transaction_keeps_conflicting",
             ?waited,
-            "the message keeps conflicting with another transaction; trying again"
+            help = "If this persists, look for a long transaction, or for many messages that update the same row.",
+            "a message's transaction keeps conflicting with another transaction; retrying, so the message is delayed"
         );
     }
 }
@@ -43,7 +44,8 @@ pub(crate) fn record_delay(job: &mut Job, delay: Duration, options: &Options) {
         log::warn!(
             job,
             code = "message_stays_in_flight",
-            "the message stays in flight in another transaction; trying again"
+            help = "If this persists, find that transaction, which may belong to a frozen process, and end it.",
+            "another transaction has been processing this message for too long; retrying, so the message is delayed"
         );
     }
 }

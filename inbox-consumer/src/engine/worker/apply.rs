@@ -332,7 +332,8 @@ impl<'p> ResultCollector<'p> {
                 log::warn!(
                     job,
                     code = "hold_without_rate_limit",
-                    "only this message is held back; give its route a `rate_limit` to stop the others"
+                    help = "To make `Error::hold_back` pause the other messages too, give the route a `rate_limit`.",
+                    "a handler asked to pause its route, which has no rate limit; only this message is delayed"
                 );
             }
         }

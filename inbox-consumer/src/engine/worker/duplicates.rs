@@ -66,9 +66,10 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningB
             code = "retry_without_id_assigned",
             late_id = &*cut_text(&current.message.original_id),
             origin = job.message().origin,
-            "this retry had no id, and claims the one that this consumer's source finds. If it is from a stream with \
-             another source of ids, a later message with that id can be skipped. Only if that one's effect is \
-             missing, run `inbox forget` for the `late_id`, and have it sent again"
+            help = "That can happen if the retried message came from a stream with another id source. Only if a later \
+                    message's effect is missing, run `inbox forget` for `late_id`, and have that message sent again.",
+            "a retried message had no id and was assigned one; a different message with that id could be wrongly \
+             skipped"
         );
     }
     job.late_id = Some(Box::new(LateId::new(current, comparison)));
@@ -82,8 +83,8 @@ fn warn_unchecked_duplicates(job: &Job, warnings: &mut WarningBudget) {
         job,
         code = "retry_without_id_unchecked",
         origin = job.message().origin,
-        "this retry seems to have had no id, and the consumer cannot look for its copies. If one has run or will run, \
-         the effect is repeated; see \"Missing ids\" in the guide"
+        help = "Check whether a duplicate has run or will run. See \"Missing ids\" in the guide.",
+        "a retried message apparently has no id, so it cannot be deduplicated; any duplicate repeats its effect"
     );
 }
 

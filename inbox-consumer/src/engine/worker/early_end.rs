@@ -55,7 +55,10 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
             tracing::warn!(
                 code = "handler_committed",
                 %group, message_id, error = error.details(),
-                "a handler has committed the transaction"
+                help = "Remove the commit from the handler. If there is a dead letter, check its effects before you \
+                        retry it.",
+                "a handler committed the inbox's transaction itself; if it failed afterward, only some of its effects \
+                 are stored"
             );
             TxOutcome::Committed
         }

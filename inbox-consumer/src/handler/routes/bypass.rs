@@ -97,7 +97,8 @@ fn log(group: &str, message: &Message, mut lost: Vec<&str>) {
         group,
         message_id = &*cut_text(&message.original_id),
         lost = lost.join(", "),
-        "a handler calls `Routes::handle`, so the consumer ignores what the field `lost` names; give the routes \
-         themselves to the consumer, and add your own code with `Routes::around_with`"
+        help = "The `lost` field lists them. Instead of calling `Routes::handle`, pass `Routes` to the consumer, and \
+                move your code to `Routes::around_with`. Logged once.",
+        "a custom handler wraps `Routes`, so the consumer ignores some route settings, such as ordering or limits"
     );
 }

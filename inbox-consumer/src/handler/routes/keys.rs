@@ -69,8 +69,9 @@ impl Keys {
                 message_id,
                 subject,
                 route = route.map(tracing::field::display),
-                "cannot decode the payload for its ordering key, so later messages with that key do not wait for this \
-                 one; read the key with a type that has only its field"
+                help = "Read the key with a type that has only the key's field.",
+                "cannot decode a payload to get its ordering key, so later messages with that key can overtake this \
+                 message"
             );
         } else if self.has_keys() {
             tracing::warn!(
@@ -78,8 +79,9 @@ impl Keys {
                 group,
                 message_id,
                 subject,
-                "no route matches this message, so later messages with the key in its payload do not wait for it; read \
-                 the key of all types with `Routes::in_order_of`"
+                help = "Use `Routes::in_order_of`, which reads the key of every message type.",
+                "no route matches this message, so its ordering key is unknown and later messages with that key can \
+                 overtake it"
             );
         }
         Order::Inherit

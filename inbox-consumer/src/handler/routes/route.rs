@@ -281,8 +281,9 @@ impl Route {
             tracing::warn!(
                 code = "cloud_event_not_unwrapped",
                 group = group.get(), message_id = message.original_id, route = %self,
-                "this route gets the whole envelope of a CloudEvent, whose fields such as `id` are not those of its \
-                 data; to get the data, use `Route::cloud_event`"
+                help = "To receive the event's data, use `Route::cloud_event`. Logged once per route.",
+                "a handler receives a whole CloudEvent instead of its data, so it may read the wrong fields, such as \
+                 `id`"
             );
         }
         Ok(Cow::Borrowed(message))
@@ -311,8 +312,10 @@ impl Route {
             tracing::warn!(
                 code = "route_shadowed",
                 group = group.get(), message_id = candidate.message.original_id, route = %self, later_route = %shadowed,
-                "a route takes an enqueued message or a timer by its content, although a later route is for its \
-                 subject; if the message is meant for that one, move it up"
+                help = "If the message is meant for `later_route`, move that route above `route`. Logged once per \
+                        route.",
+                "an enqueued message or timer may reach the wrong handler; an earlier route matches its content before \
+                 its subject's route"
             );
         }
     }

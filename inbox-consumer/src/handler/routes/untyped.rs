@@ -33,9 +33,10 @@ impl UntypedWarning {
             code = "message_type_unreadable",
             group = group.get(), message_id = ignored.message.original_id, subject = ignored.message.subject,
             route = %first, found = ignored.outline(),
-            "ignored a message in which no route can read a type, so `ignore_unknown` may drop messages that you need; \
-             check the path of the routes' field, the case of their header's name, and the format of the payload. If \
-             the message is not for you, name it with `ignore`"
+            help = "Check the routes' field path, the case of their header name, and the payload format. If the \
+                    message is not for you, list it with `ignore`. Logged once.",
+            "dropped a message because no route could read its type; `ignore_unknown` may be dropping messages that \
+             you need"
         );
     }
 }

@@ -239,7 +239,8 @@ fn log(error: &Error) {
         tracing::warn!(
             code = "postgres_notify_failed",
             %error,
-            "cannot wake the consumers of other processes; they find new messages by polling"
+            help = "Fix the cause in `error`, or turn notifications off with `wakeups(false)`.",
+            "could not notify other instances of new messages; they find them by polling, so latency is higher"
         );
     }
 }

@@ -69,8 +69,10 @@ impl<P: Pool> Maintenance<'_, P> {
             self.state.row_security_warning.call_once(|| {
                 tracing::warn!(
                     code = "postgres_row_security",
-                    "{}; {ROW_SECURITY_REMEDY}",
-                    row_security_problem(&table)
+                    table,
+                    help = format!("Unless each tenant has its own consumer, {ROW_SECURITY_REMEDY}. Logged once."),
+                    "row-level security can hide inbox rows from this database role; hidden messages would never be \
+                     processed or published"
                 );
             });
         }

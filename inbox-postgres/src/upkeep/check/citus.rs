@@ -70,19 +70,22 @@ impl<P: Pool> Maintenance<'_, P> {
         }
         let mut health = Health::new();
         let node = self.check_citus_node(tx, &mut health).await?;
-        for finding in health.findings() {
+        if let Some(finding) = health.findings().first() {
             match node {
                 Node::Worker => tracing::warn!(
                     code = "citus_worker_connection",
-                    "{}; {}",
-                    finding.problem,
-                    finding.remedy
+                    help = "Connect only to the coordinator, and do not run `setup` on a worker.",
+                    "connected to a Citus worker; each node has separate inbox tables, so a message can be processed \
+                     once per node"
                 ),
                 Node::Coordinator => tracing::warn!(
                     code = "citus_trigger_missing",
-                    "{}; {}",
-                    finding.problem,
-                    finding.remedy
+                    reason = %finding.problem,
+                    help = format!(
+                        "To repair it, {}",
+                        finding.remedy
+                    ),
+                    "the trigger that forces Citus to use two-phase commit is missing or broken; effects can repeat"
                 ),
             }
         }
@@ -91,8 +94,9 @@ impl<P: Pool> Maintenance<'_, P> {
         if !health.findings().is_empty() {
             tracing::warn!(
                 code = "citus_set_propagation",
-                "citus.propagate_set_commands is local, which breaks chained and strict transactions; set \
-                 citus.propagate_set_commands = 'none' for this role"
+                help = "Set `citus.propagate_set_commands = 'none'` for this role. `local` breaks chained and strict \
+                        transactions.",
+                "`citus.propagate_set_commands` is `local`, which can make the inbox's transactions fail"
             );
         }
         Ok(())

@@ -71,9 +71,12 @@ impl<P: Pool> Maintenance<'_, P> {
         for finding in health.findings() {
             tracing::warn!(
                 code = "postgres_connection_limit",
-                "{}; {}",
-                finding.problem,
-                finding.remedy
+                reason = %finding.problem,
+                help = format!(
+                    "`reason` has the numbers. To fix this, {}.",
+                    finding.remedy
+                ),
+                "a PostgreSQL `CONNECTION LIMIT` is too low or used up, so handlers may stall waiting for a connection"
             );
         }
     }

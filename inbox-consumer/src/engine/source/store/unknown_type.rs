@@ -74,7 +74,10 @@ impl UnknownTypes {
                 job,
                 code = "enqueued_type_unknown",
                 reason = problem,
-                "the message waits for a consumer that knows its type"
+                help = "This is expected during a rolling deployment. Otherwise, deploy a route for the type in \
+                        `reason`, or the message eventually fails.",
+                "this consumer has no handler for an enqueued message's type; the message waits for an instance that \
+                 has one"
             );
         }
         let delay = if waited.is_zero() && self.is_in_fast_retry_window(message.id) {
@@ -122,8 +125,10 @@ fn warn_ignored(job: &Job) {
         code = "stored_message_ignored",
         group = %job.pending.group, message_id = &*cut_text(&message.original_id),
         subject = &*cut_text(&message.subject), origin = message.origin, error = &*cut_text(&job.pending.error),
-        "ignoring a stored message with an earlier error, because no route matches it; `ignore_unknown` lets it count \
-         as processed. If you need its effect, deploy its route, run `inbox forget` for it, and publish it again"
+        help = "The message counts as processed. If you need its effect, deploy its route, run `inbox forget` for it, \
+                and publish it again.",
+        "dropping a previously failed message, because no route matches it and `ignore_unknown` is set; its effect is \
+         missing"
     );
 }
 
