@@ -121,6 +121,19 @@ impl Failure {
         Error::new(kind, format!("cannot {action}; {advice}")).with_source(self.source)
     }
 
+    /// Like [`into_error`](Self::into_error), but with more advice about throttling. Use it only for a consumer's
+    /// requests: a publisher's errors are stored with their messages, so their text must not change.
+    pub(crate) fn into_consumer_error(self, action: &str, permission: &str) -> Error {
+        if !matches!(self.cause, Cause::Throttled) {
+            return self.into_error(action, permission);
+        }
+        let text = format!(
+            "cannot {action}; AWS is throttling requests. By default, a FIFO queue allows 300 requests per second for \
+             each action. If this persists, use batching, enable high-throughput mode, or raise the exceeded quota"
+        );
+        Error::new(ErrorKind::Unavailable, text).with_source(self.source)
+    }
+
     /// Converts the failure to a permanent `InvalidInput` error, for a message that AWS will never accept.
     pub(crate) fn into_rejection(self, text: String) -> Error {
         Error::new(ErrorKind::InvalidInput, text).with_source(self.source)
@@ -169,4 +182,23 @@ pub(crate) fn invalid(text: impl Into<String>) -> Error {
 
 fn describe(code: &str, text: Option<&str>) -> String {
     text.map_or_else(|| code.into(), |text| format!("{code}: {text}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_consumer_gets_advice_about_fifo_throttling() {
+        let throttled = || Failure::from_code("RequestThrottled", None);
+        let error = throttled().into_consumer_error("receive", "sqs:ReceiveMessage");
+        assert_eq!(error.kind(), ErrorKind::Unavailable);
+        assert!(error.to_string().contains("300 requests per second"), "{error}");
+
+        let stored = throttled().into_error("send", "sqs:SendMessage").to_string();
+        assert!(
+            stored.contains("cannot send; a quota of AWS is used up; if this lasts, raise it"),
+            "{stored}"
+        );
+    }
 }

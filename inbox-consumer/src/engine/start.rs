@@ -29,13 +29,13 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
         || options.comparison == Comparison::DeadLetter
         || options.sources == Sources::Store;
     if needs_pending && !parts.supports_pending() {
-        let message = "enqueued messages, ordering keys, leases and comparing payloads require a store that keeps pending \
-                       messages";
+        let message = "this store cannot keep pending messages, which enqueued messages, ordering keys, leases and \
+                       `compare_payloads` require";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     let can_block = |shard: &Shard| shard.inbox.store().pending().is_some_and(Pending::can_block_keys);
     if options.blocks_keys && !parts.shards.iter().all(can_block) {
-        let message = "the dead letters of this store cannot block their key; remove `dead_letters_block_keys`";
+        let message = "this store cannot make dead letters block their ordering key; remove `dead_letters_block_keys`";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     let inbox = &parts.shards[0].inbox;

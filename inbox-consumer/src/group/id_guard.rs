@@ -365,8 +365,8 @@ fn mismatch_error(inbox: &AnyInbox, first: u64, end: u64) -> Error {
         _ => format!(".ordered().switched_during({first}..{end})"),
     };
     startup_error(format!(
-        "the group {} has records that this consumer would not recognize; its source of ids must end with `{setting}`, and \
-         a broker of your own must implement `Broker::id_source`",
+        "the group {} has records that this consumer would not recognize; its id source must end with `{setting}`, and \
+         a custom broker must implement `Broker::id_source`",
         inbox.group()
     ))
 }

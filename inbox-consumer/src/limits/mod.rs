@@ -52,7 +52,7 @@ impl RateLimits {
             return Ok(None);
         }
         if home.shards[0].store().checkpoints().is_none() {
-            let text = "this store has no rate limits; ask its author to implement `InboxStore::checkpoints`";
+            let text = "this store does not support rate limits; it must implement `InboxStore::checkpoints`";
             return Err(Error::new(ErrorKind::Unsupported, text));
         }
         Ok(Some(Self {

@@ -241,7 +241,7 @@ impl Service {
         if self.parts.is_empty() {
             return Err(Error::new(
                 ErrorKind::InvalidInput,
-                "the service has no part; add a consumer, a relay or a server",
+                "the service has nothing to run; add a consumer, a relay or a server",
             ));
         }
         if let Some(time) = self

@@ -147,12 +147,12 @@ fn parse(url: &str) -> Result<AMQPUri> {
     // Reject a list of URLs. The parser would treat the later URLs as part of the virtual host, which would leak their
     // passwords through `Debug` output and error messages.
     if is_list(url) {
-        let text = "the URL of RabbitMQ is a list of URLs; pass the first to `Endpoint::new`, and each other to \
+        let text = "the RabbitMQ URL is a list of URLs; pass the first to `Endpoint::new`, and each of the others to \
                     `Endpoint::or`";
         return Err(Error::new(ErrorKind::InvalidInput, text));
     }
     let mut node: AMQPUri = url.parse().map_err(|cause: String| {
-        let text = "the URL of RabbitMQ is invalid; write it as amqp://user:password@host:5672/vhost";
+        let text = "the RabbitMQ URL is invalid; write it as amqp://user:password@host:5672/vhost";
         Error::new(ErrorKind::InvalidInput, text).with_source(cause)
     })?;
     node.query.heartbeat.get_or_insert(HEARTBEAT_SECONDS);

@@ -213,7 +213,7 @@ impl Queue {
     }
 
     pub(crate) fn to_error(&self, action: &str, permission: &str, failure: Failure) -> Error {
-        failure.into_error(&format!("{action} the queue {}", self.name()), permission)
+        failure.into_consumer_error(&format!("{action} the queue {}", self.name()), permission)
     }
 }
 

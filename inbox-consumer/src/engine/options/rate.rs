@@ -20,7 +20,7 @@ impl Rate {
         let Self { runs, period } = self;
         let is_allowed = |interval: &Duration| (Duration::from_micros(1)..=YEAR).contains(interval);
         period.checked_div(runs).filter(is_allowed).ok_or_else(|| {
-            let advice = format!("allow {scope} from one run per year to a million per second");
+            let advice = format!("give {scope} a rate between one run per year and a million per second");
             Error::invalid("rate limit", &format!("{runs} per {period:?}"), advice)
         })
     }
