@@ -46,6 +46,7 @@ impl Engine {
         } = self;
         let running = parts.status.run(&parts.options);
         let reading = start::check(&parts, &extensions)?;
+        start::log_settings(&parts);
         let mut background = start::background(&parts, &extensions)?;
         let error = OnceLock::new();
         let stop = |cause| {

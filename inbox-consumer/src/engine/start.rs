@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::broker::DeliveryOrder;
 use crate::engine::extension::{Background, Extension};
-use crate::engine::options::{Comparison, Options, Sources};
+use crate::engine::options::{Comparison, GroupKind, Options, Sources};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::source::standby::{Election, Role};
 use crate::engine::source::store::listen_loop;
@@ -56,6 +56,31 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
         .broker
         .source()
         .map(|source| for_consumers::reading(inbox, &source)))
+}
+
+/// Logs the group, source and main settings of a consumer or relay.
+pub(crate) fn log_settings(parts: &Parts) {
+    let (options, group, shards) = (&parts.options, parts.shards[0].inbox.group(), parts.shards.len());
+    let source = match options.sources {
+        Sources::BrokerAndStore => parts.broker.source().unwrap_or_else(|| "a broker".into()),
+        Sources::Store => "the store".into(),
+    };
+    let (concurrency, batch) = (options.concurrency, options.batch);
+    match options.group {
+        GroupKind::Handlers => tracing::info!(
+            %group, source, shards, concurrency, batch,
+            attempts = options.retry.attempts(),
+            handler_timeout = ?options.handler_timeout,
+            ordered = options.ordering_key.is_some(),
+            retention = options.retention.map(tracing::field::debug),
+            "starting the consumer"
+        ),
+        GroupKind::Outbox(_) => tracing::info!(
+            %group, source, shards, concurrency, batch,
+            poll_interval = ?options.poll_interval,
+            "starting the outbox relay"
+        ),
+    }
 }
 
 /// Spawns the tasks of the engine and its extensions.

@@ -35,6 +35,7 @@ mod kills;
 mod late_id_limits;
 mod late_ids;
 mod leases;
+mod lifecycle_logs;
 mod locks;
 mod logs;
 mod messages;

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use inbox_core::for_consumers::timers::Slot;
-use inbox_core::{Error, ErrorKind, PendingMessage};
+use inbox_core::store::internal::cut_text;
+use inbox_core::{Error, ErrorKind, PendingMessage, PendingState};
 
 use super::crashes::{Verdict, crash_verdict, was_already_dead};
 use super::unknown_type::UnknownTypes;
@@ -11,14 +12,19 @@ use crate::engine::job::failure::FinalFailure;
 use crate::engine::job::log::WarningBudget;
 use crate::engine::job::{Job, JobState, Origin, Task, WaitLocation};
 use crate::engine::options::Sources;
+use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
 use crate::engine::source::sharding::shard_of;
 use crate::engine::worker::{NextConsumer, Postponed, duplicates};
+
+/// The minimum interval between log lines about takeovers. One crash can leave thousands of messages behind.
+const TAKEOVER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Intake<'p> {
     parts: &'p Parts,
     unknown_types: UnknownTypes,
     late_id_warnings: WarningBudget,
+    takeover_logs: LogThrottle,
 }
 
 pub(super) enum IntakeResult {
@@ -36,6 +42,7 @@ impl<'p> Intake<'p> {
             parts,
             unknown_types: UnknownTypes::default(),
             late_id_warnings: WarningBudget::new(),
+            takeover_logs: LogThrottle::default(),
         }
     }
 
@@ -44,6 +51,7 @@ impl<'p> Intake<'p> {
         pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_schedule_run(&pending);
         let mut job = JobState::new(pending, Origin::Store, options.store_batch());
         job.shard = shard;
+        self.log_takeover(&job);
         duplicates::find_late_id(self.parts, &mut job, &mut self.late_id_warnings);
         job.policy = options.policy_for(job.message());
         if let Err(error) = self.check_shard(&job) {
@@ -54,6 +62,23 @@ impl<'p> Intake<'p> {
             return self.apply_crash_verdict(job);
         }
         IntakeResult::Job(job)
+    }
+
+    /// Logs that we dequeued a message whose lease had expired. That does not prove a crash, because the previous
+    /// holder may only have stalled or lost its connection.
+    fn log_takeover(&self, job: &Job) {
+        // A message that is suspected of causing crashes is stored as `Running` before anyone has leased it.
+        let had_lease = job.pending.state == PendingState::Running && job.message().attempt > 1;
+        if had_lease && self.takeover_logs.allows(TAKEOVER_LOG_INTERVAL) {
+            tracing::info!(
+                group = %job.pending.group,
+                message_id = &*cut_text(&job.message().original_id),
+                subject = &*cut_text(&job.message().subject),
+                attempt = job.message().attempt,
+                "taking over a message whose lease expired; its instance may have crashed or stalled (logged at most \
+                 once a minute)"
+            );
+        }
     }
 
     fn apply_crash_verdict(&self, mut job: Job) -> IntakeResult {
