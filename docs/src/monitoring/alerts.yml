@@ -103,8 +103,8 @@ groups:
           summary: "{{ $labels.messaging_consumer_group_name }}: the store refuses a failed message"
           description: >-
             The broker keeps the message, and later ones with its ordering key wait. First, read the consumer's errors
-            with the code message_not_stored or dead_letter_payload_dropped.
-            They name the message and the limit of the database.
+            with the code message_not_stored or dead_letter_payload_dropped. They name the message and the limit of the
+            database.
 
       - alert: InboxOutOfOrder
         expr: >-

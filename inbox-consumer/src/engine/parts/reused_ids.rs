@@ -82,8 +82,8 @@ impl ReusedIds {
                         help = "Give each message its own id, and call `compare_payloads` to keep such messages as \
                                 dead letters. If the producer's duplicates legitimately differ, call \
                                 `ignore_payloads`.",
-                        "skipped a message with an earlier message's id but a different payload; unless it is a \
-                         duplicate, its effect is missing"
+                        "skipped a message with a known id but a different payload; unless it is a duplicate, its \
+                         effect is missing"
                     );
                 }
             }

@@ -81,10 +81,7 @@ impl<P: Pool> Maintenance<'_, P> {
                 Node::Coordinator => tracing::warn!(
                     code = "citus_trigger_missing",
                     reason = %finding.problem,
-                    help = format!(
-                        "To repair it, {}",
-                        finding.remedy
-                    ),
+                    help = format!("To repair it, {}", finding.remedy),
                     "the trigger that forces Citus to use two-phase commit is missing or broken; effects can repeat"
                 ),
             }

@@ -72,10 +72,7 @@ impl<P: Pool> Maintenance<'_, P> {
             tracing::warn!(
                 code = "postgres_connection_limit",
                 reason = %finding.problem,
-                help = format!(
-                    "`reason` has the numbers. To fix this, {}.",
-                    finding.remedy
-                ),
+                help = format!("`reason` has the numbers. To fix this, {}.", finding.remedy),
                 "a PostgreSQL `CONNECTION LIMIT` is too low or used up, so handlers may stall waiting for a connection"
             );
         }
