@@ -153,10 +153,20 @@ impl<S: Transactions> IdempotencyLayer<S> {
             // retry, which would run the handler again.
             let (group, message_id) = (self.inbox.group(), identity.id());
             match outcome {
-                Err(error) => tracing::error!(%group, %message_id, error = error.details(), "cannot store a response"),
+                Err(error) => tracing::error!(
+                    code = "http_response_not_stored",
+                    %group, %message_id, error = error.details(),
+                    help = "The client got its response. Fix the cause in `error`, and check for duplicate calls to \
+                            other services.",
+                    "the handler ran, but its response could not be stored; a client retry could run the handler again"
+                ),
                 Ok(Outcome::InFlight(_)) => tracing::error!(
+                    code = "http_lease_lost",
                     %group, %message_id,
-                    "cannot store a response, because the lease was lost; another request can run the handler again"
+                    help = "The client got its response. Look for a frozen process or a database outage, and check for \
+                            duplicate calls to other services.",
+                    "the request's lease on its idempotency key was lost, so its response was not stored; the handler \
+                     could run again"
                 ),
                 Ok(Outcome::Processed(()) | Outcome::Duplicate(_)) => {}
             }
@@ -182,7 +192,12 @@ impl<S: Transactions> IdempotencyLayer<S> {
             Some(undone) if !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded => {
                 if undone.cause.is_some() {
                     let (group, message_id) = (self.inbox.group(), identity.id());
-                    tracing::error!(%group, %message_id, error = error.details(), "a request failed");
+                    tracing::error!(
+                        code = "http_handler_failed",
+                        %group, %message_id, error = error.details(),
+                        help = "Fix the cause in `error`. Effects outside the transaction were not undone.",
+                        "the request's handler failed; its transaction was rolled back, or its lease released"
+                    );
                 }
                 undone.reply.take()
             }

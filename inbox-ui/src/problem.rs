@@ -134,8 +134,11 @@ impl From<Error> for Problem {
         let is_invalid = error.kind() == ErrorKind::InvalidInput;
         if !is_invalid {
             tracing::warn!(
+                code = "ui_store_error",
                 error = format!("{error:#}"),
-                "the page for operators cannot read the store"
+                help = "Check `error`, and that the web UI's server can reach the database with the required \
+                        privileges.",
+                "a web UI request failed because of a database error"
             );
         }
         Self {

@@ -104,7 +104,15 @@ impl LiveCounts {
     pub(crate) fn failed(&self, job: &Job, error: &Error) {
         self.add(|counts| counts.failed += 1);
         meter::message::<()>(&job.pending.group, Err(error));
-        log::warn!(job, error = error.details(), "the message failed");
+        log::warn!(
+            job,
+            code = "message_failed",
+            error = error.details(),
+            help = "Check `error`. A message that is not retried goes to the dead letter queue, or to its failure \
+                    handler.",
+            "an attempt to process a message failed; it is retried unless the failure is permanent or no attempts \
+             remain"
+        );
     }
 
     pub(crate) fn dead(&self, job: &Job) {
@@ -114,7 +122,9 @@ impl LiveCounts {
             job,
             code = "dead_letter",
             error = job.pending.error,
-            "the message became a dead letter"
+            help = "Fix the cause in `error`, then run `inbox pending retry`. If `error` says that effects may be \
+                    stored or that the message may be a copy, check your data first.",
+            "a message went to the dead letter queue, and will not be retried automatically"
         );
     }
 
@@ -127,20 +137,56 @@ impl LiveCounts {
             code = "failure_handled",
             error = error.details(),
             help = "Check `error`. If a bug or an outage caused it, pause the group and repair the affected data.",
-            "the message failed and its failure handler committed; there is no dead letter to retry"
+            "a message failed permanently and its failure handler committed; there is no dead letter to retry"
         );
     }
 
     pub(crate) fn lost_lease(&self, job: &Job) {
         self.add(|counts| counts.lost_leases += 1);
         meter::lost_leases(&job.pending.group, 1);
-        log::warn!(job, "the lease is lost; cancelling the work");
+        log::warn!(
+            job,
+            code = "lease_lost",
+            help = "This instance no longer has its exclusive claim on the message. Look for a frozen process or a \
+                    database outage, and check for duplicate calls to other services. A step that blocks the runtime \
+                    should use `spawn_blocking`.",
+            "the lease is lost, so this message's work is canceled; another instance may rerun it and repeat external \
+             effects"
+        );
     }
 
-    pub(crate) fn out_of_order(&self, job: &Job, reason: &str) {
+    pub(crate) fn out_of_order(&self, job: &Job, cause: Reordering) {
         self.add(|counts| counts.out_of_order += 1);
         meter::out_of_order(&job.pending.group);
-        log::warn!(job, reason, "the message may be processed out of order");
+        match cause {
+            Reordering::Gap => log::warn!(
+                job,
+                code = "out_of_order_gap",
+                reason = "the broker did not deliver an earlier message, or the database has lost this one",
+                help = "Check the data that belongs to this message's ordering key, and look for a broker failover or \
+                        a database restore.",
+                "a message may be processed out of order, because an earlier one was not delivered or the database \
+                 lost commits"
+            ),
+            Reordering::Redelivery => log::warn!(
+                job,
+                code = "out_of_order_redelivery",
+                reason = "it is a redelivery, and this broker does not hold later messages back",
+                help = "Check the data that belongs to this message's ordering key. To prevent this, use a broker or \
+                        queue type that preserves order.",
+                "a redelivered message may be processed out of order, because this broker does not hold back later \
+                 messages"
+            ),
+            Reordering::EarlyCommit => log::warn!(
+                job,
+                code = "out_of_order_early_commit",
+                reason = "a handler's commit has moved it to the end of its key",
+                help = "Check the data that belongs to this message's ordering key. Fix the handler, which must not \
+                        commit the transaction.",
+                "a message may be processed out of order, because a handler's own commit moved it behind later \
+                 messages"
+            ),
+        }
     }
 
     pub(crate) fn not_stored(&self, job: &Job, error: &Error) {
@@ -148,20 +194,51 @@ impl LiveCounts {
         meter::not_stored(&job.pending.group);
         log::error!(
             job,
+            code = "message_not_stored",
             error = error.details(),
-            "cannot store the message; the broker keeps it"
+            help = "`error` names the database's limit. Raise it, or fix what makes the message fail. Later messages \
+                    with the same ordering key wait.",
+            "the database refused to store a message for a later attempt; the broker still has it, so it is delayed"
+        );
+    }
+
+    /// Like [`not_stored`](Self::not_stored), but for a dead letter that we then store without its payload.
+    pub(crate) fn payload_dropped(&self, job: &Job, error: &Error) {
+        self.add(|counts| counts.not_stored += 1);
+        meter::not_stored(&job.pending.group);
+        log::error!(
+            job,
+            code = "dead_letter_payload_dropped",
+            error = error.details(),
+            help = "Check which of its effects were committed. Only if none were, discard it, run `inbox forget` for \
+                    it, and have it republished.",
+            "the database refused to store a dead letter; storing it without its payload, so it cannot be retried"
         );
     }
 
     pub(crate) fn unconfirmed(&self, context: &LogContext, error: &Error) {
         self.add(|counts| counts.unconfirmed += 1);
         tracing::warn!(
-            parent: &context.span, group = %context.group, message_id = &*cut_text(&context.message_id), %error,
-            "no confirmation from the broker; it may redeliver the message"
+            parent: &context.span,
+            code = "broker_ack_unconfirmed",
+            group = %context.group, message_id = &*cut_text(&context.message_id), %error,
+            help = "If this persists, check `error` and the connection to the broker.",
+            "the broker did not confirm an ack or nack; the message may be redelivered, and is deduplicated as usual"
         );
     }
 
     fn add(&self, add: impl FnOnce(&mut ConsumerCounts)) {
         add(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
+}
+
+/// Why a message may be processed out of order.
+#[derive(Clone, Copy)]
+pub(crate) enum Reordering {
+    /// The broker did not deliver an earlier message, or the database lost the commit of this message.
+    Gap,
+    /// The message was redelivered by a broker that does not hold back later messages.
+    Redelivery,
+    /// A handler's own commit moved the message behind the others with its ordering key.
+    EarlyCommit,
 }

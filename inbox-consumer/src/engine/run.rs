@@ -46,6 +46,7 @@ impl Engine {
         } = self;
         let running = parts.status.run(&parts.options);
         let reading = start::check(&parts, &extensions)?;
+        start::log_settings(&parts);
         let mut background = start::background(&parts, &extensions)?;
         let error = OnceLock::new();
         let stop = |cause| {
@@ -94,7 +95,13 @@ impl Engine {
             biased;
             result = work => result.unwrap_or_else(&stop),
             () = parts.commits.next.run(&parts.shards[0].inbox) => {}
-            () = shutdown_deadline => tracing::warn!("the shutdown takes too long; cancelling the remaining handlers"),
+            () = shutdown_deadline => tracing::warn!(
+                code = "consumer_shutdown_timed_out",
+                help = "If this happens on every deployment, shorten the handlers or raise `shutdown_timeout`. Effects \
+                        outside the database may repeat.",
+                "shutdown timed out, so the remaining handlers are canceled; unfinished messages will be processed by \
+                 another instance"
+            ),
         }
         parts.commits.next.close();
 

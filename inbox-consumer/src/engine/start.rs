@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::broker::DeliveryOrder;
 use crate::engine::extension::{Background, Extension};
-use crate::engine::options::{Comparison, Options, Sources};
+use crate::engine::options::{Comparison, GroupKind, Options, Sources};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::source::standby::{Election, Role};
 use crate::engine::source::store::listen_loop;
@@ -29,13 +29,13 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
         || options.comparison == Comparison::DeadLetter
         || options.sources == Sources::Store;
     if needs_pending && !parts.supports_pending() {
-        let message = "enqueued messages, ordering keys, leases and comparing payloads require a store that keeps pending \
-                       messages";
+        let message = "this store cannot keep pending messages, which enqueued messages, ordering keys, leases and \
+                       `compare_payloads` require";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     let can_block = |shard: &Shard| shard.inbox.store().pending().is_some_and(Pending::can_block_keys);
     if options.blocks_keys && !parts.shards.iter().all(can_block) {
-        let message = "the dead letters of this store cannot block their key; remove `dead_letters_block_keys`";
+        let message = "this store cannot make dead letters block their ordering key; remove `dead_letters_block_keys`";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     let inbox = &parts.shards[0].inbox;
@@ -45,16 +45,42 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
     let connections: Option<usize> = parts.shards.iter().map(|shard| shard.inbox.store().pool_size()).sum();
     if let Some(connections) = connections.filter(|connections| *connections < options.concurrency) {
         tracing::warn!(
-            group = %inbox.group(),
-            connections,
-            concurrency = options.concurrency,
-            "the pool is smaller than the concurrency, so workers wait for connections; give it one more than that"
+            code = "pool_too_small",
+            group = %inbox.group(), connections, concurrency = options.concurrency,
+            help = "Give the pool at least one more connection than `concurrency`.",
+            "the connection pool is smaller than the consumer's concurrency, so workers wait for connections; no data \
+             is at risk"
         );
     }
     Ok(parts
         .broker
         .source()
         .map(|source| for_consumers::reading(inbox, &source)))
+}
+
+/// Logs the group, source and main settings of a consumer or relay.
+pub(crate) fn log_settings(parts: &Parts) {
+    let (options, group, shards) = (&parts.options, parts.shards[0].inbox.group(), parts.shards.len());
+    let source = match options.sources {
+        Sources::BrokerAndStore => parts.broker.source().unwrap_or_else(|| "a broker".into()),
+        Sources::Store => "the store".into(),
+    };
+    let (concurrency, batch) = (options.concurrency, options.batch);
+    match options.group {
+        GroupKind::Handlers => tracing::info!(
+            %group, source, shards, concurrency, batch,
+            attempts = options.retry.attempts(),
+            handler_timeout = ?options.handler_timeout,
+            ordered = options.ordering_key.is_some(),
+            retention = options.retention.map(tracing::field::debug),
+            "starting the consumer"
+        ),
+        GroupKind::Outbox(_) => tracing::info!(
+            %group, source, shards, concurrency, batch,
+            poll_interval = ?options.poll_interval,
+            "starting the outbox relay"
+        ),
+    }
 }
 
 /// Spawns the tasks of the engine and its extensions.

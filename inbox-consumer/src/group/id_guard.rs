@@ -36,8 +36,8 @@ const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.s
 /// How many pending messages are read at once.
 const PAGE_SIZE: u32 = 1_000;
 
-/// A startup check that the consumer's id format (plain hashes, or ids ordered by message number) is compatible with
-/// the format that its group has stored. Updates the stored format as the group migrates.
+/// A startup check that the consumer's [id format](self) is compatible with the format that its group has stored.
+/// Updates the stored format as the group migrates.
 pub(crate) struct IdGuard {
     /// `None` for a consumer without a broker.
     ids: Option<Ids>,
@@ -82,9 +82,12 @@ impl IdGuard {
                 end_switch(inbox, ids, end).await?;
             }
             _ => tracing::warn!(
+                code = "ordered_ids_switch_started",
                 group = %inbox.group(), first = configured.first(),
-                "the group begins its switch to ordered ids; all its processes need this setting before messages reach that \
-                 number, or checkpoints begin again, and a restore can repeat follow-ups"
+                help = "Deploy this setting to all instances before message numbers reach `first`. Otherwise, \
+                        checkpoints start over, and a restore can repeat follow-up messages.",
+                "the group started switching to ordered ids; if the deployment finishes too late, a restore could send \
+                 duplicate messages"
             ),
         }
         store_order(inbox, &read, configured).await
@@ -101,10 +104,15 @@ impl IdGuard {
         }
         if history == GroupHistory::Unknown {
             tracing::warn!(
+                code = "ordered_ids_history_unknown",
                 %group,
-                "the group uses ordered ids from now on, and cannot tell whether it has records. If it is not new, redelivered \
-                 messages are processed again; then add `.switching_at({})` for as long as they can come",
-                configured.first().unwrap_or_default()
+                help = format!(
+                    "No action is needed for a new group. Otherwise, add `.switching_at({})` for as long as older \
+                     messages can be redelivered.",
+                    configured.first().unwrap_or_default()
+                ),
+                "the group now uses ordered ids, but may have older records; if so, redelivered messages are processed \
+                 again"
             );
         }
         Ok(())
@@ -153,9 +161,11 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
     let read = match GroupState::of(inbox).ids().await {
         Err(error) if error.kind() == ErrorKind::Denied => {
             tracing::warn!(
+                code = "ordered_ids_setting_unreadable",
                 %group, error = format!("{error:#}"),
-                "cannot read whether the group uses ordered ids; if it does, this consumer processes redelivered messages \
-                 again. Let its user read the table of checkpoints"
+                help = "Allow the consumer's database user to read the checkpoints table.",
+                "no permission to check whether the group uses ordered ids; if it does, this consumer processes \
+                 redelivered messages again"
             );
             return Ok(());
         }
@@ -167,8 +177,14 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
     match read.get()?.order {
         IdOrder::Unordered => Ok(()),
         IdOrder::Switching { .. } => {
-            tracing::warn!(%group, "this consumer has unordered ids, so the group's switch to ordered ones has to begin again; finish the \
-                 pending messages, because a late copy of one with an ordered id would run too");
+            tracing::warn!(
+                code = "ordered_ids_switch_reverted",
+                %group,
+                help = "Finish the pending messages, because a late duplicate of one with an ordered id would run too. \
+                        The switch must then start again.",
+                "this consumer uses unordered ids, which cancels the group's switch to ordered ids; pending messages \
+                 could run twice"
+            );
             store_order(inbox, &read, IdOrder::Unordered).await
         }
         IdOrder::Ordered { first, end } => Err(mismatch_error(inbox, first, end)),
@@ -186,8 +202,11 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
         Err(error) if is_refusal(&error) => {
             if configured != IdOrder::Unordered {
                 tracing::warn!(
+                    code = "outbox_id_setting_unchecked",
                     %group, error = format!("{error:#}"),
-                    "cannot check that `ordered_ids_from` has stayed the same; after a change, a restore can repeat follow-ups"
+                    help = "Fix the cause in `error`, and keep the setting the same across deployments.",
+                    "cannot check whether the outbox's `ordered_ids_from` setting changed; if it did, a database \
+                     restore could send duplicate messages"
                 );
             }
             return Ok(());
@@ -199,9 +218,12 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
         return Ok(());
     }
     tracing::warn!(
+        code = "outbox_id_setting_changed",
         %group, first = configured.first(), before = stored.first(),
-        "this outbox has a new setting of `ordered_ids_from`; if it has sent follow-ups that would now get other ids, \
-         receivers process them again after a restore. All processes need the same setting before causes reach its number"
+        help = "The risk applies only to follow-up messages that were already sent and would now get other ids. Deploy \
+                the same setting to all instances before incoming messages reach the number in `first`.",
+        "the outbox's `ordered_ids_from` setting changed; after a database restore, receivers could process resent \
+         messages twice"
     );
     match store_order(inbox, &read, configured).await {
         // Start even if we cannot store the new setting. The only consequence is that the next start warns again.
@@ -210,7 +232,7 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
     }
 }
 
-/// Checks whether the group has run in this shard with unordered (plain hash) ids. Fails with a conflict if the shard's
+/// Checks whether the group has run in this shard with [unordered](self) ids. Fails with a conflict if the shard's
 /// stored id format is no longer unordered.
 async fn unordered_history(parts: &Parts, shard: &Shard) -> Result<GroupHistory> {
     let history = GroupHistory::load(&shard.inbox, Retention::of(&parts.options, shard).as_ref()).await?;
@@ -223,8 +245,8 @@ async fn unordered_history(parts: &Parts, shard: &Shard) -> Result<GroupHistory>
     Ok(history)
 }
 
-/// Returns whether the group has run with unordered (plain hash) ids in any shard. Ignores unreachable shards, which
-/// get their own check once they respond.
+/// Returns whether the group has run with [unordered](self) ids in any shard. Ignores unreachable shards, which get
+/// their own check once they respond.
 ///
 /// Suppose that a consumer with ordered ids is deployed by mistake, and we checked each shard separately. An empty
 /// shard would accept the consumer and store "ordered", while a used shard would reject it. After the deployment is
@@ -275,9 +297,12 @@ fn check_switch_age(
         Some(_) => Ok(()),
         None => {
             tracing::warn!(
+                code = "ordered_ids_switch_age_unknown",
                 group = %inbox.group(), since = %humantime::format_rfc3339_seconds(since),
-                "without a retention, this consumer cannot tell whether the switch to ordered ids has lasted long enough; if \
-                 a message from before it can come again with a number beyond its end, return to `switching_at`"
+                help = "If a message from before the switch can be redelivered with a number beyond the end of \
+                        `switched_during`, return to `switching_at`.",
+                "cannot check that the switch to ordered ids lasted long enough, because no retention is set; \
+                 duplicates could run"
             );
             Ok(())
         }
@@ -289,9 +314,12 @@ async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> 
     // A process on version 0.1.4 or earlier may still be recording unordered ids. Those versions do not store their id
     // format, so we cannot detect such a process and can only warn.
     tracing::warn!(
+        code = "ordered_ids_switch_ended",
         group = %inbox.group(), end,
-        "the group ends its switch to ordered ids; version 0.1.4 and earlier must get no message from this number on. If \
-         one has had such a message within the retention, return to `switching_at` until no copy of it can come"
+        help = "Version 0.1.4 and earlier must get no message numbered `end` or higher. If such an instance got one \
+                within the retention period, return to `switching_at` until no duplicate of it can arrive.",
+        "the group finished switching to ordered ids; effects could repeat if version 0.1.4 or earlier handles newer \
+         messages"
     );
     Ok(())
 }
@@ -337,8 +365,8 @@ fn mismatch_error(inbox: &AnyInbox, first: u64, end: u64) -> Error {
         _ => format!(".ordered().switched_during({first}..{end})"),
     };
     startup_error(format!(
-        "the group {} has records that this consumer would not recognize; its source of ids must end with `{setting}`, and \
-         a broker of your own must implement `Broker::id_source`",
+        "the group {} has records that this consumer would not recognize; its id source must end with `{setting}`, and \
+         a custom broker must implement `Broker::id_source`",
         inbox.group()
     ))
 }

@@ -101,7 +101,14 @@ async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &Canc
     let group = retention.upkeep.group();
     let extend = async {
         while let Err(error) = (&mut call).await {
-            tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
+            tracing::warn!(
+                code = "retention_update_failed",
+                %group, error = format!("{error:#}"),
+                help = "If this persists, fix the cause in `error`. Until then, existing records may keep their \
+                        previous expiry time.",
+                "could not apply the retention to existing records, retrying later; records that expire early would \
+                 let duplicates through"
+            );
             if !error.is_retryable() || ended.run_until_cancelled(sleep(RETRY_DELAY)).await.is_none() {
                 return;
             }
@@ -111,7 +118,14 @@ async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &Canc
     let shutdown_deadline = async {
         ended.cancelled().await;
         sleep(SHUTDOWN_TIMEOUT).await;
-        tracing::warn!(%group, "cannot set the retention of all records before the end; if you have raised it, run for longer");
+        tracing::warn!(
+            code = "retention_update_unfinished",
+            %group,
+            help = "If you raised the retention, let a consumer run for longer, so that it can extend all existing \
+                    records.",
+            "the consumer stopped before applying the retention to all records; records that expire early would let \
+             duplicates through"
+        );
     };
     select(Box::pin(extend), Box::pin(shutdown_deadline)).await;
 }

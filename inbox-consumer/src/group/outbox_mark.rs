@@ -30,8 +30,8 @@ const HEADER: &str = "Inbox-Outbox";
 /// How many of the oldest pending messages a consumer inspects at startup, to detect that its group is an outbox.
 const SAMPLE_SIZE: u32 = 10;
 
-/// A startup check that keeps ordinary consumers off an outbox's group. In a relay, which publishes the outbox, it
-/// marks the group. In a consumer, it fails if the group is marked.
+/// A startup check that keeps ordinary consumers off an outbox's group. In a relay, it marks the group. In a consumer,
+/// it fails if the group is marked.
 pub(crate) struct OutboxGuard;
 
 #[async_trait]
@@ -100,7 +100,14 @@ async fn reject_outbox_group(inbox: &AnyInbox) -> Result<()> {
             .iter()
             .try_for_each(reject_outbox_message)?;
     }
-    tracing::warn!(%group, "this consumer's group has the name of an outbox, whose messages it would take; rename it");
+    tracing::warn!(
+        code = "group_named_like_outbox",
+        %group,
+        help = "Rename the consumer's group so that it does not end in `-outbox`. Records belong to a group, so if \
+                this group has already run, follow \"Changing a running service\" in the guide.",
+        "this consumer's group is named like an outbox; it would consume that outbox's messages before they are \
+         published"
+    );
     Ok(())
 }
 

@@ -57,7 +57,12 @@ async fn poll(
     health.record_response();
     let group = inbox.group();
     match (pause.set(is_paused), is_paused) {
-        (false, true) => tracing::warn!(%group, "an operator has paused the group; `inbox resume` continues it"),
+        (false, true) => tracing::warn!(
+            code = "group_paused",
+            %group,
+            help = "Run `inbox resume` for this group before the broker's retention deletes waiting messages.",
+            "an operator paused this consumer group; messages wait until the group is resumed"
+        ),
         (true, false) => tracing::info!(%group, "an operator has resumed the group"),
         _ => {}
     }

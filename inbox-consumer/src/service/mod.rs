@@ -163,7 +163,13 @@ impl Service {
             tokio::select! {
                 ended = serving => ended.map_err(|error| failure("a server has failed".into(), error)),
                 () = shutdown.then(|()| sleep(limit)) => {
-                    tracing::warn!(?limit, "a server takes too long to shut down; cancelling it");
+                    tracing::warn!(
+                        code = "server_shutdown_timed_out",
+                        ?limit,
+                        help = "Look for slow requests or long-lived connections. If they need more time, raise \
+                                `Service::server_timeout`.",
+                        "a server did not shut down in time and was canceled; its open requests may be cut off"
+                    );
                     Ok(())
                 }
             }
@@ -235,7 +241,7 @@ impl Service {
         if self.parts.is_empty() {
             return Err(Error::new(
                 ErrorKind::InvalidInput,
-                "the service has no part; add a consumer, a relay or a server",
+                "the service has nothing to run; add a consumer, a relay or a server",
             ));
         }
         if let Some(time) = self

@@ -77,7 +77,13 @@ impl Watchdog {
             let second = signals.next().await;
             let _ = service.send(second);
             sleep(GRACE_PERIOD).await;
-            tracing::error!("the program has not ended after a second signal; ending the process");
+            tracing::error!(
+                code = "exit_forced_by_signal",
+                help = "For a graceful shutdown, send only one signal. If the shutdown hangs, look for code that \
+                        blocks its thread.",
+                "still running after a second stop signal, so the process exits now; another instance will process \
+                 unfinished messages"
+            );
             // Use the conventional exit code for the signal: 128 plus its number.
             exit(if second == Signal::Terminate { 143 } else { 130 })
         };
@@ -92,7 +98,11 @@ impl Watchdog {
             while self.service.strong_count() > 0 || self.probes.has_running_handler() {
                 if Instant::now() >= deadline {
                     tracing::error!(
-                        "some code blocks its thread past the deadline of the shutdown; ending the process"
+                        code = "exit_forced_by_deadline",
+                        help = "Look for a handler or task that blocks its thread, and move that work to \
+                                `spawn_blocking`.",
+                        "blocking code outlasted the shutdown deadline, so the process exits now; another instance \
+                         will process unfinished messages"
                     );
                     exit(1);
                 }

@@ -1,4 +1,4 @@
-//! Fires due timers in batches. One elected process, the leader, dequeues the timer rows that are due first, and fires
+//! Fires due timers in batches. The [leader](super::leadership) dequeues the timer rows that are due first, and fires
 //! them in due-time order.
 
 use std::slice;
@@ -16,7 +16,7 @@ use super::slots::{CommitResult, Slots};
 use crate::engine::store::with_store_timeout;
 use crate::timers::schedule::Times;
 
-/// How long dequeued timers stay leased to the process that fires them (the leader).
+/// How long dequeued timers stay leased to the [leader](super::leadership).
 ///
 /// This must be shorter than the lease on the leader role. If the leader crashes, its dequeued timers are then
 /// available again by the time a new leader takes over, so later timers do not overtake them.
@@ -149,9 +149,12 @@ impl Slots<'_> {
         }
         if self.commit(&[Firing::delete(row.clone())]).await? == CommitResult::Committed {
             tracing::warn!(
-                group = %self.inbox.group(),
-                schedule = row.message.original_id,
-                "removing a schedule from a shard that no longer keeps it; runs that it had missed here are dropped"
+                code = "schedule_removed_from_shard",
+                group = %self.inbox.group(), schedule = row.message.original_id,
+                help = "Another shard runs the schedules now. Check that a run has not happened there before you make \
+                        up for it with `inbox timers run`.",
+                "removed a leftover schedule from a shard that no longer runs schedules; runs that it missed there are \
+                 dropped"
             );
         }
         Ok(())
@@ -171,10 +174,11 @@ impl Slots<'_> {
             let (group, schedule) = (self.inbox.group(), &row.message.original_id);
             meter::skipped_runs(group, times);
             tracing::warn!(
-                %group,
-                schedule,
-                times,
-                "removing a schedule that no consumer has declared for an hour; its missed runs are dropped"
+                code = "schedule_removed",
+                %group, schedule, times,
+                help = "No action is needed if the schedule was removed on purpose. Otherwise, deploy a consumer that \
+                        declares it.",
+                "removed a schedule that no consumer has declared for an hour; its missed runs are dropped"
             );
         }
         Ok(())
@@ -185,7 +189,12 @@ impl Slots<'_> {
             return self.release(row, &error.details(), RELEASE_DELAY.pause_after(1)).await;
         }
         let (group, timer) = (self.inbox.group(), &row.message.original_id);
-        tracing::warn!(%group, timer, error = format!("{error:#}"), "cannot fire the timer; trying again later");
+        tracing::warn!(
+            code = "timer_fire_failed",
+            %group, timer, error = format!("{error:#}"),
+            help = "Fix the cause in `error`. The timer is late until then.",
+            "could not fire a timer; it is not lost, and will be retried later"
+        );
         self.release(row, &error.details(), PERMANENT_ERROR_DELAY).await
     }
 

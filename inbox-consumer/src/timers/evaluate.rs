@@ -1,5 +1,5 @@
-//! Schedule evaluation. A process that declares a schedule reads the schedule's slot (its row in the store), computes a
-//! [`RunPlan`], and applies the plan unless the slot has changed in the meantime.
+//! Schedule evaluation. A process that declares a schedule reads the schedule's [slot](Slot), computes a [`RunPlan`],
+//! and applies the plan unless the slot has changed in the meantime.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,8 +19,8 @@ use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 /// How long after a schedule's next run time its row becomes due in the queue of timers.
 ///
 /// Normally, a process that declares the schedule enqueues the run on time and moves the row's due time forward. The
-/// row therefore reaches this due time only if the run is overdue. The process that fires timers then dequeues the row.
-/// On version 0.1.4, that process also enqueues the run itself.
+/// row therefore reaches this due time only if the run is overdue. The [leader](super::leadership) then dequeues the
+/// row. On version 0.1.4, the leader also enqueues the run itself.
 const TAKE_DELAY: Duration = Duration::from_secs(3);
 
 /// The maximum number of scheduled runs to enqueue in one transaction.
@@ -165,8 +165,8 @@ impl Slots<'_> {
             return Ok(false);
         }
         if let Some((first, _)) = self.enqueue(tx, runs).await?.first() {
-            // Write an extra row that points to the first run. The process that fires timers checks this row
-            // periodically, and reports the run's lateness in the metrics until the run has been processed.
+            // Write a pointer to the first run. The leader checks the pointer periodically, and reports the run's
+            // lateness in the metrics until the run has been processed.
             let (message, key) = (&first.message, Slot::of_run(self.inbox.group(), first.message.id)?);
             let slot = pointer(
                 &message.subject,
@@ -185,7 +185,13 @@ impl Slots<'_> {
             meter::skipped_runs(group, times);
             match reason {
                 Skip::Missed => {
-                    tracing::warn!(%group, schedule, times, "skipping missed runs of the schedule, as its policy says");
+                    tracing::warn!(
+                        code = "schedule_runs_skipped",
+                        %group, schedule, times,
+                        help = "`times` is the number of skipped runs. Check why no consumer ran them. To make up for \
+                                one, use `inbox timers run`.",
+                        "a schedule missed runs, which are skipped as its policy specifies"
+                    );
                 }
                 Skip::RunIsWaiting => {
                     tracing::info!(%group, schedule, times, "skipping runs of the schedule, because one still waits");
@@ -197,11 +203,12 @@ impl Slots<'_> {
         }
         for rule in &plan.unknown {
             tracing::warn!(
-                %group,
-                schedule,
-                rule,
-                "cannot read the former times of the schedule, so only the first that was missed counts; for cron expressions, \
-                 keep the feature `cron` during the deployment"
+                code = "schedule_rule_unreadable",
+                %group, schedule, rule,
+                help = "If `rule` is a cron expression, keep the `cron` feature enabled during the deployment that \
+                        replaces it.",
+                "cannot parse the schedule's previous rule; of the runs missed under that rule, all but the first are \
+                 dropped"
             );
         }
     }

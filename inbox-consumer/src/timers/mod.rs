@@ -1,10 +1,10 @@
 //! Fires timers and schedules.
 //!
-//! Each timer or schedule is one row in the store, called its [slot](inbox_core::for_consumers::timers::Slot). Firing
-//! updates that row and enqueues the message in the same transaction, so nothing can fire twice.
+//! Each timer or schedule is one row in the store, its [`Slot`]. Firing updates that row and enqueues the message in
+//! the same transaction, so nothing can fire twice.
 //!
-//! One elected process, the [leader](leadership), fires all timers in [batches](batch), which keeps them in order.
-//! Schedules do not wait for the leader: each process [evaluates](evaluate) the schedules that it declares.
+//! The [leader](leadership) fires all timers in [batches](batch), which keeps them in order. Schedules do not wait for
+//! the leader: each process [evaluates](evaluate) the schedules that it declares.
 
 mod batch;
 mod clock;
@@ -45,7 +45,7 @@ use crate::group::home::{Home, HomeLookup, HomeShard};
 /// use timers, so frequent polls would be wasted.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The longest wait between polls for due timers. It is short because only one process, the leader, polls on behalf of
+/// The longest wait between polls for due timers. It is short because only the [leader](leadership) polls on behalf of
 /// the whole group. The other processes also try to become the leader at this interval.
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -75,7 +75,7 @@ impl Extension for TimerTasks {
         for (index, schedule) in self.schedules.iter().enumerate() {
             Slot::group(inbox.group())?;
             if Slots::of(inbox, &self.schedules).is_none() {
-                let message = "this store has no schedules; ask its author to implement `Pending::replace`";
+                let message = "this store does not support schedules; it must implement `Pending::replace`";
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
             if self.schedules[..index]
@@ -229,7 +229,13 @@ impl Timers {
         }
         let is_paused = state.clock.is_paused(slots).await?;
         if is_paused && state.paused_gauge.is_none() {
-            tracing::warn!(%group, "an operator has paused the timers; `inbox timers resume` continues them");
+            tracing::warn!(
+                code = "timers_paused",
+                %group,
+                help = "Run `inbox timers resume` for this group to continue. Each schedule's missed-run policy then \
+                        applies.",
+                "an operator paused this group's timers and schedules; nothing fires until they are resumed"
+            );
             state.paused_gauge = Some(meter::timers_paused(group));
         } else if !is_paused && state.paused_gauge.take().is_some() {
             tracing::info!(%group, "an operator has resumed the timers");
@@ -279,7 +285,12 @@ impl Timers {
         for schedule in &self.schedules {
             if let Some(reason) = schedule.times().ambiguity() {
                 let schedule = schedule.name();
-                tracing::warn!(%group, schedule, reason, "the cron expression may not mean what it seems to");
+                tracing::warn!(
+                    code = "cron_expression_ambiguous",
+                    %group, schedule, reason,
+                    help = "`reason` says how the expression is interpreted, and how to rewrite it.",
+                    "a cron expression is ambiguous, so its schedule may run at unintended times"
+                );
             }
         }
         let new_state = |schedule| ScheduleState {
@@ -308,8 +319,8 @@ impl Timers {
         }
     }
 
-    /// Returns the home shard, which is the shard that stores the schedules. Returns `None` if a shard is unreachable,
-    /// or if the shards do not yet agree on the home.
+    /// Returns the [home shard](HomeShard). Returns `None` if a shard is unreachable, or if the shards do not yet agree
+    /// on the home.
     async fn find_home(&self) -> Result<Option<HomeShard>> {
         let Parts { shards, .. } = &*self.parts;
         match self
@@ -334,7 +345,13 @@ impl Timers {
             UnreachableShard::Since(time) if time.elapsed() >= SHARD_WARN_THRESHOLD => {
                 *unreachable_shard = UnreachableShard::Reported;
                 let group = self.parts.shards[0].inbox.group();
-                tracing::warn!(%group, shard, "schedules wait until all shards answer, so that no run happens in two");
+                tracing::warn!(
+                    code = "schedules_wait_for_shard",
+                    %group, shard,
+                    help = "Bring the database of `shard` back. Schedules then resume automatically, but runs that \
+                            were due during a long outage count as missed.",
+                    "a shard is unreachable; schedules wait until all shards respond, so that no job runs twice"
+                );
             }
             UnreachableShard::Since(_) | UnreachableShard::Reported => {}
         }
@@ -410,6 +427,11 @@ fn delay_after_error(group: &ConsumerGroup, error: &Error, default: Duration) ->
     if error.is_retryable() {
         return default;
     }
-    tracing::warn!(%group, error = format!("{error:#}"), "cannot fire timers; trying again later");
+    tracing::warn!(
+        code = "timer_poll_failed",
+        %group, error = format!("{error:#}"),
+        help = "Fix the cause in `error`. Timers and schedules are late until then.",
+        "could not fire this group's timers; they are not lost, and will be retried later"
+    );
     PERMANENT_ERROR_DELAY
 }

@@ -1,10 +1,10 @@
 //! Coalesces the [run requests](inbox_core::Inbox::request_run) for a named job into one run.
 //!
 //! 1. The application writes each request as a separate timer row, which is due immediately.
-//! 2. The process that fires timers dequeues the requests and deletes them.
+//! 2. The [leader](super::leadership) dequeues the requests and deletes them.
 //! 3. If a run of the job is already waiting to start, that run serves the requests. The requests have committed by
 //!    now, so the run will see their changes.
-//! 4. Otherwise, the process sets the job's timer, which enqueues a new run.
+//! 4. Otherwise, the leader sets the job's timer, which enqueues a new run.
 //!
 //! Requests do not share a row, because they would block each other on its lock. Dequeuing also skips locked rows, so a
 //! steady stream of requests could keep the job from running.
@@ -138,10 +138,11 @@ impl Slots<'_> {
         } in changes.dropped
         {
             tracing::warn!(
+                code = "run_request_dropped",
                 group = %self.inbox.group(), name, subject = run.subject(), next_subject,
                 due = %humantime::format_rfc3339_millis(run.due),
-                "dropping a request for a run, because the next run of its name has another subject or an earlier time; give \
-                 each subject and each time a name of its own"
+                help = "The requested run will not happen. Use a separate job name for each subject and each time.",
+                "dropped a request to run a job, because that job's next run has another subject or an earlier time"
             );
         }
         for_consumers::commit(self.inbox, tx).await

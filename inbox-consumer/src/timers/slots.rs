@@ -1,4 +1,4 @@
-//! [`Slots`]: reads and writes one shard's *slots*, the pending rows that store timers and schedules.
+//! [`Slots`]: reads and writes one shard's [slots](Slot).
 
 use std::time::{Duration, SystemTime};
 
@@ -80,7 +80,14 @@ impl<'a> Slots<'a> {
         for dead in dead_letters {
             meter::dead_letter(&dead.group);
             let message_id = dead.message.original_id;
-            tracing::error!(group = %dead.group, message_id, error = dead.error, "the timer is a dead letter now");
+            tracing::error!(
+                code = "timer_dead_lettered",
+                group = %dead.group, message_id, error = dead.error,
+                help = "Retry the dead letter only if it is not a duplicate. Give the timer a new id each time you set \
+                        it.",
+                "a timer fired with a message id that was already used; its message went to the dead letter queue \
+                 unprocessed"
+            );
         }
         if firings.iter().any(|firing| firing.message.is_some()) {
             self.inbox.wake_consumers();

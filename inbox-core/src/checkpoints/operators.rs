@@ -124,8 +124,7 @@ async fn reset(shard: &dyn Checkpoints, group: &ConsumerGroup) -> Result<usize> 
     let Some(first) = read_table(shard, group).await? else {
         return Ok(0);
     };
-    // List the parts (overflow rows of large checkpoints) before deleting anything. Parts that appear later may belong
-    // to new checkpoints, and must be kept.
+    // List the parts before deleting anything. Parts that appear later may belong to new checkpoints, and must be kept.
     let parts = first.all_parts().await?;
     let mut remaining = first.checkpoint_names();
     let count = remaining.len();
@@ -161,8 +160,13 @@ pub(crate) fn warn_if_denied<T>(result: Result<T>) -> Result<()> {
         Err(error) if error.kind() == ErrorKind::Denied => {
             let error = format!("{error:#}");
             tracing::warn!(
+                code = "checkpoint_change_denied",
                 error,
-                "cannot change the checkpoints, so consumers that have them still skip a replay"
+                help = "To let a replay process those messages, use a database user who can write to the checkpoints \
+                        table. After a `forget`, repeat it unless the message has run again. After a purge, run `inbox \
+                        checkpoints reset`, because another purge would also delete newer records.",
+                "no permission to update the checkpoints; consumers that use them will still skip the deleted records' \
+                 messages in a replay"
             );
             Ok(())
         }

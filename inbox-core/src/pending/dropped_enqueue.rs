@@ -25,10 +25,12 @@ impl Drop for WarnOnDrop<'_> {
         let Self(group, message_id) = *self;
         meter::cancelled_enqueue(group);
         tracing::warn!(
-            %group,
-            %message_id,
-            "an enqueue or a send was cancelled; roll back its transaction, because a commit either fails or may lack \
-             the message"
+            code = "enqueue_canceled",
+            %group, %message_id,
+            help = "Make sure that the application rolls back this transaction. Look for a timeout or `select!` around \
+                    the call.",
+            "an enqueue or outbox send was canceled midway; committing its transaction will fail or may lose the \
+             message"
         );
     }
 }

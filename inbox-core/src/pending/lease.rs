@@ -114,7 +114,14 @@ impl<S: Transactions> Inbox<S> {
             // We lost the lease, so another consumer may be processing the message. Cancel `work`.
             _ = lost => {
                 meter::lost_leases(self.group(), 1);
-                tracing::warn!(group = %self.group(), message_id = %leased.id, "the lease is lost; cancelling the work");
+                tracing::warn!(
+                    code = "lease_lost",
+                    group = %self.group(), message_id = %leased.id,
+                    help = "This instance could not renew its exclusive claim in time. Look for a frozen process or a \
+                            database outage, and check for duplicate calls to other services.",
+                    "the lease is lost, so this message's work is canceled; another instance may rerun it and repeat \
+                     external effects"
+                );
                 return Ok(Outcome::InFlight(InFlight::new()));
             }
         };
@@ -169,7 +176,14 @@ impl<S: Transactions> Inbox<S> {
                 meter::lost_leases(self.group(), leases.len());
                 let only = leases.first().filter(|_| leases.len() == 1);
                 let message_id = only.map(|lease| tracing::field::display(lease.id));
-                tracing::warn!(group = %self.group(), message_id, "the lease is lost; cancelling the work");
+                tracing::warn!(
+                    code = "lease_lost",
+                    group = %self.group(), message_id,
+                    help = "This instance could not renew its exclusive claim in time. Look for a frozen process or a \
+                            database outage, and check for duplicate calls to other services.",
+                    "the lease is lost, so this message's work is canceled; another instance may rerun it and repeat \
+                     external effects"
+                );
                 None
             }
         }

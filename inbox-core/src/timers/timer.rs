@@ -174,10 +174,10 @@ fn warn_if_batch_handler(timer: &str) {
     if let Some(group) = handled_batch() {
         ONCE.call_once(|| {
             tracing::warn!(
-                %group,
-                timer,
-                "a handler for batches sets a timer without an id, so its batches shrink to one message; give the timer an \
-                 `.id(..)`"
+                code = "batch_timer_without_id",
+                %group, timer,
+                help = "Give the timer an `.id(..)` to restore batching. Logged once.",
+                "a batch handler set a timer without an id, so messages run one at a time; nothing is lost"
             );
         });
     }

@@ -44,8 +44,8 @@ pub(crate) struct FaultMonitor {
     pub(crate) max_poll_interval: Duration,
 }
 
-/// This member's partitions. Each comes with the range of offsets that the client skipped there, if we have yet to
-/// check whether Kafka deleted those messages. The ranges are a snapshot from just before we ask Kafka.
+/// This member's partitions. Each comes with its [`Gap`], if we have yet to check whether Kafka deleted messages there.
+/// The gaps are a snapshot from just before we ask Kafka.
 pub(crate) type OwnedPartitions = Vec<(PartitionName, Option<Gap>)>;
 
 impl FaultMonitor {
@@ -163,11 +163,14 @@ impl FaultMonitor {
             drop(assignment);
             if lost > 0 {
                 tracing::warn!(
+                    code = "kafka_messages_deleted",
                     topic,
                     partition = number,
                     lost,
-                    "Kafka has deleted up to {lost} messages before the consumer read them; raise the topic's \
-                     retention, and alert on the group's lag"
+                    help = "`lost` is the most that can be missing. Raise the topic's retention, and alert on the \
+                            group's lag.",
+                    "Kafka deleted messages before the consumer read them; they are lost unless their producers resend \
+                     them"
                 );
             }
         }

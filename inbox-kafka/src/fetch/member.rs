@@ -70,7 +70,13 @@ impl MemberContext {
             return;
         }
         if let Err(error) = client.pause(&unread) {
-            tracing::warn!(%error, "cannot pause Kafka's internal topics; their messages are fetched, but not processed");
+            tracing::warn!(
+                code = "kafka_pause_failed",
+                %error,
+                help = "To avoid the extra traffic, use a topic pattern that excludes the internal topics.",
+                "could not pause Kafka's internal topics; their messages are fetched but not processed, so no data is \
+                 at risk"
+            );
         }
     }
 
@@ -98,7 +104,13 @@ impl MemberContext {
             commits.clear();
         }
         if let Err(error) = offsets::commit_revoked(client, &self.state.assignment, &commits) {
-            tracing::warn!(%error, "cannot commit revoked partitions; their next owner will skip duplicates");
+            tracing::warn!(
+                code = "kafka_rebalance_commit_failed",
+                %error,
+                help = "No action is needed unless this happens often. If it does, check `error`.",
+                "could not commit offsets during a rebalance; the partitions' next owner will get some messages again \
+                 and skip the duplicates"
+            );
         }
     }
 }

@@ -13,7 +13,7 @@ use super::fault_monitor::{FaultMonitor, OwnedPartitions};
 use super::member::MemberContext;
 use super::offsets;
 use super::prefetcher::{BUSY_WAIT, Prefetcher};
-use super::state::{ConsumerState, Phase};
+use super::state::{ConsumerState, Phase, warn_of_outage};
 use crate::delivery::assignment::PartitionName;
 use crate::delivery::commit::Commit;
 use crate::delivery::partition::Partition;
@@ -37,8 +37,8 @@ pub(crate) struct Poller {
     next_commit: NextCommit,
     prefetcher: Prefetcher,
     monitor: Weak<FaultMonitor>,
-    /// The ranges of skipped offsets that we have already asked Kafka about, to learn whether their messages were
-    /// deleted. We remember them so that we do not ask again before every commit.
+    /// The gaps that we have already asked Kafka about, to learn whether their messages were deleted. We remember them
+    /// so that we do not ask again before every commit.
     known_gaps: OwnedPartitions,
 }
 
@@ -142,7 +142,7 @@ impl Poller {
         }
         let warning = self.state.health.lock().due_warning(Instant::now());
         if let Some(error) = warning {
-            tracing::warn!("{error}");
+            warn_of_outage(&error);
         }
     }
 

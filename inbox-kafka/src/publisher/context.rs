@@ -36,7 +36,14 @@ impl ClientContext for PublisherContext {
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
-        tracing::warn!(target: "librdkafka", %error, "{reason}");
+        tracing::warn!(
+            target: "librdkafka",
+            code = "kafka_producer_error",
+            %error,
+            help = "If this persists, check the Kafka cluster and the producer's settings. Unpublished messages stay \
+                    in the outbox.",
+            "the Kafka producer reported an error, so publishing may be delayed: {reason}"
+        );
         if let Some(error) = ClientError::new(&error, reason) {
             *self.last_error.lock() = Some(error);
         }

@@ -56,11 +56,15 @@ impl StallWarning {
         self.warned_at = Some(Instant::now());
         let (stream, consumer, seconds) = (&info.stream_name, &info.name, since.elapsed().as_secs());
         tracing::warn!(
+            code = "jetstream_pull_stalled",
             stream,
             consumer,
-            "pull requests get no response, and `max_ack_pending` has been reached for {seconds} s without an ack. \
-             Either a slow handler holds the unacked messages, possibly on another instance, or this user may no longer \
-             publish to $JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
+            seconds,
+            help = format!(
+                "Either a slow handler holds the unacked messages, possibly on another instance, or this user may no \
+                 longer publish to $JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
+            ),
+            "JetStream is not responding to pull requests, and `max_ack_pending` is reached; messages are delayed"
         );
     }
 }

@@ -19,9 +19,8 @@ use crate::settings::streams::stream_info;
 /// Maximum attempts per check. A server that is starting up, or a stream without a leader, may need more than one.
 const MAX_ATTEMPTS: u32 = 3;
 
-/// Checks that the consumer's position is not past the end of its stream, which can happen if the server loses messages
-/// in a power failure. The check runs at startup and after any sign of a server restart: a reconnect or a failed
-/// request.
+/// Checks that the consumer's position is not [past the end of its stream](self). The check runs at startup and after
+/// any sign of a server restart: a reconnect or a failed request.
 #[derive(Debug, Default)]
 pub(crate) struct StreamEndCheck {
     /// The client's connection count when the last check started. A different count means that the client has
@@ -77,12 +76,15 @@ async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
     }
     if is_beyond {
         tracing::error!(
+            code = "jetstream_consumer_past_end",
             stream = info.stream_name,
             consumer = info.name,
             position = last + 1,
             delivered,
-            "the durable consumer is beyond the end of its stream, which has lost messages, so the server does not deliver \
-             the next ones; rewind it to this position, or to the time of the server's failure if anybody has published since"
+            help = "Rewind the durable consumer to `position`, or to the time of the server's failure if anything was \
+                    published since.",
+            "the JetStream stream lost messages, and the durable consumer is now past its end, so new messages will be \
+             skipped"
         );
     }
     Some(())

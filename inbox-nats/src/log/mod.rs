@@ -107,9 +107,14 @@ impl StreamLog {
         if let Some(reason) = unsupported_setting(config) {
             self.is_off.store(true, Ordering::Relaxed);
             tracing::warn!(
+                code = "checkpoints_unsupported",
                 stream = self.consumer.stream_name,
                 consumer = self.consumer.name,
-                "working without checkpoints until the next start, because of the consumer's settings: {reason}"
+                reason,
+                help = "Change the setting that `reason` names, then restart. Messages that still have a record are \
+                        deduplicated as usual.",
+                "a JetStream consumer setting disables checkpoints until restart; lost database commits go undetected, \
+                 and replays could repeat effects"
             );
         }
     }
@@ -225,8 +230,8 @@ impl Log for StreamLog {
             return Ok(Vec::new());
         };
         let mut progress = self.to_progress(observation);
-        // While a checkpoint is open, purges keep the inbox records that it may still need. If checkpoints were
-        // disabled, ours will never advance again and would hold back purges. Setting `is_over` closes it.
+        // If checkpoints were disabled, ours will never advance again, and would hold back purges while it stays open.
+        // Setting `is_over` closes it.
         progress.is_over = is_closed || self.is_off();
         if let Some(from) = self.exclusive_from(&observation.durable).await {
             progress.shared_until = from;

@@ -31,7 +31,7 @@ struct Stream {
     /// may be behind a leaf node, where our messages reach it but those requests do not.
     is_local: bool,
     /// The warnings from the last successful check, or `None` if no check has succeeded yet.
-    warnings: Option<HashSet<&'static str>>,
+    warnings: Option<HashSet<settings::StreamRisk>>,
 }
 
 impl StreamMonitor {
@@ -83,17 +83,18 @@ impl StreamMonitor {
         let Some(info) = info else {
             if stream.warnings.is_none() {
                 tracing::warn!(
+                    code = "jetstream_settings_unchecked",
                     stream = name,
-                    "cannot check whether the stream drops messages; allow this user to publish to \
-                     $JS.API.STREAM.INFO.{name}"
+                    help = format!("Allow this user to publish to $JS.API.STREAM.INFO.{name}"),
+                    "could not read the JetStream stream's settings, so settings that drop messages would go unnoticed"
                 );
             }
             return;
         };
         let earlier = stream.warnings.replace(settings::stream_warnings(&info).collect());
         for warning in settings::stream_warnings(&info) {
-            if earlier.as_ref().is_none_or(|earlier| !earlier.contains(warning)) {
-                tracing::warn!(stream = name, "{warning}");
+            if earlier.as_ref().is_none_or(|earlier| !earlier.contains(&warning)) {
+                warning.warn(&name);
             }
         }
         tracing::debug!(stream = name, "checked the stream's settings");

@@ -19,15 +19,30 @@ pub(crate) fn warn_about_arguments(queue: &str, arguments: &BTreeMap<String, AMQ
     let overflow = arguments.get("x-overflow").and_then(AMQPValue::as_long_string);
     let rejects = overflow.is_some_and(|overflow| overflow.as_bytes().starts_with(b"reject-publish"));
     for setting in arguments.keys() {
-        let effect = match setting.as_str() {
-            "x-message-ttl" => "deletes messages that wait too long; remove it",
-            "x-expires" => "deletes the queue with its messages if no consumer runs; remove it",
-            "x-max-length" | "x-max-length-bytes" if !rejects => {
-                "deletes the oldest messages of a full queue; set `x-overflow` to `reject-publish`"
-            }
-            _ => continue,
-        };
-        tracing::warn!(queue, setting, "messages can be lost, because this argument {effect}");
+        match setting.as_str() {
+            "x-message-ttl" => tracing::warn!(
+                code = "rabbitmq_loss_message_ttl",
+                queue,
+                setting,
+                help = "Remove this queue argument.",
+                "the RabbitMQ queue sets `x-message-ttl`, so messages that wait too long are deleted unprocessed"
+            ),
+            "x-expires" => tracing::warn!(
+                code = "rabbitmq_loss_queue_expiry",
+                queue,
+                setting,
+                help = "Remove this queue argument.",
+                "the RabbitMQ queue sets `x-expires`, so the queue and its messages are deleted if no consumer runs"
+            ),
+            "x-max-length" | "x-max-length-bytes" if !rejects => tracing::warn!(
+                code = "rabbitmq_loss_max_length",
+                queue,
+                setting,
+                help = "Set `x-overflow` to `reject-publish`.",
+                "the RabbitMQ queue has a length limit, and deletes its oldest unprocessed messages when it is full"
+            ),
+            _ => {}
+        }
     }
 }
 
@@ -61,8 +76,7 @@ impl LossWarnings {
 
     pub(crate) fn observe(&mut self, delivery: &Delivery) {
         for risk in self.unseen.extract_if(.., |risk| risk.shows_in(delivery)) {
-            let (setting, cause) = risk.description();
-            tracing::warn!(queue = self.queue, setting, "messages can be lost, because {cause}");
+            risk.warn(&self.queue);
         }
     }
 }
@@ -81,26 +95,39 @@ impl Risk {
         }
     }
 
-    const fn description(self) -> (&'static str, &'static str) {
+    fn warn(self, queue: &str) {
         match self {
-            Self::Expiration => (
-                "expiration",
-                "a producer sets this property, and RabbitMQ deletes its messages if they wait too long; remove it",
+            Self::Expiration => tracing::warn!(
+                code = "rabbitmq_loss_expiration",
+                queue,
+                setting = "expiration",
+                help = "Have the producer remove this property.",
+                "a producer sets the `expiration` property, so RabbitMQ deletes its messages unprocessed if they wait \
+                 too long"
             ),
-            Self::Transient => (
-                "delivery_mode",
-                "a producer does not make them persistent, and a classic queue forgets them when its node restarts; \
-                 set this property to 2",
+            Self::Transient => tracing::warn!(
+                code = "rabbitmq_loss_transient",
+                queue,
+                setting = "delivery_mode",
+                help = "Have the producer set `delivery_mode` to 2.",
+                "a producer sends non-persistent messages, which a classic RabbitMQ queue loses when its node restarts"
             ),
-            Self::DeliveryLimit => (
-                "delivery-limit",
-                "one was delivered more than ten times, and a quorum queue deletes it at its limit, which is 20 by \
-                 default in RabbitMQ 4; make sure that a policy sets it to 1000000",
+            Self::DeliveryLimit => tracing::warn!(
+                code = "rabbitmq_loss_delivery_limit",
+                queue,
+                setting = "delivery-limit",
+                help = "Make sure that a policy sets `delivery-limit` to 1000000. The default in RabbitMQ 4 is 20.",
+                "a message was delivered more than ten times; a RabbitMQ quorum queue deletes messages that reach its \
+                 delivery limit"
             ),
-            Self::Stream => (
-                "x-queue-type",
-                "one comes from a stream, and a subscription to a stream skips all that were published before it; \
-                 consume from a classic or quorum queue",
+            Self::Stream => tracing::warn!(
+                code = "rabbitmq_loss_stream",
+                queue,
+                setting = "x-queue-type",
+                help = "Consume from a classic or quorum queue. Each subscription to a stream skips all earlier \
+                        messages.",
+                "the RabbitMQ queue is a stream, so messages published while no consumer is subscribed are never \
+                 processed"
             ),
         }
     }

@@ -16,7 +16,14 @@ fn is_url(path: &Path) -> bool {
 
 pub(crate) fn warn_if_url(path: &Path) {
     if is_url(path) {
-        tracing::warn!(path = %path.display(), "{PROBLEM}; {REMEDY}");
+        tracing::warn!(
+            code = "sqlite_path_is_url",
+            path = %path.display(),
+            help = "Pass the path without `sqlite:`. If this file already has records, move them first, or effects can \
+                    repeat.",
+            "the SQLite path looks like a URL, so `sqlite:` becomes part of the filename; this may be the wrong \
+             database"
+        );
     }
 }
 

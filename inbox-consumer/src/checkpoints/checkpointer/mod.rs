@@ -171,10 +171,12 @@ impl PartitionTasks<'_, '_> {
         if let Some(log) = &shard.log {
             log.inner.work_for(None);
             tracing::warn!(
-                group = %shard.store.group(),
-                error = format!("{error:#}"),
-                "working without checkpoints until the next start: lost commits go unnoticed, and a replay repeats the \
-                 messages whose records are purged"
+                code = "checkpoints_disabled",
+                group = %shard.store.group(), error = format!("{error:#}"),
+                help = "Fix the cause in `error`, then restart the consumer. Messages that still have a record are \
+                        deduplicated as usual.",
+                "checkpoints are off until restart; lost database commits go undetected, and replayed messages with \
+                 purged records run again"
             );
         }
         ctx.gate.partitions.lock().turn_off();
@@ -192,10 +194,10 @@ impl PartitionTasks<'_, '_> {
         }
     }
 
-    /// Marks the checkpoints of this consumer's partitions as closed, when we can no longer read the broker's log.
+    /// Closes the checkpoints of this consumer's partitions when we can no longer read the broker's log.
     ///
-    /// An open checkpoint keeps purges from deleting the records that it has not accounted for yet. Without the log we
-    /// cannot advance our checkpoints, so leaving them open would block purges for nothing.
+    /// Without the log we cannot advance our checkpoints, so leaving them [open](inbox_core::Checkpoint::is_open) would
+    /// block purges for nothing.
     async fn abandon_checkpoints(&mut self) {
         let shard = self.ctx.shard;
         let (Ok(mut table), Some(log)) = (shard.table().await, &shard.log) else {

@@ -18,7 +18,7 @@ use crate::checkpoints::shards::Shards;
 use crate::engine::outage::{Outage, is_fatal};
 use crate::engine::source::standby::Role;
 
-/// The checkpointer's connection to the consumer loop and to the gate, which holds back deliveries that may be replays.
+/// The checkpointer's connection to the consumer loop and to the [gate](crate::checkpoints::gate).
 pub(crate) struct GateHandle {
     pub(crate) partitions: Arc<Mutex<PartitionGates>>,
     pub(crate) events: mpsc::UnboundedSender<(usize, CheckpointerEvent)>,
@@ -37,7 +37,7 @@ pub(super) struct TaskContext<'s> {
     pub(super) read_limiter: ReadLimiter,
     pub(super) has_warned_of_skips: AtomicBool,
     /// Whether this process derives message ids differently from the process that wrote the checkpoints. We find out by
-    /// rereading a message whose id a checkpoint stores. The first such comparison decides for all partitions.
+    /// rereading an [anchor](inbox_core::operators::Anchor). The first such comparison decides for all partitions.
     pub(super) has_other_ids: OnceCell<bool>,
     is_ready: AtomicBool,
     warning: SharedGuard<()>,
@@ -131,7 +131,13 @@ impl<'s> TaskContext<'s> {
         failure_guard.outage = outage.map(|outage| self.outage.get_or_create(|| outage));
         let warn = || {
             if shard.log.is_some() {
-                tracing::warn!(%group, error = format!("{error:#}"), "cannot update the checkpoints; trying again");
+                tracing::warn!(
+                    code = "checkpoint_update_failed",
+                    %group, error = format!("{error:#}"),
+                    help = "If this persists, fix the cause in `error`, which comes from the database or the broker.",
+                    "could not update the checkpoints, retrying; purges, some deliveries and the detection of lost \
+                     commits may be delayed"
+                );
             }
         };
         failure_guard.warning = Some(self.warning.get_or_create(warn));

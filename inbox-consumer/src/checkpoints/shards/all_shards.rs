@@ -14,10 +14,10 @@ use crate::checkpoints::evidence::{Seal, notes, required_seal_time, verify_ancho
 use crate::checkpoints::ledger::{Ledger, LogMatch};
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 
-/// Checks `checkpoint` against the broker's log, by rereading a few sample messages that the checkpoint remembers.
+/// Checks `checkpoint` against the broker's log, by rereading its [anchors](inbox_core::operators::Anchor).
 ///
-/// If the newest samples are gone or different, as after a compaction or a truncation, returns the checkpoint cut back
-/// to the newest sample that still matches. Returns `None` if the checkpoint describes an entirely different log.
+/// If the newest anchors are gone or different, as after a compaction or a truncation, returns the checkpoint cut back
+/// to the newest anchor that still matches. Returns `None` if the checkpoint describes an entirely different log.
 pub(super) async fn verified_checkpoint(
     log: &LogReader,
     checkpoint: &Checkpoint,
@@ -53,9 +53,11 @@ pub(super) fn latest_sharding(stored: &[Checkpoint], partition: &str) -> Option<
 /// automatically, because checkpoints do not record which messages were moved.
 pub(super) fn report_missed_move(shard: &ShardContext, partition: &str) {
     tracing::error!(
+        code = "shard_missed_resharding",
         group = %shard.store.group(), partition, shard = shard.index,
-        "this shard has missed the last move of messages. If it was restored to a time before that, it lacks the data that \
-         was moved to it, and a replay skips those messages; move the data and its records again"
+        help = "If so, move the data and its inbox records to this shard again. A replay does not repair this, because \
+                it skips those messages.",
+        "this shard missed the last resharding; if it was restored from an older backup, data moved to it is missing"
     );
 }
 
@@ -113,9 +115,12 @@ impl<'s> AllShards<'s> {
         };
         if to.shards < required_shards {
             tracing::warn!(
+                code = "shard_removed",
                 group = %shard.store.group(), partition,
-                "a shard is gone, and cannot confirm what it had finished; the checkpoints begin again, and cover only the \
-                 messages that still have a record"
+                help = "The removed shard cannot confirm which messages it processed. Do not rewind to messages whose \
+                        records were purged.",
+                "a shard was removed during resharding, so checkpoints start over; replayed messages with purged \
+                 records could run twice"
             );
         }
         self.report_undone_moves(partition, from)?;
@@ -236,10 +241,8 @@ impl<'s> AllShards<'s> {
 
 /// Writes a new shard's first checkpoint. Returns `false` if a write conflicts with another writer.
 ///
-/// First creates two marker records that the checkpoint relies on:
-///
-/// - The *canary*. As long as it exists, no newer record has been purged.
-/// - The *seal*. If its timestamp ever goes back, the records have been restored from a backup.
+/// First creates a [canary](inbox_core::for_consumers::Canary) and the [seal](Seal), which the checkpoint needs to
+/// detect later purges and restores.
 async fn write_initial(
     shard: &ShardContext,
     table: &mut CheckpointTable<'_>,

@@ -132,8 +132,7 @@ impl<'s> PeerCheckpoints<'s> {
         for peer in self.shards.except(self.shard) {
             match self.table(peer).await {
                 Ok(table) => {
-                    // Ignore a checkpoint that cannot be decoded. The task that maintains that shard's checkpoints
-                    // reports it.
+                    // Ignore a checkpoint that cannot be decoded. That shard's checkpointer reports it.
                     let other = table.and_then(|table| table.checkpoint(&own.subscription, &own.partition).ok()?);
                     end = end.max(other.map_or(0, |other| other.passed.end));
                 }
@@ -149,9 +148,13 @@ impl<'s> PeerCheckpoints<'s> {
     fn warn_unreachable(&mut self, shard: usize) {
         if !std::mem::replace(&mut self.has_warned, true) {
             tracing::warn!(
+                code = "shard_checkpoint_unreadable",
                 group = %self.shard.store.group(), shard,
-                "cannot ask a shard how far it has got; if messages have just moved from it to a restored shard, a replay \
-                 repeats those whose records are purged. Set `Consumer::shard_version` to let the shards agree on each move"
+                help = "Check that `shard` is reachable. The risk applies only to messages that just moved from that \
+                        shard to a restored one, and whose records were purged. Set `Consumer::shard_version` so that \
+                        the shards agree on each move.",
+                "cannot read another shard's checkpoint; continuing without it, so a replay after resharding and a \
+                 restore could repeat effects"
             );
         }
     }

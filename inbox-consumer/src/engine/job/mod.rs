@@ -361,7 +361,9 @@ impl JobState {
         if self.batch_limit != BatchLimit::Alone {
             log::warn!(
                 self,
-                "the message runs alone, because it may cause crashes; all others wait for it"
+                code = "message_isolated",
+                help = "If the process crashes again, keep restarting it, and have the developers check this message.",
+                "a message may have crashed the process, so it runs alone; this consumer's other messages wait for it"
             );
         }
         self.batch_limit = BatchLimit::Alone;

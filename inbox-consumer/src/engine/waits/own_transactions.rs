@@ -16,8 +16,10 @@ pub(crate) fn record_conflict(job: &Job, before: Duration) {
     if warning_count(waited) > warning_count(before) {
         log::warn!(
             job,
+            code = "transaction_keeps_conflicting",
             ?waited,
-            "the message keeps conflicting with another transaction; trying again"
+            help = "If this persists, look for a long transaction, or for many messages that update the same row.",
+            "a message's transaction keeps conflicting with another transaction; retrying, so the message is delayed"
         );
     }
 }
@@ -39,6 +41,11 @@ pub(crate) fn record_delay(job: &mut Job, delay: Duration, options: &Options) {
     // estimate does not trigger a warning before we have waited at all.
     job.in_flight_for += delay.min(WARN_THRESHOLD);
     if warning_count(job.in_flight_for.saturating_sub(permitted)) > warning_count(before) {
-        log::warn!(job, "the message stays in flight in another transaction; trying again");
+        log::warn!(
+            job,
+            code = "message_stays_in_flight",
+            help = "If this persists, find that transaction, which may belong to a frozen process, and end it.",
+            "another transaction has been processing this message for too long; retrying, so the message is delayed"
+        );
     }
 }

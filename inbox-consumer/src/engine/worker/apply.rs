@@ -331,7 +331,9 @@ impl<'p> ResultCollector<'p> {
             if self.parts.options.time == TimeSource::Store {
                 log::warn!(
                     job,
-                    "only this message is held back; give its route a `rate_limit` to stop the others"
+                    code = "hold_without_rate_limit",
+                    help = "To make `Error::hold_back` pause the other messages too, give the route a `rate_limit`.",
+                    "a handler asked to pause its route, which has no rate limit; only this message is delayed"
                 );
             }
         }

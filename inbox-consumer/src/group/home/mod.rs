@@ -41,7 +41,7 @@ pub(crate) struct Home {
     /// Never empty.
     pub(crate) shards: Vec<AnyInbox>,
     known: Mutex<Option<HomeShard>>,
-    /// When a shard last refused to let us read or write its election row, for example for lack of a privilege.
+    /// When a shard last refused to let us read or write its home row, for example for lack of a privilege.
     ///
     /// `find` holds this lock throughout, so that a slow call cannot overwrite `known` with an outdated result.
     rejected_at: tokio::sync::Mutex<Option<Instant>>,
@@ -70,10 +70,10 @@ impl Home {
         self.known.lock().map(|home| home.shard_index)
     }
 
-    /// Finds the home shard, which stores the group's schedules and rate limits. Elects one if necessary.
+    /// Finds the [home shard](self). Elects one if necessary.
     ///
     /// Once we know of a home, we do not query shards for which `is_available` returns `false`. If a shard refuses
-    /// access to its election row, we fall back to the last known home, or else to the first shard.
+    /// access to its home row, we fall back to the last known home, or else to the first shard.
     pub(crate) async fn find(&self, is_available: impl Fn(usize) -> bool + Send + Sync) -> Result<HomeLookup> {
         let mut rejected_at = self.rejected_at.lock().await;
         if rejected_at.is_none_or(|time| time.elapsed() >= INTERVAL_AFTER_REFUSAL) {
@@ -142,10 +142,12 @@ impl Home {
         let is_written = self.write(reads, &[(shard_index, row)]).await?;
         if is_written {
             tracing::warn!(
-                group = %self.shards[0].group(),
-                shard = shard_index,
-                "another shard keeps schedules and rate limits now, because the former one is not in this list, or was \
-                 restored to before it was chosen; check whether a run was due before this moment and has not happened"
+                code = "schedule_shard_changed",
+                group = %self.shards[0].group(), shard = shard_index,
+                help = "The previous shard is no longer configured, or was restored from an older backup. Check \
+                        whether a run was due before now and has not happened.",
+                "schedules and rate limits moved to another shard; scheduled runs that were already due may have been \
+                 skipped"
             );
         }
         Ok(is_written)
@@ -154,10 +156,12 @@ impl Home {
     fn warn_rejected(&self, error: &Error) {
         if self.shards.len() > 1 {
             tracing::warn!(
-                group = %self.shards[0].group(),
-                error = format!("{error:#}"),
-                "cannot note which shard keeps schedules and rate limits; list the same shard first in all processes, or runs \
-                 are repeated"
+                code = "schedule_shard_not_stored",
+                group = %self.shards[0].group(), error = format!("{error:#}"),
+                help = "List the same shard first in all instances, and fix the cause in `error`. That shard also \
+                        keeps the rate limits. Logged once.",
+                "cannot store which shard runs the schedules; scheduled jobs could run twice if instances list their \
+                 shards differently"
             );
         }
     }

@@ -66,10 +66,12 @@ impl Drop for WarnOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(PendingMessage { group, message, .. }) = self.0 {
             tracing::warn!(
-                %group,
-                message_id = message.original_id,
-                "an enqueue has failed or was cancelled; roll back its transaction. This store does not implement \
-                 `unfinished_enqueues`, so a commit could lose the message and make its id a duplicate"
+                code = "enqueue_incomplete",
+                %group, message_id = message.original_id,
+                help = "The application must roll back the transaction. This store cannot refuse the commit, because \
+                        it does not implement `unfinished_enqueues`.",
+                "an enqueue failed or was canceled; committing its transaction could lose the message and make its id \
+                 a duplicate"
             );
         }
     }

@@ -133,9 +133,12 @@ impl ClockGuard {
         };
         self.warning.call_once(|| {
             tracing::warn!(
+                code = "database_clock_ahead",
                 group = %self.group, minutes = lead.as_secs() / 60,
-                "the store's clock is ahead of this machine's, so this purge keeps records that much longer, unless they \
-                 expire; synchronize both clocks"
+                help = "Synchronize both clocks. Records that expire automatically, as on Redis, do not get the extra \
+                        time.",
+                "the database clock is ahead of this host's; as a precaution, this purge keeps records that much \
+                 longer"
             );
         });
         lead
@@ -177,13 +180,25 @@ impl BackgroundPurge {
         loop {
             let keep = self.inbox.store().keep_records_for(group, self.purge.older_than);
             if let Err(error) = with_timeout(self.interval, keep).await {
-                tracing::warn!(%group, error = format!("{error:#}"), "cannot set the retention; trying again later");
+                tracing::warn!(
+                    code = "retention_update_failed",
+                    %group, error = format!("{error:#}"),
+                    help = "If this persists, fix the cause in `error`. Until then, existing records may keep their \
+                            previous expiry time.",
+                    "could not apply the retention to existing records, retrying later; records that expire early \
+                     would let duplicates through"
+                );
             }
             if should_sleep {
                 sleep(jitter.pause_after(1)).await;
             }
             if let Err(error) = self.purge_once().await {
-                tracing::warn!(%group, error = format!("{error:#}"), "cannot delete old records; trying again later");
+                tracing::warn!(
+                    code = "purge_failed",
+                    %group, error = format!("{error:#}"),
+                    help = "If this persists, fix the cause in `error`.",
+                    "could not purge old records, retrying later; no data is at risk, but the table keeps growing"
+                );
             }
             let _ = timeout(MINUTE, self.inbox.warn_if_checkpoint_abandoned(group)).await;
             if cfg!(any(feature = "metrics", feature = "metrics-0_24")) {

@@ -366,11 +366,15 @@ fn notify(topics: impl IntoIterator<Item = Topic>) -> String {
 }
 
 fn log(error: &Error) {
-    const PROBLEM: &str = "cannot wake the consumers of other processes; they find new messages by polling";
     if error.is_retryable() {
-        tracing::debug!(%error, "{PROBLEM}");
+        tracing::debug!(%error, "cannot wake the consumers of other processes");
     } else {
-        tracing::warn!(%error, "{PROBLEM}");
+        tracing::warn!(
+            code = "postgres_notify_failed",
+            %error,
+            help = "Fix the cause in `error`, or turn notifications off with `wakeups(false)`.",
+            "could not notify other instances of new messages; they find them by polling, so latency is higher"
+        );
     }
 }
 

@@ -69,7 +69,12 @@ impl<P: Pool> Maintenance<'_, P> {
             tracing::debug!(%error, "cannot read the limits of connections");
         }
         for finding in health.findings() {
-            tracing::warn!("{}; {}", finding.problem, finding.remedy);
+            tracing::warn!(
+                code = "postgres_connection_limit",
+                reason = %finding.problem,
+                help = format!("`reason` has the numbers. To fix this, {}.", finding.remedy),
+                "a PostgreSQL `CONNECTION LIMIT` is too low or used up, so handlers may stall waiting for a connection"
+            );
         }
     }
 }
