@@ -162,7 +162,7 @@ impl<S: Store> Session<S> {
                 format!("{name} is the name of a job, timer or schedule, and not the id of a message; {commands}")
             } else {
                 format!(
-                    "the message {name} is unknown; check the spelling, also upper and lower case; otherwise, no group has \
+                    "the message {name} is unknown; check the spelling and capitalization; otherwise, no group has \
                      processed it, or its record was purged; `{}` searches payloads; {}; {}; {}",
                     self.suggest.command("pending list --text TEXT"),
                     input::CLOUD_EVENT_HINT,

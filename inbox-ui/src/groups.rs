@@ -61,7 +61,7 @@ fn summary(dead: u64, waiting: u64, scheduled: u64) -> String {
             "{} failed or must wait, and will be retried automatically.",
             count(waiting, "message")
         ),
-        _ => "These messages failed, and nobody retries them automatically. Fix the cause, then retry them.".into(),
+        _ => "These messages failed, and are not retried automatically. Fix the cause, then retry them.".into(),
     }
 }
 

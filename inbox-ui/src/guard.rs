@@ -35,8 +35,8 @@ pub(crate) async fn protect(request: Request, next: Next) -> Response {
     let mut response = if is_read || is_same_origin(&request) {
         next.run(request).await
     } else {
-        let text = "This request came from another website, so nothing was changed. Open the page, and press the button \
-                    there. If you did that, a proxy has replaced the header Host; configure it to keep the header.";
+        let text = "This request came from another website, so nothing was changed. Open the web UI, and press the \
+             button there. If you did that, a proxy has replaced the Host header; configure it to keep the header.";
         (StatusCode::FORBIDDEN, text).into_response()
     };
     for (name, value) in SECURITY_HEADERS {
@@ -78,7 +78,7 @@ impl Access {
     pub(crate) fn new(password: Option<&str>, address: IpAddr) -> io::Result<Self> {
         let invalid = |why| Err(io::Error::new(io::ErrorKind::InvalidInput, why));
         match password {
-            Some("") => invalid("the password for the page is empty; set one"),
+            Some("") => invalid("the web UI's password is empty; set one"),
             Some(password) => Ok(Self::Password(Arc::new(hash(password.as_bytes())))),
             None if address.to_canonical().is_loopback() => Ok(Self::Local),
             None => invalid("others can reach this address; set a password, or listen on 127.0.0.1"),

@@ -86,7 +86,7 @@ pub(crate) async fn message<S: Upkeep + Pending>(
 /// Renders the likely reasons why an id was not found.
 pub(crate) fn not_found_reasons(id: MessageId) -> Markup {
     html! {
-        p { "Check the spelling, also upper and lower case. If the id is right, the reason may be:" }
+        p { "Check the spelling and capitalization. If the id is right, the reason may be:" }
         ul {
             li { "The broker has not delivered it yet, or a consumer is processing it for the first time right now." }
             li { "It was processed so long ago that its record is purged." }
@@ -169,12 +169,12 @@ fn state(pending: &PendingMessage) -> Markup {
     match pending.state {
         PendingState::Dead => html! {
             h2 { "Dead letter" }
-            p { "It failed after " (attempts) ", and nobody retries it automatically." }
+            p { "It failed after " (attempts) ", and is not retried automatically." }
             @if pending.may_have_effects() {
                 p { "Some of its effects may be stored, and a retry would repeat them. Check them first." }
             } @else if pending.is_poison() {
                 p {
-                    "The consumer cannot process this message, and a retry only helps after a change of the consumer or "
+                    "The consumer cannot process this message, and a retry only helps after you fix the consumer or "
                     "the payload. Show it to the developers. If nobody needs it, discard it."
                 }
             } @else {
@@ -190,7 +190,7 @@ fn state(pending: &PendingMessage) -> Markup {
                 "Somebody discarded it " (relative(at)) ", and it was never processed. If the broker delivers it again, it is "
                 "skipped. "
                 @if pending.error.is_empty() {
-                    "It has never failed, so a restore lets it wait again, and it is due at once."
+                    "It has never failed, so restoring it makes it a waiting message that is due immediately."
                 } @else {
                     "Restore it to make it a dead letter, or retry it."
                 }
@@ -198,7 +198,7 @@ fn state(pending: &PendingMessage) -> Markup {
         },
         PendingState::Waiting if pending.is_scheduled() => html! {
             h2 { "Scheduled" }
-            p { "It has never failed, and runs by itself " (relative(at)) "." }
+            p { "It has never failed, and runs automatically " (relative(at)) "." }
         },
         PendingState::Waiting if at > now => html! {
             h2 { "Waiting" }

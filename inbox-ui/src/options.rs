@@ -22,7 +22,7 @@ use crate::routes;
 /// let page = inbox_ui::Ui::new(inbox).only_group("billing".parse()?).read_only().router();
 /// # Ok(()) }
 /// ```
-#[must_use = "the page does nothing until it is mounted or served"]
+#[must_use = "the web UI does nothing until it is mounted or served"]
 pub struct Ui<S> {
     inbox: Inbox<S>,
     options: Options,

@@ -51,7 +51,7 @@ pub(crate) fn timers_button(group: &str) -> Markup {
     html! {
         form #pause method="post" action="pause-timers" {
             (hidden(&[("group", group)]))
-            button.quiet title="None fires until somebody resumes them. Other messages continue" { "Pause the timers" }
+            button.quiet title="No timers fire until they are resumed. Other messages continue" { "Pause the timers" }
         }
     }
 }
@@ -141,7 +141,7 @@ pub(crate) fn change_failed(error: Error) -> Problem {
     let is_retryable = error.is_retryable();
     let mut problem = Problem::from_change_error(error);
     if is_retryable {
-        problem.advice = "The change may have worked. Go back and look at the group: repeating the change is safe.";
+        problem.advice = "The change may have worked. Go back and check the group: repeating the change is safe.";
     }
     problem
 }

@@ -36,7 +36,7 @@ impl Problem {
             status: StatusCode::FORBIDDEN,
             title: "This page is read-only".into(),
             details: String::new(),
-            advice: "Nothing was changed. Ask somebody who may change messages.",
+            advice: "Nothing was changed. Ask somebody who has permission to change messages.",
             live: false,
         }
     }
@@ -73,7 +73,7 @@ pub(crate) async fn explain_rejection(response: Response) -> Response {
     }
     let text = to_bytes(response.into_body(), usize::MAX).await.unwrap_or_default();
     let (title, advice, details) = if status == StatusCode::PAYLOAD_TOO_LARGE {
-        let advice = "Nothing was changed. A corrected payload can have 4 MiB, and one form can name 1,000 messages.";
+        let advice = "Nothing was changed. The limits are 4 MiB for a corrected payload, and 1,000 messages per form.";
         ("The form is too large", advice, String::new())
     } else {
         let advice = "Nothing was changed. Go back, load the page again, and use its links and buttons.";
@@ -113,23 +113,23 @@ impl From<Error> for Problem {
             ),
             ErrorKind::Schema => (
                 "The inbox's tables are missing or outdated",
-                "Check that this page uses the database of the consumers. If so, start a consumer that creates them, or run \
-                 `inbox setup` with --store and --table set to this database.",
+                "Check that the web UI uses the consumers' database. If so, start a consumer that creates them, or \
+                 run `inbox setup` with --store and --table set to this database.",
             ),
             ErrorKind::Denied => (
                 "The database user lacks a privilege",
-                "Grant it, or connect this page with the user of the consumers.",
+                "Grant it, or connect the web UI as the consumers' database user.",
             ),
             ErrorKind::Unsupported => (
-                "This store does not support the page",
+                "This store does not support the web UI",
                 "Update the store, or use the command-line tools of its database.",
             ),
             ErrorKind::Unavailable | ErrorKind::Busy | ErrorKind::TimedOut => (
-                "The store does not answer",
-                "Check that the database is running, and that this page's server can reach it. No message is lost: \
+                "The store is not responding",
+                "Check that the database is running, and that the web UI's server can reach it. No message is lost: \
                  consumers continue when the database is back.",
             ),
-            _ => ("The store failed", "Look at the log of the database."),
+            _ => ("The store failed", "Check the database's log."),
         };
         let is_invalid = error.kind() == ErrorKind::InvalidInput;
         if !is_invalid {

@@ -161,7 +161,7 @@ pub(crate) async fn repair<S: Upkeep + Pending>(
         }
         Ok(false) => {
             correction.shown = revision(&message);
-            let problem = "the message has changed in the meantime; look at it again before you retry it";
+            let problem = "the message has changed in the meantime; review it again before you retry it";
             (StatusCode::CONFLICT, problem.to_owned())
         }
         Err(error) if error.kind() == ErrorKind::InvalidInput => (StatusCode::BAD_REQUEST, error.to_string()),

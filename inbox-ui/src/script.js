@@ -76,10 +76,10 @@ document.addEventListener("change", ({ target }) => {
 
 async function refresh() {
   if (document.hidden) return;
-  let problem = "The server of this page does not answer.";
+  let problem = "The web UI server is not responding.";
   try {
     const response = await fetch(location.href, { signal: AbortSignal.timeout(TIMEOUT) });
-    if (response.status === 503) problem = "The store does not answer.";
+    if (response.status === 503) problem = "The store is not responding.";
     if (!response.ok && response.status !== 404) throw new Error(response.statusText);
     const page = new DOMParser().parseFromString(await response.text(), "text/html");
     const fresh = page.querySelector("main");

@@ -250,7 +250,7 @@ fn failed(error: Error) -> Problem {
     let mut problem = Problem::from_change_error(error);
     if is_retryable {
         problem.advice =
-            "The request may be stored. Look at the timer before you repeat it, or a schedule may run twice.";
+            "The request may be stored. Check the timer before you repeat it, or a schedule may run twice.";
     }
     problem
 }

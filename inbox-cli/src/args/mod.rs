@@ -151,7 +151,7 @@ impl Global {
             .map_or_else(|| env_var("INBOX_TABLE"), |table| Ok(Some(table)))?
         {
             Some(table) if table.len() > MAX_TABLE_BYTES => Err(Failure::usage(format!(
-                "the name of the table is too long; the limit is {MAX_TABLE_BYTES} bytes"
+                "the table name is too long; the limit is {MAX_TABLE_BYTES} bytes"
             ))),
             table => Ok(table),
         }

@@ -17,8 +17,8 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&Checkpo
     // without checkpoints.
     match read(&session.inbox).await {
         Err(error) if error.kind() == ErrorKind::Schema => {
-            let text = "this database has no usable table for checkpoints, so consumers work without them; `inbox setup` \
-                        creates it, and `inbox check` says more";
+            let text = "this database has no usable checkpoint table, so consumers run without checkpoints; \
+                 `inbox setup` creates it, and `inbox check` shows details";
             return Err(Error::new(ErrorKind::Schema, text).into());
         }
         table => drop(table?),
@@ -112,7 +112,7 @@ fn unsurveyed(checkpoint: &Checkpoint) -> Option<(u64, u64)> {
 
 fn no_checkpoints_text<S>(session: &Session<S>) -> &'static str {
     match session.group {
-        Some(_) => "No checkpoints. Consumers of Kafka and JetStream write them.\n",
+        Some(_) => "No checkpoints. Kafka and JetStream consumers write them.\n",
         None => "No checkpoints. If all records of a group are purged, name it with --group.\n",
     }
 }
@@ -144,8 +144,8 @@ async fn release<S: Store>(session: &Session<S>, older_than: Duration, yes: bool
     let (group, age) = (clean(inbox.group().as_str()), duration(older_than));
     if !yes {
         let consequence = format!(
-            "purges will stop waiting for the checkpoints of {group} that no consumer has continued for {age}, so messages \
-             that these do not cover can be repeated if you read their partitions again"
+            "purges will stop waiting for the checkpoints of {group} that no consumer has updated for {age}, so \
+             messages that those checkpoints do not cover can be processed twice if you read their partitions again"
         );
         confirm(&consequence, "Release the checkpoints?", "nothing was released")?;
     }
@@ -168,8 +168,8 @@ async fn reset<S: Store>(session: &Session<S>, yes: bool) -> Result<()> {
     let group = clean(inbox.group().as_str());
     if !yes {
         let consequence = format!(
-            "after a reset, a replay repeats the effects of all messages of {group} whose records are purged, and commits \
-             that the database has lost are not found"
+            "after a reset, a replay repeats the effects of all messages of {group} whose records are purged, and \
+             commits that the database has lost go undetected"
         );
         confirm(
             &consequence,
@@ -183,7 +183,7 @@ async fn reset<S: Store>(session: &Session<S>, yes: bool) -> Result<()> {
     session.print(
         &json!({"group": inbox.group().as_str(), "result": "reset", "count": deleted}),
         &format!(
-            "{group}: {} reset. A replay now processes each message again whose record is purged.",
+            "{group}: {} reset. A replay now reprocesses every message whose record has been purged.",
             count(deleted, "checkpoint")
         ),
     )
@@ -192,7 +192,7 @@ async fn reset<S: Store>(session: &Session<S>, yes: bool) -> Result<()> {
 fn confirm(consequence: &str, question: &str, declined_message: &str) -> Result<()> {
     if !can_ask() {
         return Err(Failure::usage(format!(
-            "{consequence}; this needs --yes, because nobody can confirm it here"
+            "{consequence}; this needs --yes, because there is no terminal to confirm on"
         )));
     }
     note(consequence);

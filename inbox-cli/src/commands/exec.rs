@@ -99,7 +99,8 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
         }
         Ok(Outcome::InFlight(_)) if succeeded => Err(Failure::new(
             EXEC_FAILED,
-            "the command has succeeded, but its lease had ended, so another process may run it again; use a longer --lease",
+            "the command has succeeded, but its lease had expired, so another process may run it again; use a longer \
+             --lease",
         )),
         Ok(Outcome::InFlight(in_flight)) => match running {
             None => Ok(Some(in_flight.retry_after.unwrap_or(Duration::MAX))),
@@ -107,13 +108,13 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
                 command.terminate().await;
                 Err(Failure::new(
                     TERMINATED,
-                    "ended the command, because its lease was lost, and another process may run it",
+                    "terminated the command, because its lease was lost, and another process may run it",
                 ))
             }
         },
         Err(error) => Err(match error.downcast_ref() {
             Some(RunError::Failed(status)) => Failure::silent(exit_code(*status)),
-            Some(RunError::Interrupted(code)) => Failure::new(*code, "interrupted, and ended the command"),
+            Some(RunError::Interrupted(code)) => Failure::new(*code, "interrupted; terminated the command"),
             Some(RunError::NotStarted(error)) => {
                 Failure::new(EXEC_FAILED, format!("could not run the command: {error}"))
             }

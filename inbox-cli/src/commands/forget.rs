@@ -24,7 +24,7 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id: type
         return Err(Failure::new(
             code::FAILED,
             format!(
-                "the message {name} still needs work; retry or discard it first; `{}` shows why",
+                "the message {name} is still pending; retry or discard it first; `{}` shows why",
                 session.suggest.in_group(inbox.group(), &format!("show {id}"))
             ),
         ));
@@ -33,9 +33,10 @@ pub(crate) async fn forget<S: Store>(session: &Session<S>, OneMessage { id: type
     let group = inbox.group().as_str();
     tracing::info!(group = %clean(group), change = "forget", message_ids = ?[id.as_uuid()], had_record, "an operator deleted a record");
     if may_be_skipped(&inbox, id).await? {
-        let problem = "this user may not change the checkpoints, so they may still skip a replay of the message";
+        let problem = "this database user lacks permission to change the checkpoints, so they may still skip a replay \
+             of the message";
         let remedy = session.suggest.in_group(inbox.group(), &format!("forget {id}"));
-        let text = format!("{problem}; run `{remedy}` as a user who may");
+        let text = format!("{problem}; run `{remedy}` as a user with that permission");
         if !had_record {
             return Err(Failure::new(code::FAILED, text));
         }
@@ -84,9 +85,9 @@ async fn forget_second_record<S: Store>(
     let Some(ordered) = typed.ordered() else {
         if may_have_second_record(id_order(inbox).await, forgotten) {
             note(
-                "this group has switched to ordered ids, so the message may have a second record, by which it is still \
-                 skipped; also forget the id that `inbox show` now finds for its producer's id, or publish it again if its id \
-                 is a position",
+                "this group has switched to ordered ids, so the message may have a second record that still marks it \
+                 as a duplicate; run `inbox show` with the producer's id and also forget the id that it finds, or \
+                 publish the message again if its id is a log position",
             );
         }
         return Ok(());

@@ -26,7 +26,7 @@ pub(crate) async fn run<S: Store>(session: &Session<S>, command: Option<&HoldCom
 
 fn list<S: Store>(session: &Session<S>, holds: &[(Inbox<S>, Hold)]) -> Result<()> {
     if holds.is_empty() && !session.json {
-        return print("No rate limit is held back.\n");
+        return print("No rate limits are on hold.\n");
     }
     for (
         inbox,
@@ -49,7 +49,7 @@ fn list<S: Store>(session: &Session<S>, holds: &[(Inbox<S>, Hold)]) -> Result<()
         session.print(
             &json!({"group": group, "id": id, "scope": scope, "until": time(*until), "reason": reason}),
             &format!(
-                "{}: {} is held back until {}.{because}\nTo end that: {end}",
+                "{}: {} is on hold until {}.{because}\nTo end the hold: {end}",
                 clean(group),
                 clean(scope),
                 format_due_time(*until)
@@ -63,7 +63,7 @@ async fn end<S: Store>(session: &Session<S>, holds: &[(Inbox<S>, Hold)], id: &st
     let Some((inbox, hold)) = holds.first() else {
         let list = session.suggest.command("holds");
         return Err(Failure::not_found(format!(
-            "there is no hold {}; `{list}` lists those that have not ended",
+            "there is no hold {}; `{list}` lists the active holds",
             echo(id)
         )));
     };
@@ -79,6 +79,6 @@ async fn end<S: Store>(session: &Session<S>, holds: &[(Inbox<S>, Hold)], id: &st
     }
     session.print(
         &json!({"group": inbox.group().as_str(), "id": id, "result": "ended"}),
-        &format!("{group}: {scope} is no longer held back. Its messages continue within a few seconds."),
+        &format!("{group}: {scope} is no longer on hold. Its messages resume within a few seconds."),
     )
 }

@@ -54,7 +54,7 @@ pub(super) async fn report<S: Store>(session: &Session<S>, groups: &[ConsumerGro
             // The store's health check has already reported the cause.
             Err(error) if is_refusal(&error) || !health.is_healthy() => return,
             Err(error) => {
-                health.warning(format!("cannot look for overdue work: {error}"), "check again");
+                health.warning(format!("cannot check for overdue work: {error}"), "check again");
                 return;
             }
         };
@@ -69,8 +69,8 @@ pub(super) async fn report<S: Store>(session: &Session<S>, groups: &[ConsumerGro
                 time(since)
             );
             let remedy = format!(
-                "see `{}`, and check that a consumer or relay of this group runs and keeps up; if the group was \
-                 renamed, follow \"Changing a running service\" in the guide",
+                "see `{}`, and check that a consumer or relay of this group is running and keeping up; if the group \
+                 was renamed, follow \"Changing a running service\" in the guide",
                 session.suggest.in_group(group, list)
             );
             health.warning(problem, remedy);

@@ -16,7 +16,7 @@ pub(crate) async fn pause<S: Store>(session: &Session<S>) -> Result<()> {
         tracing::info!(%group, change = "pause", "an operator paused the group");
         (
             "paused",
-            "paused. Its consumers finish the messages that they have begun, and start no more",
+            "paused. Its consumers finish the messages in progress, and start no new ones",
         )
     } else {
         ("unchanged", "already paused")

@@ -98,7 +98,7 @@ fn print_payload(id: &Id, mut payloads: Vec<&[u8]>) -> Result<()> {
     payloads.dedup();
     match payloads[..] {
         [] => Err(Failure::not_found(format!(
-            "the payload of {} is not stored, because the message needs no more work",
+            "the payload of {} is not stored, because the message is no longer pending",
             echo(&id.text)
         ))),
         [payload] if stdout().is_terminal() && !is_printable(payload) => Err(Failure::usage(
@@ -215,7 +215,7 @@ impl MessageStatus {
         };
         text + &match pending.state {
             PendingState::Dead if pending.is_poison() => {
-                let retry = format!("only after a change of the consumer: {}", command("retry", ""));
+                let retry = format!("only after you fix the consumer: {}", command("retry", ""));
                 field("try again", &retry) + &field("correct it", &command("repair", " --payload FILE"))
             }
             PendingState::Dead => field("try again", &command("retry", "")),
@@ -224,7 +224,8 @@ impl MessageStatus {
                 &command("retry", ""),
             ),
             PendingState::Discarded if pending.error.is_empty() => {
-                field("undo this", &command("restore", "")) + &field("it then", "waits again, and is due at once")
+                field("undo this", &command("restore", ""))
+                    + &field("it then", "goes back to waiting, and is due immediately")
             }
             PendingState::Discarded => {
                 field("undo this", &command("restore", ""))

@@ -188,7 +188,7 @@ fn text(groups: &[Group]) -> String {
         hide_if_empty(&mut rows, column, "0");
     }
     let mut text = fit_to_terminal(&table(&rows));
-    text += "In brackets: the age of the oldest.\n";
+    text += "In parentheses: the age of the oldest message.\n";
     if groups.iter().any(|group| group.stats.records.is_estimate) {
         text += "~ marks an estimate.\n";
     }

@@ -15,7 +15,8 @@ pub(crate) async fn ui<S: Store>(session: &Session<S>, options: &Ui) -> Result<(
     let (address, password) = (options.listen, password(options)?);
     if password.is_none() && !address.ip().is_loopback() {
         return Err(Failure::usage(format!(
-            "other computers can reach {address}, so the page needs a password; set INBOX_UI_PASSWORD or --password-file"
+            "other computers can reach {address}, so the web UI needs a password; set INBOX_UI_PASSWORD or \
+             --password-file"
         )));
     }
     let mut web_ui = inbox::ui::Ui::new(session.inbox.clone());
@@ -30,7 +31,7 @@ pub(crate) async fn ui<S: Store>(session: &Session<S>, options: &Ui) -> Result<(
         web_ui = web_ui.read_only();
     }
     let failed = |error| {
-        let problem = format!("could not serve the page at {address}: {error}; --listen selects another address");
+        let problem = format!("could not serve the web UI at {address}: {error}; --listen selects another address");
         Failure::new(code::FAILED, problem)
     };
     let listener = TcpListener::bind(address).await.map_err(failed)?;
@@ -38,7 +39,7 @@ pub(crate) async fn ui<S: Store>(session: &Session<S>, options: &Ui) -> Result<(
     let mut interrupts = Interrupts::new()?;
     session.print(
         &json!({"url": url}),
-        &format!("Open {url} in your browser. Ctrl-C ends this program."),
+        &format!("Open {url} in your browser. Press Ctrl-C to stop."),
     )?;
     let interrupted = async move {
         let _ = interrupts.next().await;

@@ -115,7 +115,7 @@ const fn severity(severity: Severity) -> &'static str {
 pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Result<()> {
     let inboxes = session.inboxes().await?;
     if session.inbox.store().retention().is_some() && !session.json {
-        return print("Nothing to do: this store deletes old records by itself.\n");
+        return print("Nothing to do: this store deletes old records automatically.\n");
     }
     let (now, age) = (SystemTime::now(), in_words(options.older_than));
     let cutoff = |delay: Duration| {

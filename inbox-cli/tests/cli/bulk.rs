@@ -40,7 +40,7 @@ fn dry_run_names_exactly_its_messages() {
     let dry_run = || {
         let text = store.shell("discard --all --dry-run").success();
         assert!(text.contains("mail: 1 message would be discarded"), "{text}");
-        format!("discard --all {}", suggestion(&text, "--dry-run by "))
+        format!("discard --all {}", suggestion(&text, "--dry-run with "))
     };
     let outdated = dry_run();
     store.let_waiting_die();
@@ -141,9 +141,9 @@ fn discard_of_waiting_messages_is_previewed_and_undone() {
     let store = Store::sqlite();
     store.park("billing", vec![failed("a", PendingState::Waiting, "x")]);
     let preview = store.shell("discard --waiting --since 2h --dry-run").success();
-    let options = suggestion(&preview, "write ").replace("and replace --dry-run by", "");
+    let options = suggestion(&preview, "write ").replace("and replace --dry-run with", "");
     let text = store.shell(&format!("discard --waiting {options}")).success();
-    assert!(text.contains("due at once"), "{text}");
+    assert!(text.contains("due immediately"), "{text}");
     store.shell(suggestion(&text, "inbox ")).success();
     assert_eq!(store.listed("--waiting"), "a");
 }

@@ -197,7 +197,7 @@ fn retry_by_error_accepts_a_printed_line(store: &Store) {
     );
     store
         .run(["pending", "retry", "--error", "'s"])
-        .fails(3, "no dead letter has this error, but 2 messages wait with it");
+        .fails(3, "no dead letter has this error, but 2 waiting messages do");
     let again = store.run(["retry", "--error", "'s", "--waiting", "--no-wait"]);
     assert_eq!(again.success(), "billing: 2 messages retried\n");
     store
@@ -335,7 +335,7 @@ fn purge_deletes_only_old_records(store: &Store) {
     store.park("mail", vec![dead("b", "x")]);
     if store.is_redis() {
         let text = store.run(["purge", "--older-than", "1ms"]).success();
-        assert_eq!(text, "Nothing to do: this store deletes old records by itself.\n");
+        assert_eq!(text, "Nothing to do: this store deletes old records automatically.\n");
         return;
     }
     let purge = |options: &str, age: &str| {
@@ -382,7 +382,7 @@ fn forget_deletes_one_record(store: &Store) {
     store
         .run(["forget", "a"])
         .fails(3, "no group has processed the message a");
-    store.run(["forget", "c"]).fails(1, "the message c still needs work");
+    store.run(["forget", "c"]).fails(1, "the message c is still pending");
     store.run(["show", "a"]).fails(3, "unknown");
 }
 
@@ -453,7 +453,7 @@ fn retry_is_not_suggested_if_it_cannot_help() {
     );
     let text = store.run(["show", "a"]).success();
     assert!(
-        text.contains("try again  only after a change of the consumer: inbox pending retry a\n"),
+        text.contains("try again  only after you fix the consumer: inbox pending retry a\n"),
         "{text}"
     );
 }
@@ -544,5 +544,5 @@ fn the_page_is_served(store: &Store) {
     assert_eq!(page.interrupt(), Some(0));
     store
         .run(["ui", "--listen", "0.0.0.0:0"])
-        .fails(2, "the page needs a password");
+        .fails(2, "the web UI needs a password");
 }

@@ -116,7 +116,7 @@ fn a_signal_ends_the_command_and_its_children(store: &Store) {
         kill_process(Pid::from_child(&inbox), signal).unwrap();
         let ran = Ran::new(inbox.wait_with_output().unwrap());
         assert!(has_ended(pid));
-        ran.fails(code, "interrupted, and ended the command");
+        ran.fails(code, "interrupted; terminated the command");
         fs::remove_file(store.path("pid")).unwrap();
     }
     // The lease has ended, so nobody has to wait for it.

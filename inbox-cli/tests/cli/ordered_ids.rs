@@ -37,7 +37,7 @@ fn second_record_of_a_switch_hides_no_dead_letter_and_is_forgotten_too() {
         assert!(store.shell("show order-17").success().contains("no such customer"));
         let page = Page::serve(&store, &[]).ask("GET /message?group=billing&id=order-17", "");
         assert!(page.contains("no such customer"), "{page}");
-        store.shell("forget order-17").fails(1, "still needs work");
+        store.shell("forget order-17").fails(1, "is still pending");
         store.shell("pending discard order-17").success();
         store.shell("forget order-17").success();
         store.shell("show order-17").fails(3, "orders its ids");

@@ -83,7 +83,7 @@ fn assert_reaches(usual: &Store, meant: &Store, options: &[&str]) {
         // A pattern can contain backticks.
         let whole = output
             .lines()
-            .filter_map(|line| line.strip_prefix("To process one kind again: "));
+            .filter_map(|line| line.strip_prefix("To retry one kind of failure: "));
         let suggested: Vec<&str> = if command == "list --by-error" {
             whole.collect()
         } else {
@@ -170,11 +170,11 @@ fn what_an_undo_cannot_bring_back_is_said() {
     store.park("billing", vec![waiting("failed", "x"), waiting("new", "")]);
     for (id, result) in [
         ("failed", "if it was waiting, add --to waiting"),
-        ("new", "is due at once"),
+        ("new", "is due immediately"),
     ] {
         let text = store.run(["discard", id]).success();
         assert!(
-            text.contains("due at once") && text.contains("attempts start again"),
+            text.contains("due immediately") && text.contains("attempt counts are reset"),
             "{text}"
         );
         let text = store.run(["show", id]).success();

@@ -179,7 +179,7 @@ fn watching_refreshes_in_place() {
     let store = Store::sqlite();
     store.process("billing", &["a"]);
     let mut terminal = Terminal::run(&mut store.inbox(["stats", "--watch"]));
-    terminal.wait_for("In brackets");
+    terminal.wait_for("In parentheses");
     store.process("billing", &["b"]);
     let update = terminal.wait_for("  2 (");
     assert!(update.contains("\x1b[3A") || update.contains("\x1b[1A"), "{update:?}");

@@ -121,7 +121,7 @@ fn timers_are_paused_alone(store: &Store) {
 
 fn hold_is_listed_and_ended(store: &Store) {
     store.set_timers("billing", vec![Timer::new("a", "").unwrap().id("a")]);
-    assert_eq!(store.shell("holds").success(), "No rate limit is held back.\n");
+    assert_eq!(store.shell("holds").success(), "No rate limits are on hold.\n");
     store.with_checkpoints(async |rows| {
         let group = "billing".parse().unwrap();
         let text = r#"{"held_until":4000000000000000,"held_for":"429 \u001b[2J","scope":"the consumer"}"#;
@@ -134,7 +134,7 @@ fn hold_is_listed_and_ended(store: &Store) {
     });
     let listed = store.shell("holds").success();
     for text in [
-        "the consumer is held back until 2096-",
+        "the consumer is on hold until 2096-",
         "Reason: 429",
         "inbox holds end 7",
     ] {

@@ -53,7 +53,7 @@ async fn wrong_speed_is_found() -> Result<()> {
             assert!(tries.next().is_some(), "the law misses {kind:?}");
         }
         let mut tries = 0..200;
-        while !check(kind).await?.to_string().contains("another speed") {
+        while !check(kind).await?.to_string().contains("a different speed") {
             assert!(tries.next().is_some(), "the check misses {kind:?}");
         }
     }

@@ -54,7 +54,7 @@ pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, heal
                  own handler",
                 Vec::from_iter(sources).join("; ")
             ),
-            "unless the handlers are the same, give each a group of its own",
+            "unless the handlers are the same, give each source its own consumer group",
         );
     }
 }
@@ -69,8 +69,8 @@ fn describe_abandoned(tables: &[CheckpointTable<'_>], group: &ConsumerGroup) -> 
     let since = humantime::format_rfc3339_seconds(oldest.last_active_at());
     (table.age_of(oldest.last_active_at()) > ABANDONED_AFTER).then(|| {
         format!(
-            "purges keep all newer records of the group {group}, because no consumer has continued the unfinished checkpoint \
-             of {} in {} since {since}",
+            "purges keep all newer records of the group {group}, because no consumer has updated the unfinished \
+             checkpoint of {} in {} since {since}",
             oldest.subscription, oldest.partition
         )
     })

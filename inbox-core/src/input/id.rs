@@ -24,7 +24,7 @@ pub const CLOUD_EVENT_HINT: &str = "for a CloudEvent, write its source and its i
 /// text, with [`MessageId::ordered`]. The hint explains how to enter both so that [`ids`] recognizes them.
 #[doc(hidden)]
 pub const ORDERED_ID_HINT: &str =
-    "if the program orders its ids by a number of its own, write that first, as in '1042 pay-a7'";
+    "if the application orders its ids by its own number, write that number first, as in '1042 pay-a7'";
 
 /// Returns the message ids that an operator's input could refer to. Look them up in this order, and use the first that
 /// exists:

@@ -18,7 +18,8 @@ use crate::message::{ConsumerGroup, Delivery};
     message = "`{T}` is not a transaction in which `{Self}` can claim messages",
     label = "not a transaction that this store supports",
     note = "begin a transaction with the database driver, and pass it as `&mut tx`",
-    note = "for sqlx 0.9, enable the feature `postgres`, `mysql` or `sqlite-sqlx`; sqlx 0.8 has only `postgres-sqlx-0_8`",
+    note = "for sqlx 0.9, enable the `postgres`, `mysql` or `sqlite-sqlx` feature; sqlx 0.8 has only \
+            `postgres-sqlx-0_8`",
     note = "for any other driver or version, see \"Other drivers\" in the guide (docs/src/other-drivers.md)"
 )]
 #[async_trait]

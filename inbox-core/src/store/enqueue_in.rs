@@ -25,7 +25,7 @@ use crate::message::Key;
     message = "`{Self}` cannot enqueue messages on `{T}`",
     label = "not a transaction that this store supports",
     note = "begin a transaction with the database driver, and pass it as `&mut tx`",
-    note = "for sqlx 0.9, enable the feature `postgres` or `mysql`; sqlx 0.8 has only `postgres-sqlx-0_8`"
+    note = "for sqlx 0.9, enable the `postgres` or `mysql` feature; sqlx 0.8 has only `postgres-sqlx-0_8`"
 )]
 #[async_trait]
 pub trait EnqueueIn<T: Send>: InboxStore {

@@ -49,7 +49,7 @@ pub fn propagate_traces(
     inject: fn(&Span, &mut HashMap<String, String>),
 ) -> Result<()> {
     CUSTOM.set(Propagation { adopt, inject }).map_err(|_| {
-        let message = "`propagate_traces` was called twice; call it once, when the program starts";
+        let message = "`propagate_traces` was called twice; call it once, at application startup";
         Error::new(ErrorKind::InvalidInput, message)
     })
 }

@@ -59,7 +59,7 @@ impl<S: Upkeep> Inbox<S> {
         // a warning.
         let Ok(reads) = reads else {
             health.warning(
-                "no time was left to look at the group's state and the store's clock",
+                "the check timed out before reading the group's state and the store's clock",
                 "check again, or run `inbox check`, which waits longer",
             );
             return Ok(health);
@@ -150,21 +150,21 @@ fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health)
         let since = format_rfc3339_seconds(since);
         health.warning(
             format!("the group {group} is paused since {since}, so its messages wait"),
-            "when the reason is gone, run `inbox resume` with this `--group`",
+            "when you are ready to resume, run `inbox resume` with this `--group`",
         );
     }
     for Hold { scope, until, .. } in shards.iter().flat_map(|shard| Hold::all_in(&shard.limits)) {
         let until = format_rfc3339_seconds(until);
         health.warning(
-            format!("a handler of the group {group} holds {scope} back until {until}, so its messages wait"),
-            "if that is too long, `inbox holds` says how to end it",
+            format!("a handler of the group {group} has put {scope} on hold until {until}, so its messages wait"),
+            "if that is too long, `inbox holds` shows how to end the hold",
         );
     }
     if let Some(since) = shards.iter().filter_map(|shard| shard.timer_pause.since()).min() {
         let since = format_rfc3339_seconds(since);
         health.warning(
             format!("the timers and schedules of the group {group} are paused since {since}"),
-            "when the reason is gone, run `inbox timers resume` with this `--group`",
+            "when you are ready to resume, run `inbox timers resume` with this `--group`",
         );
     }
 }
@@ -172,6 +172,6 @@ fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health)
 /// Reports an error in reading the group's state as a fault. That state says how the group computes its message ids, so
 /// consumers refuse to start without it.
 fn report_startup_fault(error: &Error, group: &ConsumerGroup, health: &mut Health) {
-    let remedy = format!("no consumer of a broker starts in the group {group} until this is fixed");
+    let remedy = format!("no consumer that reads from a broker can start in the group {group} until this is fixed");
     health.fault(error.to_string(), remedy);
 }

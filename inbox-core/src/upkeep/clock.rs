@@ -42,9 +42,9 @@ pub(super) async fn check_speed(readings: Vec<ClockReading<'_>>, group: &Consume
     for reading in readings {
         if reading.is_real() && reading.has_wrong_speed(group).await {
             health.warning(
-                "the store's clock runs at another speed than this machine's, or in coarse steps, so delays and leases \
-                 have the wrong length",
-                "let the store read a real clock each time, in milliseconds or finer",
+                "the store's clock runs at a different speed than this machine's, or in coarse steps, so delays and \
+                 leases have the wrong duration",
+                "make the store read a real clock on every call, with millisecond or finer resolution",
             );
             return;
         }
@@ -97,7 +97,7 @@ impl<'s> ClockReading<'s> {
         let problem = format!(
             "the store's clock is {minutes} min {side} this machine's, so a timer for a given time fires that much too {result}"
         );
-        let remedy = "synchronize both clocks, and let the store use UTC instead of local time";
+        let remedy = "synchronize both clocks, and make the store use UTC instead of local time";
         if self.offset > FAULT_OFFSET {
             health.fault(problem, remedy);
         } else if self.offset > WARNING_OFFSET {

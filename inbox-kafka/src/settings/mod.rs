@@ -37,15 +37,15 @@ pub(crate) enum OffsetReset {
 /// Returns a copy of `config` that authenticates with OAuth tokens, or an error if a setting conflicts with that.
 pub(crate) fn with_oauth(config: &ClientConfig) -> Result<ClientConfig> {
     let mut settings = Settings(config.clone());
-    let consequence = "does not use the function for OAuth tokens";
+    let consequence = "bypasses the OAuth token function";
     settings.restrict("security.protocol", &["sasl_ssl", "sasl_plaintext"], consequence)?;
     settings.restrict("sasl.mechanism", &["OAUTHBEARER"], consequence)?;
     settings.check("sasl.oauthbearer.method", |value| value == "default", consequence)?;
     settings.check(
         "sasl.oauthbearer.extensions",
         |_| false,
-        "is not sent with tokens from a function, because the crate rdkafka cannot do that (if the server needs it, use \
-         `new` with `sasl.oauthbearer.method=oidc`)",
+        "is not sent with tokens from a function, because the rdkafka crate does not support that (if the server \
+         needs it, use `new` with `sasl.oauthbearer.method=oidc`)",
     )?;
     Ok(settings.0)
 }
@@ -150,7 +150,7 @@ pub(crate) fn for_producer(config: &ClientConfig) -> Result<ClientConfig> {
     settings.check(
         "message.timeout.ms",
         |value| matches!(value.parse(), Ok(1..=MESSAGE_TIMEOUT_MS)),
-        "piles up copies during an outage, because the outbox itself tries again after 10 seconds",
+        "queues up duplicates during an outage, because the outbox itself retries after 10 seconds",
     )?;
     settings.set_default("message.timeout.ms", &MESSAGE_TIMEOUT_MS.to_string());
     settings.set_default("enable.idempotence", "true");

@@ -60,7 +60,7 @@ impl MongoInbox {
         let own = self.database().client().write_concern();
         if let Err(weak) = require_majority(own) {
             let until =
-                "until then, claims in your own sessions are refused; the store's transactions wait for a majority";
+                "until then, claims in your own sessions are rejected; the store's transactions wait for a majority";
             health.warning(weak.to_string(), until);
         }
         let default = self

@@ -81,7 +81,7 @@ fn check_server(health: &mut Health, store: &MySqlInbox, info: &ServerInfo, feat
     }
     if !features.has_named_locks {
         health.warning(
-            "the server refuses GET_LOCK, so the statement of a cancelled handler keeps its messages locked",
+            "the server rejects GET_LOCK, so the statement of a cancelled handler keeps its messages locked",
             "limit the duration of statements on the server",
         );
     }
@@ -110,15 +110,16 @@ fn check_early_commits(health: &mut Health, store: &MySqlInbox) {
         let table = &store.sessions.schema.table;
         health.warning(
             format!(
-                "{table} has no column for answers: a crash after a handler's own COMMIT loses the rest of its batch"
+                "{table} has no column for stored answers: a crash after a handler's own COMMIT loses the rest of its \
+                 batch"
             ),
             format!("run ALTER TABLE {table} ADD COLUMN answer MEDIUMBLOB, and restart the consumers"),
         );
     }
     health.note(
-        "this server cannot refuse a handler's own COMMIT or ROLLBACK, so the messages that one interrupts can become \
-         dead letters; if a handler commits after a rollback, and then dies or fails with a deadlock or a missing \
-         savepoint, nothing notices it, and those effects happen again",
+        "this server cannot reject a handler's own COMMIT or ROLLBACK, so messages interrupted by either statement \
+         can become dead letters; if a handler commits after a rollback, and then dies or fails with a deadlock or a \
+         missing savepoint, this goes undetected, and those effects happen again",
     );
 }
 
@@ -161,7 +162,9 @@ fn check_galera(health: &mut Health, settings: &Variables, status: &Variables) {
             && matches!(value.to_lowercase().as_str(), "true" | "yes" | "on" | "1")
         {
             health.fault(
-                format!("Galera's option {name} is on: nodes that lose each other can both process a message"),
+                format!(
+                    "Galera's option {name} is on: nodes that lose contact with each other can both process a message"
+                ),
                 "turn it off in wsrep_provider_options",
             );
         }
@@ -230,8 +233,8 @@ async fn report_unfinished(store: &MySqlInbox, tx: &mut MySqlTx, health: &mut He
     if without_list > 0 {
         health.warning(
             format!(
-                "handlers have committed {without_list} transactions that nobody has finished, and their messages are \
-                 not known: some may have a record but no effects"
+                "handlers have committed {without_list} transactions early; these were never completed, and their \
+                 messages are unknown: some may have a record but no effects"
             ),
             format!(
                 "look up the times in the group {} of {}, and check the effects of the records just before them",
@@ -253,8 +256,8 @@ async fn report_unfinished(store: &MySqlInbox, tx: &mut MySqlTx, health: &mut He
                 ids().count(),
                 named.join(", ")
             ),
-            "a consumer makes each a dead letter when it is delivered again; otherwise, check its effects, and forget \
-             it to process it again",
+            "each message becomes a dead letter when it is redelivered to a consumer; otherwise, check its effects, \
+             and forget the message to process it again",
         );
     }
     Ok(())

@@ -221,7 +221,7 @@ async fn server_refuses_early_ends_or_check_says_that_it_cannot() {
             .await
             == 1;
         let notes = inbox.store().check().await.unwrap().notes().join("\n");
-        assert_eq!(notes.contains("cannot refuse"), !refuses);
+        assert_eq!(notes.contains("cannot reject"), !refuses);
         for sql in [
             "COMMIT",
             "BEGIN",

@@ -344,7 +344,7 @@ async fn check_says_if_witnesses_cannot_list_their_messages() {
         })
         .await;
     let report = inbox.store().check().await.unwrap().to_string();
-    assert!(report.contains("nobody has finished"), "{report}");
+    assert!(report.contains("were never completed"), "{report}");
     purge_everything(&inbox).await;
     assert_eq!(witnesses(&database).await, 0);
 }

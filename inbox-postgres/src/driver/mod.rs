@@ -57,7 +57,7 @@ use inbox_core::{BoxError, Error, ErrorKind, Result, async_trait};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a connection pool that `PostgresInbox` can use",
     note = "pass the connection pool of your database driver, and enable the feature for the driver's version",
-    note = "if you do, there may be two versions of the driver: run `cargo tree --duplicates`",
+    note = "if you already do, there may be two versions of the driver: run `cargo tree --duplicates`",
     note = "for a driver without a feature, see \"Other drivers\" in the guide (docs/src/other-drivers.md)"
 )]
 pub trait Pool: Clone + Send + Sync + 'static {
@@ -236,7 +236,7 @@ fn means_stale_statement(code: &str, routine: Option<&str>) -> bool {
 #[diagnostic::on_unimplemented(
     message = "messages cannot be claimed in `{Self}`, because it is not a transaction",
     note = "begin a transaction with your database driver, and enable the feature for the driver's version",
-    note = "if you do, there may be two versions of the driver: run `cargo tree --duplicates`",
+    note = "if you already do, there may be two versions of the driver: run `cargo tree --duplicates`",
     note = "for a driver without a feature, see \"Other drivers\" in the guide (docs/src/other-drivers.md)"
 )]
 pub trait Transaction: Connection {

@@ -137,7 +137,7 @@ async fn check_keys(db: &Database, health: &mut Health) -> Result<()> {
     } else {
         health.fault(
             format!("the server cannot run the store's scripts, so no consumer starts: {cause}"),
-            "use a server, or a setting of it, that lets scripts call TIME and use keys that they have not declared",
+            "use a server or server configuration that lets scripts call TIME and use keys that they have not declared",
         );
     }
     Ok(())

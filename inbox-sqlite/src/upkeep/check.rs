@@ -30,7 +30,7 @@ impl SqliteInbox {
         let files = Arc::clone(&self.files);
         match blocking(move || Ok(files.log_size())).await? {
             None => health.warning(
-                "the database is in memory, so its records are lost when the program ends",
+                "the database is in memory, so its records are lost when the process exits",
                 "use a database file in production",
             ),
             Some(size) if size > wal::WARNING_SIZE => health.warning(
@@ -69,7 +69,7 @@ impl SqliteInbox {
                     self.table.sql.names.checkpoints,
                     Consequence::NoCheckpoints
                 ),
-                "call `setup` or run `inbox setup`; if another program's table has this name, rename it first",
+                "call `setup` or run `inbox setup`; if another application's table has this name, rename it first",
             );
         }
         match tokio::time::timeout(LOCK_TIMEOUT, self.lock()).await {

@@ -65,7 +65,7 @@ pub(super) async fn page<S: Pending>(
                 }
             }
             @if change == PendingChange::Retry && target.filter.is_scheduled() {
-                p.state.bad { "These messages have never failed. They would run before their time, and you cannot undo that." }
+                p.state.bad { "These messages have never failed. They would run early, and you cannot undo that." }
             }
             @if is_discard && has_blocking {
                 p { "The later messages of blocked ordering keys then run, and an undo does not block the keys again." }
@@ -92,11 +92,11 @@ const fn consequence(change: PendingChange, has_waiting: bool) -> &'static str {
         }
         (PendingChange::Discard, true) => {
             "Consumers skip what you discard, even if the broker delivers it again. You can undo this, but waiting \
-             messages are then due at once, even if they were delayed, and their attempts start again."
+             messages are then due immediately, even if they were delayed, and their attempt counts are reset."
         }
         (PendingChange::Restore, false) => "What you restore becomes a dead letter, and is not retried automatically.",
         (PendingChange::Restore, true) => {
-            "Messages that were waiting wait again, and are due at once. The others become dead letters."
+            "Messages that were waiting go back to waiting, and are due immediately. The others become dead letters."
         }
     }
 }

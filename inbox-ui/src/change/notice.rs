@@ -100,7 +100,7 @@ impl Notice {
                 html! {
                     p {
                         (result(change, job.changed)) @if let Some(outcome) = &outcome { ": " (outcome) } "."
-                        @if waiting > 0 { " " (count(waiting, "message")) " now waiting, and due at once." }
+                        @if waiting > 0 { " " (count(waiting, "message")) " now waiting, and due immediately." }
                         @if outcome.is_some_and(|outcome| outcome.waiting == job.changed) {
                             " If this does not change, check that a consumer of the group is running."
                         }

@@ -49,7 +49,7 @@ fn row(error: &ErrorCount, view: &View) -> Markup {
                 @if error.example != error.pattern { p.quiet.example { "Such as: " (error.example) } }
                 p.quiet {
                     (count(error.count, "message")) ", the oldest " (relative(error.oldest))
-                    @if error.is_poison() { ". A retry only helps after a change of the consumer or payload." }
+                    @if error.is_poison() { ". A retry only helps after you fix the consumer or payload." }
                 }
             }
             @if view.has_buttons() {

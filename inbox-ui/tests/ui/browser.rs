@@ -112,7 +112,7 @@ async fn operator_retries_a_dead_letter_and_sees_it_succeed() {
     drop(stop);
     server.await.unwrap().unwrap();
     return_to_tab(&client).await;
-    see(&client, "p", "The server of this page does not answer").await;
+    see(&client, "p", "The web UI server is not responding").await;
     see(&client, "h2", "Processed").await;
     client.close().await.unwrap();
     consumer.abort();
@@ -291,7 +291,7 @@ async fn retry_all_leaves_scheduled_messages_to_their_own_tab() {
     let list = text("#messages").await;
     assert!(!list.contains("order-") && !list.contains("Retry"), "{list}");
     see(&client, "button", "Run all now").await.click().await.unwrap();
-    see(&client, "p", "before their time").await;
+    see(&client, "p", "would run early").await;
     assert_eq!(scheduled(&inbox).await, 8);
     see(&client, "button", "Run 8 messages now")
         .await

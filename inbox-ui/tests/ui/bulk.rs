@@ -210,7 +210,7 @@ async fn undo_lets_waiting_messages_wait_again() {
         }
         let (mut router, page) = open(&inbox).await;
         let question = press(&router, &page, "Discard…", &[]).await;
-        question.assert_shows("due at once");
+        question.assert_shows("due immediately");
         let done = press(&router, &question, "Discard 2 messages", &[]).await;
         if is_restarted {
             router = inbox_ui::router(inbox.clone());

@@ -171,7 +171,7 @@ async fn retry_is_not_suggested_if_it_cannot_help() {
     let router = inbox_ui::router(inbox);
     for page in ["/group?name=billing", "/message?group=billing&id=order-1"] {
         let body = get(&router, page).await.body;
-        assert!(body.contains("a change of the consumer"), "{body}");
+        assert!(body.contains("after you fix the consumer"), "{body}");
         assert!(body.contains(r#"<button class="quiet" aria-label="Retry"#), "{body}");
     }
 }
@@ -261,9 +261,9 @@ async fn search_accepts_every_form_of_an_id() {
 #[tokio::test(start_paused = true)]
 async fn unusable_store_is_explained() {
     for (error, has_groups, title) in [
-        (Some(ErrorKind::Unavailable), false, "The store does not answer"),
-        (None, false, "The store does not answer"),
-        (None, true, "The store does not answer"),
+        (Some(ErrorKind::Unavailable), false, "The store is not responding"),
+        (None, false, "The store is not responding"),
+        (None, true, "The store is not responding"),
         (Some(ErrorKind::Schema), false, "The inbox's tables are missing"),
         (Some(ErrorKind::Denied), false, "The database user lacks a privilege"),
     ] {

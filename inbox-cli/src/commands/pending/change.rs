@@ -42,7 +42,7 @@ pub(super) async fn dry_run<S: Store>(
             .map(|since| format!("write --since {since} and "))
             .unwrap_or_default();
         print(format!(
-            "To {} exactly these, {since}replace --dry-run by --shown {shown}\n",
+            "To {} exactly these, {since}replace --dry-run with --shown {shown}\n",
             change.as_str()
         ))?;
     }

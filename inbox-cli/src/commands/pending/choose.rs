@@ -36,7 +36,7 @@ pub(super) async fn choose<S: Store>(
     if snapshot(&chosen) != shown {
         return Err(Failure::new(
             code::FAILED,
-            "nothing was changed, because these are no longer the messages that were shown; replace --shown by \
+            "nothing was changed, because these are no longer the messages that were shown; replace --shown with \
              --dry-run to see them, or leave it out to change all that match",
         ));
     }
@@ -102,7 +102,7 @@ async fn mention_scheduled<S: Store>(session: &Session<S>, filter: &PendingFilte
     }
     if scheduled > 0 {
         note(&format!(
-            "leaving out {}; to run such messages before their time, replace --waiting by --scheduled",
+            "leaving out {}; to run scheduled messages early, replace --waiting with --scheduled",
             count(scheduled, "scheduled message")
         ));
     }
@@ -136,14 +136,14 @@ async fn report_no_match<S: Store>(session: &Session<S>, mut filter: PendingFilt
             waiting += inbox.count_matching(&filter).await?;
         }
     }
-    let hint = "the consumer tries again by itself, or use --waiting";
+    let hint = "consumers retry waiting messages automatically; to select them anyway, use --waiting";
     Err(Failure::not_found(match waiting {
         0 => format!(
             "{problem}; `{}` shows the messages",
             session.suggest.command(&format!("pending list --{}", state.as_str()))
         ),
-        1 => format!("{problem}, but 1 message waits with it; {hint}"),
-        count => format!("{problem}, but {count} messages wait with it; {hint}"),
+        1 => format!("{problem}, but 1 waiting message does; {hint}"),
+        count => format!("{problem}, but {count} waiting messages do; {hint}"),
     }))
 }
 

@@ -31,8 +31,8 @@ pub(crate) async fn discard<S: Store>(session: &Session<S>, Discard { yes, choic
     };
     if waiting(&discarded) > 0 {
         print(
-            "After an undo, messages that were waiting are due at once, even if they were delayed, and their attempts \
-             start again.\n",
+            "After an undo, messages that were waiting are due immediately, even if they were delayed, and their \
+             attempt counts are reset.\n",
         )?;
     }
     if discarded.iter().any(|(_, selection)| selection.count_blocking() > 0) {
@@ -52,7 +52,7 @@ pub(super) async fn restore<S: Store>(session: &Session<S>, Restore { to, choice
     }
     let explain = |messages: &Chosen<S>, verb: &str| match waiting(messages) {
         waiting @ 1.. if !session.json => print(format!(
-            "{} {verb} waiting, and due at once.\n",
+            "{} {verb} waiting, and due immediately.\n",
             count(waiting, "message")
         )),
         _ => Ok(()),
@@ -77,7 +77,7 @@ fn waiting<S>(chosen: &Chosen<S>) -> u64 {
 async fn confirm<S: Store>(chosen: &Chosen<S>) -> Result<()> {
     if !can_ask() {
         return Err(Failure::usage(
-            "discarding many messages needs --yes, because nobody can confirm it here",
+            "discarding many messages needs --yes, because there is no terminal to confirm on",
         ));
     }
     eprint!("{}", examples(chosen).await?);
@@ -88,5 +88,5 @@ async fn confirm<S: Store>(chosen: &Chosen<S>) -> Result<()> {
             clean(inbox.group().as_str())
         ));
     }
-    ask("Discard them? Nobody will process them.", "nothing was discarded")
+    ask("Discard them? They will not be processed.", "nothing was discarded")
 }

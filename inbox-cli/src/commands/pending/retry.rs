@@ -48,8 +48,8 @@ pub(crate) async fn retry<S: Store>(session: &Session<S>, options: &Retry) -> Re
 
 fn held_back_text(messages: u64) -> String {
     format!(
-        "holding back {} whose effects may be stored, and would be repeated; ask the developers to complete them by \
-         hand, or, if none is stored, retry with --effects-checked",
+        "holding back {} whose effects may be stored, and would be repeated; ask the developers to complete the \
+         effects by hand, or, if no effect is stored, retry with --effects-checked",
         count(messages, "message")
     )
 }
@@ -73,7 +73,7 @@ pub(super) async fn repair<S: Store>(session: &Session<S>, options: &Repair) -> 
             .suggest
             .in_group(inbox.group(), &format!("show {}", display_id(&pending)));
         let problem =
-            format!("nothing was changed, because the message has just run or changed; look at it with `{show}`");
+            format!("nothing was changed, because the message has just run or changed; check it with `{show}`");
         return Err(Failure::new(code::FAILED, problem));
     }
     report_outcome(session, &chosen, "repaired", options.no_wait).await

@@ -81,7 +81,7 @@ fn retry_hint(
         .filter_map(|(name, value)| Some(flag(name, &value?)))
         .collect();
     let command = suggest.in_group(group, &format!("pending retry {}", options.join(" ")));
-    Some(format!("To process one kind again: {command}\n"))
+    Some(format!("To retry one kind of failure: {command}\n"))
 }
 
 pub(super) async fn blocked<S: Store>(session: &Session<S>, options: &List) -> Result<()> {

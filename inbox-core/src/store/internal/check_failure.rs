@@ -60,7 +60,7 @@ pub fn answered(result: Result<()>, is_from_server: fn(&Error) -> bool) -> Resul
 /// Appends a hint for users of managed databases to `remedy`, a health check's advice to change a durability setting
 /// such as `fsync`. These users may be unable to change the setting.
 pub fn unless_provided(remedy: &str) -> String {
-    format!("{remedy}; on a managed service, ask whether the provider keeps commits safe in another way")
+    format!("{remedy}; on a managed service, ask whether the provider makes commits durable in another way")
 }
 
 impl fmt::Display for Consequence {
@@ -68,10 +68,10 @@ impl fmt::Display for Consequence {
         f.write_str(match self {
             Self::NoClaims => "messages cannot be claimed",
             Self::NoQueue => "consumers do not work correctly",
-            Self::NoUpkeep => "purges or the tools for operators fail",
+            Self::NoUpkeep => "purges or operator tools fail",
             Self::NoCheckpoints => {
-                "consumers work without checkpoints and notice neither lost commits nor replays, and those with rate limits \
-                 or ordered ids do not start"
+                "consumers work without checkpoints and detect neither lost commits nor replays, and consumers with \
+                 rate limits or ordered ids do not start"
             }
         })
     }

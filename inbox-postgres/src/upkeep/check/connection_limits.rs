@@ -44,8 +44,9 @@ impl<P: Pool> Maintenance<'_, P> {
             if allowed < needed || used >= allowed {
                 health.warning(
                     format!(
-                        "the CONNECTION LIMIT of {owner} is {allowed}, and {used} are open; this process alone can need \
-                         {needed}, of which {spares} are outside its pool, so handlers can wait for a connection in vain"
+                        "the CONNECTION LIMIT of {owner} is {allowed}, and {used} are open; this process alone can \
+                         need {needed}, of which {spares} are outside its pool, so handlers may be unable to get a \
+                         connection"
                     ),
                     format!(
                         "raise it with ALTER {owner} CONNECTION LIMIT, make the pools smaller, or save \

@@ -31,7 +31,7 @@ pub(super) fn report_indexes(names: &Names, catalog: &mut Row, health: &mut Heal
                 listed.join(", ")
             ),
             format!(
-                "keep your tools for schemas away from the inbox's tables, and run this as their owner: {}",
+                "exclude the inbox's tables from your schema migration tools, and run this as their owner: {}",
                 repairs.join(" ")
             ),
         );

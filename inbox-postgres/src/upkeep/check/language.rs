@@ -7,8 +7,8 @@ use crate::driver::Pool;
 use crate::error::{self, code};
 use crate::upkeep::Maintenance;
 
-const PROBLEM: &str = "the driver reports no codes of errors, and the server's texts are not in English: the store does \
-                       not recognize deadlocks and timeouts, and a handler that sends its own ROLLBACK can repeat effects";
+const PROBLEM: &str = "the driver reports no error codes, and the server's messages are not in English: the store \
+     does not recognize deadlocks and timeouts, and a handler that sends its own ROLLBACK can repeat effects";
 const REMEDY: &str = "set lc_messages = 'C' for this role, or update to diesel 2.4";
 
 impl<P: Pool> Maintenance<'_, P> {

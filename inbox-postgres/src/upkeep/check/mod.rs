@@ -49,8 +49,8 @@ fn rules() -> [Rule; 8] {
         Rule {
             condition: "current_setting('server_encoding') NOT IN ('UTF8', 'SQL_ASCII')".into(),
             severity: Severity::Warning,
-            problem: "the database's encoding is not UTF8: a consumer ends if it cannot store the error of a failed \
-                      message",
+            problem: "the database's encoding is not UTF8: a consumer stops if it cannot store the error of a failed \
+                 message",
             remedy: "use a database with the encoding UTF8".into(),
         },
         Rule {
@@ -92,8 +92,8 @@ fn rules() -> [Rule; 8] {
                                 THEN setting::bigint BETWEEN 1 AND 14999 END)"
                 .into(),
             severity: Severity::Warning,
-            problem: "idle_session_timeout is below 15 seconds: the server ends the connection that listens for \
-                      wake-ups, so new messages wait for the next poll",
+            problem: "idle_session_timeout is below 15 seconds: the server closes the connection that listens for \
+                 notifications, so new messages wait for the next poll",
             remedy: "set idle_session_timeout to 0, or to at least 15s, for this role".into(),
         },
     ]
