@@ -89,7 +89,7 @@ impl Access {
 pub(crate) async fn check(State(access): State<Access>, request: Request, next: Next) -> Response {
     match access {
         Access::Local if !host(&request).is_some_and(is_loopback) => {
-            let text = "Without a password, this page is only available as localhost or 127.0.0.1.";
+            let text = "Without a password, the web UI is only available at localhost or 127.0.0.1.";
             (StatusCode::FORBIDDEN, text).into_response()
         }
         Access::Password(expected)
@@ -99,7 +99,7 @@ pub(crate) async fn check(State(access): State<Access>, request: Request, next: 
             (
                 StatusCode::UNAUTHORIZED,
                 challenge,
-                "This page needs the password. Any user name works.",
+                "The web UI requires a password. Any user name works.",
             )
                 .into_response()
         }

@@ -27,7 +27,10 @@ pub(crate) fn banner(group: &str, hold: &Hold, mode: Mode) -> Markup {
     html! {
         div.state.bad {
             h2 { "Held back" }
-            p { "A handler holds " (short(&hold.scope)) " back until " (absolute(hold.until)) ", so its messages wait." }
+            p {
+                "A handler has put " (short(&hold.scope)) " on hold until " (absolute(hold.until))
+                ", so its messages wait."
+            }
             @if !hold.reason.is_empty() { p.error { (short(&hold.reason)) } }
             @if mode == Mode::ReadWrite {
                 form method="post" action="end-hold" {

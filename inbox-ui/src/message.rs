@@ -217,7 +217,7 @@ fn state(pending: &PendingMessage) -> Markup {
         },
         PendingState::Running => html! {
             h2 { "Interrupted" }
-            p { "The consumer that processed it has stopped. The next free consumer of the group tries again." }
+            p { "The consumer that was processing it has stopped. The group's next free consumer retries it." }
         },
         PendingState::Leased if at > now => html! {
             h2 { "Leased" }

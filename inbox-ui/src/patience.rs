@@ -21,7 +21,8 @@ pub(crate) async fn timeout_after<T>(limit: Duration, call: impl Future<Output =
 /// Returns a spawned task's result, converting a panic or cancellation into an error.
 pub(crate) fn flatten_join<T>(task: Result<Result<T>, JoinError>) -> Result<T> {
     task.unwrap_or_else(|error| {
-        let message = "the request failed because of a bug in the store or in inbox-ui; check the web UI's log";
+        let message = "the request failed because of a bug in the store or in inbox-ui; check the log of the process \
+                       that serves the web UI";
         Err(Error::new(ErrorKind::Store, message).with_source(error))
     })
 }

@@ -28,7 +28,7 @@ groups:
           severity: warning
         annotations:
           runbook: runbooks/messages-fail.md
-          summary: "{{ $labels.messaging_consumer_group_name }}: more and more messages wait for a retry"
+          summary: "{{ $labels.messaging_consumer_group_name }}: the retry backlog is growing"
           description: >-
             Messages fail faster than their retries succeed. First, look for the most frequent error in the
             consumer's warnings "the message failed". Usually, a service or a table that the handler needs is missing.
@@ -52,7 +52,7 @@ groups:
           severity: critical
         annotations:
           runbook: runbooks/messages-fail.md
-          summary: "{{ $labels.messaging_consumer_group_name }}: every message fails"
+          summary: "{{ $labels.messaging_consumer_group_name }}: all messages are failing"
           description: >-
             No message was processed for ten minutes, although there were attempts. First, check whether a new version
             was deployed, and roll it back. Otherwise, read the consumer's warnings "the message failed".
@@ -71,7 +71,7 @@ groups:
           runbook: runbooks/handled-failures.md
           summary: "{{ $labels.messaging_consumer_group_name }}: failure handlers completed failed messages"
           description: >-
-            These messages failed for good, and there is no dead letter to retry. First, read the errors in the
+            These messages failed permanently, and there is no dead letter to retry. First, read the errors in the
             consumer's warnings with the code failure_handled. If a bug or an outage causes them, pause the group.
 
       - alert: InboxLeasesLost
@@ -100,7 +100,7 @@ groups:
           severity: warning
         annotations:
           runbook: runbooks/not-stored.md
-          summary: "{{ $labels.messaging_consumer_group_name }}: the store refuses a failed message"
+          summary: "{{ $labels.messaging_consumer_group_name }}: the store rejects a failed message"
           description: >-
             The broker keeps the message, and later ones with its ordering key wait. First, read the consumer's errors
             "cannot store the message". They name the message and the limit of the database.
@@ -156,8 +156,9 @@ groups:
           runbook: runbooks/pause.md
           summary: "{{ $labels.messaging_consumer_group_name }}: paused for an hour"
           description: >-
-            Its messages wait, and the broker may delete old ones. First, ask who has paused it. If the reason is gone,
-            run: inbox resume --group '{{ $labels.messaging_consumer_group_name }}'.
+            The group's messages wait, and the broker may delete old ones. First, find out who paused the group. Once
+            the reason for the pause is resolved, run:
+            inbox resume --group '{{ $labels.messaging_consumer_group_name }}'.
 
       - alert: InboxNotPublished
         # If a relay is running, old messages are either delayed on purpose or covered by InboxStoreUnavailable,
@@ -172,9 +173,9 @@ groups:
           severity: critical
         annotations:
           runbook: runbooks/not-published.md
-          summary: "{{ $labels.messaging_consumer_group_name }}: messages are not published"
+          summary: "{{ $labels.messaging_consumer_group_name }}: outbox messages are not being published"
           description: >-
-            The oldest message of the outbox is {{ $value | humanizeDuration }} old, and no relay runs. Nothing is lost.
+            The oldest outbox message is {{ $value | humanizeDuration }} old, and no relay is running. Nothing is lost.
             First, check that a process calls "run" on the outbox's relay, and read its last errors.
 
       - alert: InboxIdConflicts
@@ -202,7 +203,7 @@ groups:
           severity: warning
         annotations:
           runbook: runbooks/differing-duplicates.md
-          summary: "{{ $labels.messaging_consumer_group_name }}: skipped duplicates have another payload"
+          summary: "{{ $labels.messaging_consumer_group_name }}: skipped duplicates have a different payload"
           description: >-
             If the producer reuses ids, their effects are missing. First, read the warnings "skipped a message".
 
@@ -219,7 +220,7 @@ groups:
           severity: warning
         annotations:
           runbook: runbooks/old-records.md
-          summary: "{{ $labels.messaging_consumer_group_name }}: old records are not deleted"
+          summary: "{{ $labels.messaging_consumer_group_name }}: old records are not being purged"
           description: >-
             The oldest record has outlived the retention by {{ $value | humanizeDuration }}, so the table grows. First,
             look for an old open checkpoint: inbox checkpoints --group '{{ $labels.messaging_consumer_group_name }}'.
@@ -280,8 +281,9 @@ groups:
           runbook: runbooks/late-timer.md
           summary: "{{ $labels.messaging_consumer_group_name }}: a timer or a scheduled run is late"
           description: >-
-            It was not processed {{ $value | humanizeDuration }} after its time. After an outage, this ends by itself.
-            Otherwise, first see why its message waits: inbox pending list --group '{{ $labels.messaging_consumer_group_name }}'.
+            The timer or run is {{ $value | humanizeDuration }} overdue. After an outage, this alert clears on its own.
+            Otherwise, first check why its message is waiting:
+            inbox pending list --group '{{ $labels.messaging_consumer_group_name }}'.
 
       - alert: InboxTimersPaused
         # A pause survives restarts, so `max_over_time` keeps a restart from resetting the one-hour wait.
@@ -291,9 +293,10 @@ groups:
           severity: warning
         annotations:
           runbook: runbooks/pause.md
-          summary: "{{ $labels.messaging_consumer_group_name }}: the timers are paused for an hour"
+          summary: "{{ $labels.messaging_consumer_group_name }}: the timers have been paused for an hour"
           description: >-
-            No timer fires, and no schedule runs. First, ask who has paused them. If the reason is gone, run:
+            No timer fires, and no schedule runs. First, find out who paused them. Once the reason for the pause is
+            resolved, run:
             inbox timers resume --group '{{ $labels.messaging_consumer_group_name }}'.
 
       - alert: InboxLongHold
@@ -302,9 +305,9 @@ groups:
           severity: warning
         annotations:
           runbook: runbooks/hold.md
-          summary: "{{ $labels.messaging_consumer_group_name }}: a rate limit is held back for a long time"
+          summary: "{{ $labels.messaging_consumer_group_name }}: a rate limit is on a long hold"
           description: >-
-            Its messages wait for another {{ $value | humanizeDuration }}. First, read the handler's reason:
+            The affected messages wait for another {{ $value | humanizeDuration }}. First, read the handler's reason:
             inbox holds --group '{{ $labels.messaging_consumer_group_name }}'.
 
       - alert: InboxRunsSkipped

@@ -225,11 +225,11 @@ impl MessageStatus {
             ),
             PendingState::Discarded if pending.error.is_empty() => {
                 field("undo this", &command("restore", ""))
-                    + &field("it then", "goes back to waiting, and is due immediately")
+                    + &field("result", "the message goes back to waiting, and is due immediately")
             }
             PendingState::Discarded => {
                 field("undo this", &command("restore", ""))
-                    + &field("it then", "is a dead letter; if it was waiting, add --to waiting")
+                    + &field("result", "a dead letter; if it was waiting, add --to waiting")
             }
             PendingState::Waiting | PendingState::Running | PendingState::Leased => String::new(),
         }

@@ -150,7 +150,7 @@ fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health)
         let since = format_rfc3339_seconds(since);
         health.warning(
             format!("the group {group} is paused since {since}, so its messages wait"),
-            "when you are ready to resume, run `inbox resume` with this `--group`",
+            "once the reason for the pause is resolved, run `inbox resume` with this `--group`",
         );
     }
     for Hold { scope, until, .. } in shards.iter().flat_map(|shard| Hold::all_in(&shard.limits)) {
@@ -164,7 +164,7 @@ fn report_state(shards: &[Overview], group: &ConsumerGroup, health: &mut Health)
         let since = format_rfc3339_seconds(since);
         health.warning(
             format!("the timers and schedules of the group {group} are paused since {since}"),
-            "when you are ready to resume, run `inbox timers resume` with this `--group`",
+            "once the reason for the pause is resolved, run `inbox timers resume` with this `--group`",
         );
     }
 }
