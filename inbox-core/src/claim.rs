@@ -44,8 +44,9 @@ impl Claim {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::PayloadMismatch`] if the record and `delivery` both have a fingerprint (a hash of the payload),
-    ///   and the fingerprints differ.
+    /// - [`ErrorKind::PayloadMismatch`] if the record and `delivery` have different fingerprints of the same kind. One
+    ///   kind hashes only the payload, and the other, for enqueued messages, also hashes the subject and headers. A
+    ///   mixed pair passes, because the two kinds differ even for one message.
     /// - [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished): a handler committed
     ///   it early and was then interrupted.
     pub fn verified(self, delivery: &Delivery) -> Result<Self> {

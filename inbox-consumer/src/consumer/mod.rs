@@ -147,6 +147,9 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// The handler still receives one message at a time, unless you call [`run_batches`](Self::run_batches). If it
     /// fails for one message, the rest of the batch is processed without that message.
     ///
+    /// If any route has a [step](crate::Routes::on_prepared), messages from the store, such as jobs and retries, run
+    /// one per transaction, because one slow step would delay the whole batch.
+    ///
     /// **The messages in a batch share everything that lasts for a transaction:** the role, `SET LOCAL` settings,
     /// `now()`, temporary tables, advisory locks and deferred constraints. A handler that sets no role runs with the
     /// previous message's role, so row-level security can silently skip its writes. If any handler changes the role or

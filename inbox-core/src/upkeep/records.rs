@@ -21,6 +21,9 @@ impl<S: Upkeep> Inbox<S> {
 
     /// Returns this group's record of a message, or `None` if there is no record.
     ///
+    /// An enqueued job has a record from the start, and keeps it if you [cancel](Self::cancel) the job. A canceled job
+    /// therefore looks like a processed one.
+    ///
     /// # Errors
     ///
     /// Returns the errors of [`Upkeep::find`].

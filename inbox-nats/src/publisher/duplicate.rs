@@ -33,6 +33,9 @@ pub(crate) fn id_of(message: &Message) -> Cow<'_, str> {
 
 /// Handles a publish ack that is flagged as a duplicate. Returns an error if the stored original differs from
 /// `message`, or if the check has to be retried.
+///
+/// A [named follow-up](is_named_follow_up) is not compared, because its payload can change when a handler runs again
+/// after a database restore.
 pub(crate) async fn check(context: &Context, message: &Message, ack: &PublishAck) -> Result<()> {
     if ack.sequence == 0 {
         let text = "the cluster knows the id of the message, but has not stored it yet";
