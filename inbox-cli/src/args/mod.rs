@@ -151,7 +151,7 @@ impl Global {
             .map_or_else(|| env_var("INBOX_TABLE"), |table| Ok(Some(table)))?
         {
             Some(table) if table.len() > MAX_TABLE_BYTES => Err(Failure::usage(format!(
-                "the name of the table is too long; the limit is {MAX_TABLE_BYTES} bytes"
+                "the table name is too long; the limit is {MAX_TABLE_BYTES} bytes"
             ))),
             table => Ok(table),
         }
@@ -325,7 +325,8 @@ oldest_dead, is_estimate, is_paused (null if unreadable), paused_since";
 
 const SHOW: &str = "\
 For each group, shows whether the message was processed, will be retried or is a dead letter, and
-why. The payload is stored only until the message is processed.
+why. The payload is stored only until the message is processed. A canceled job keeps its record,
+so it shows as processed although its handler never committed.
 
 For an HTTP request, use 'METHOD /PATH KEY' or 'METHOD /PATH KEY CALLER' as the ID.
 For a CloudEvent, use 'SOURCE ID'. While the event is pending, its id alone usually works too.

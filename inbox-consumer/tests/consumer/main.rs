@@ -35,6 +35,7 @@ mod kills;
 mod late_id_limits;
 mod late_ids;
 mod leases;
+mod lifecycle_logs;
 mod locks;
 mod logs;
 mod messages;
@@ -45,6 +46,7 @@ mod ordered_ids;
 mod outages;
 mod outbox;
 mod own_faults;
+mod own_messages;
 mod panics;
 mod pause;
 #[cfg(feature = "json")]

@@ -132,7 +132,14 @@ impl SpareSlot {
         let conn = match opened.unwrap_or_else(|elapsed| Err(elapsed.into())) {
             Ok(conn) => conn?,
             Err(error) => {
-                tracing::warn!(%error, "cannot open a spare connection; waiting for the pool instead");
+                tracing::warn!(
+                    code = "postgres_spare_connection_failed",
+                    %error,
+                    help = "Check `error`, and leave room for the extra connections in `max_connections` and any \
+                            `CONNECTION LIMIT`.",
+                    "could not open an extra PostgreSQL connection outside the pool; waiting for a pooled connection, \
+                     which may cause delays"
+                );
                 return None;
             }
         };

@@ -83,7 +83,13 @@ impl BrokerHealth {
 
     pub(crate) fn warn(&self, error: &Error) {
         if self.warnings.allows(WARNING_INTERVAL) {
-            tracing::warn!(error = error.details(), "the broker is unavailable; trying again");
+            tracing::warn!(
+                code = "broker_unavailable",
+                error = error.details(),
+                help = "If this persists, check `error`, the broker and the network. The consumer or relay resumes by \
+                        itself.",
+                "the broker is unavailable, retrying; messages are delayed"
+            );
         }
     }
 

@@ -112,8 +112,10 @@ impl StoreHealth {
     fn warn(&self, error: &Error) {
         if self.warnings.allows(WARNING_INTERVAL) {
             tracing::warn!(
+                code = "store_unavailable",
                 error = error.details(),
-                "the store is unavailable; the consumer waits for it"
+                help = "If this persists, check `error`, and run `inbox check`. Processing resumes by itself.",
+                "the database is unavailable, retrying; messages are delayed but not lost"
             );
         }
     }
@@ -131,8 +133,10 @@ impl StoreHealth {
         let report = || {
             if self.no_response_warnings.allows(WARNING_INTERVAL) {
                 tracing::warn!(
+                    code = "store_not_responding",
                     group = %self.group,
-                    "the store has not answered for {OUTAGE_THRESHOLD:?}; check that it runs, and that the pool has a free connection"
+                    help = "Check that the database is running, and that the connection pool has a free connection.",
+                    "the database has not responded for {OUTAGE_THRESHOLD:?}; messages are delayed but not lost"
                 );
             }
             *outage = Some(self.request_outages.begin(meter::store_outage(&self.group)));

@@ -15,6 +15,7 @@ use crate::broker::erased::AnyReceipt;
 use crate::broker::{DeliveryOrder, FetchLimit, Fetched};
 use crate::engine::acks::Reply;
 use crate::engine::acks::outcomes::DeliveryOutcome;
+use crate::engine::counts::Reordering;
 use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, ParkReason, Task};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
@@ -201,13 +202,14 @@ impl<'p> BrokerSource<'p> {
 
 /// Returns the value of [`FetchLimit::capacity`].
 ///
-/// The consumer-wide rate limit and an unavailable shard also make deliveries wait in memory. Those deliveries count
-/// toward the capacity, so the consumer stops fetching before they exceed it.
+/// An unavailable shard and a pause also make deliveries wait in memory. Those deliveries count toward the capacity, so
+/// the consumer stops fetching before they exceed it.
 fn total_capacity(parts: &Parts) -> Option<usize> {
     let options = &parts.options;
-    let has_route_limits = !options.policies.concurrency_limits.is_empty() || !options.policies.rate_limits.is_empty();
+    let has_rate_limits = options.rate.is_some() || !options.policies.rate_limits.is_empty();
+    let has_limits = has_rate_limits || !options.policies.concurrency_limits.is_empty();
     // Without `Pending`, a failing message stays unacknowledged until it succeeds, which may be never.
-    let fetches_past_waiting = has_route_limits || options.ordering_key.is_some() || !parts.supports_pending();
+    let fetches_past_waiting = has_limits || options.ordering_key.is_some() || !parts.supports_pending();
     let running = options.batch.saturating_mul(options.concurrency);
     (!fetches_past_waiting).then(|| running.saturating_add(options.prefetch()))
 }
@@ -278,15 +280,9 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
         None => {}
     }
     if fetched.is_out_of_order {
-        parts.counts.out_of_order(
-            &job,
-            "the broker did not deliver an earlier message, or the database has lost this one",
-        );
+        parts.counts.out_of_order(&job, Reordering::Gap);
     } else if job.key().is_some() && *order == DeliveryOrder::Unknown && (is_suspect || fetched.deliveries > 1) {
-        parts.counts.out_of_order(
-            &job,
-            "it is a redelivery, and this broker does not hold later messages back",
-        );
+        parts.counts.out_of_order(&job, Reordering::Redelivery);
     }
     job
 }

@@ -66,8 +66,15 @@ impl<P: Pool> Maintenance<'_, P> {
     pub(crate) async fn warn_of_row_security(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if let Some(mut row) = tx.rows(self.db.query(&self.state.access.with_hidden_rows)).await?.pop() {
             let table: String = row.take(0)?;
-            let warn = || tracing::warn!("{}; {ROW_SECURITY_REMEDY}", row_security_problem(&table));
-            self.state.row_security_warning.call_once(warn);
+            self.state.row_security_warning.call_once(|| {
+                tracing::warn!(
+                    code = "postgres_row_security",
+                    table,
+                    help = format!("Unless each tenant has its own consumer, {ROW_SECURITY_REMEDY}. Logged once."),
+                    "row-level security can hide inbox rows from this database role; hidden messages would never be \
+                     processed or published"
+                );
+            });
         }
         Ok(())
     }
