@@ -20,6 +20,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 /// Shorter than the 250 ms after which a consumer that relies on notifications polls once more.
 const SETTLING_TIME: Duration = Duration::from_millis(240);
 
+const SLOW_JOB: Duration = Duration::from_secs(10);
 const WORKERS: usize = 2;
 
 #[derive(Debug, PartialEq)]
@@ -41,7 +42,7 @@ impl Instance {
             Ok(())
         }
         async fn slow(_: &mut Tx, _: String) -> Result<(), BoxError> {
-            sleep(Duration::from_secs(10)).await;
+            sleep(SLOW_JOB).await;
             Ok(())
         }
         let inbox = Inbox::new(Store::new(), "billing").unwrap();
@@ -117,6 +118,36 @@ async fn offered_message_costs_one_dequeue() {
         assert_eq!(instance.takes(), [1]);
     }
     assert_eq!(instance.handovers(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_poll_waits_for_the_offer_of_a_slow_commit() {
+    let instance = Instance::start().await;
+    assert_eq!(instance.enqueue_and_offer("a", "quick").await, Response::Accepted);
+    sleep(SETTLING_TIME / 2).await;
+    instance.takes();
+
+    let (inbox, store) = (&instance.inbox, instance.inbox.store());
+    let mut tx = store.begin().await.unwrap();
+    inbox.enqueue(&mut tx, message("b", "quick")).await.unwrap();
+    sleep(7 * MILLISECOND).await;
+    store.commit(tx).await.unwrap();
+    assert_eq!(instance.offer("b").await, Response::Accepted);
+    sleep(SETTLING_TIME).await;
+    assert_eq!(instance.takes(), [1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_poll_waits_briefly_for_a_missing_offer_and_not_at_all_in_a_burst() {
+    let instance = Instance::start().await;
+    assert_eq!(instance.enqueue_and_offer("a", "quick").await, Response::Accepted);
+    sleep(SETTLING_TIME / 2).await;
+    for (id, latency) in [("isolated", 11 * MILLISECOND), ("in a burst", 4 * MILLISECOND)] {
+        instance.takes();
+        instance.enqueue(id, "quick").await;
+        sleep(latency).await;
+        assert!(instance.takes().contains(&1), "{id}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
@@ -229,6 +260,36 @@ async fn consumer_with_a_route_at_its_concurrency_limit_declines() {
     let instance = Instance::start().await;
     assert_eq!(instance.enqueue_and_offer("a", "limited").await, Response::Accepted);
     assert_eq!(instance.enqueue_and_offer("b", "limited").await, Response::Declined);
+}
+
+#[tokio::test(start_paused = true)]
+async fn offered_message_behind_its_ordering_key_runs_once_the_key_is_free() {
+    let instance = Instance::start().await;
+    let (inbox, store) = (&instance.inbox, instance.inbox.store());
+    for id in ["first", "second"] {
+        let mut keyed = message(id, "slow");
+        keyed.ordering_key = Some("customer".to_owned());
+        let mut tx = store.begin().await.unwrap();
+        inbox.enqueue(&mut tx, keyed).await.unwrap();
+        store.commit(tx).await.unwrap();
+        assert_eq!(instance.offer(id).await, Response::Accepted);
+    }
+    assert_eq!(instance.takes(), [1, 0]);
+    sleep(SLOW_JOB + MILLISECOND).await;
+    assert!(instance.takes().contains(&1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_consumer_starts_a_declined_message_as_soon_as_a_worker_is_free() {
+    let instance = Instance::start().await;
+    for worker in 0..WORKERS {
+        instance.enqueue_and_offer(&worker.to_string(), "slow").await;
+    }
+    sleep(SLOW_JOB.saturating_sub(20 * MILLISECOND)).await;
+    instance.takes();
+    assert_eq!(instance.enqueue_and_offer("a", "quick").await, Response::Declined);
+    sleep(20 * MILLISECOND).await;
+    assert!(instance.takes().contains(&1));
 }
 
 #[tokio::test(start_paused = true)]

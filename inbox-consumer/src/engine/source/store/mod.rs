@@ -252,7 +252,10 @@ impl<'p> StoreSource<'p> {
             }
             Event::LocalWakeup(wakeup) => self.polling.wake(wakeup, now),
             Event::Notified => self.polling.notify(now),
-            Event::Offered(offer) => self.offers.receive(offer),
+            Event::Offered(offer) => {
+                self.polling.record_offer(now);
+                self.offers.receive(offer);
+            }
             Event::Refilled(refill, shortfall) => {
                 scheduler.limiter.record_refill_end(refill.limit_index, shortfall);
                 self.refills.push(refill);

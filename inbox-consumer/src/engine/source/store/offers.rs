@@ -69,18 +69,17 @@ impl Offers {
         let Some((offer, stage)) = &mut self.open else {
             return false;
         };
-        let is_found = messages.iter().any(|pending| pending.message.id == offer.id());
-        if is_found {
+        if messages.iter().any(|pending| pending.message.id == offer.id()) {
             *stage = Stage::Taken;
-        } else if let Some((offer, _)) = self.open.take_if(|(_, stage)| *stage == Stage::Taking)
-            && messages.is_empty()
-            && are_shards_up
-        {
+            return true;
+        }
+        let missed = self.open.take_if(|(_, stage)| *stage == Stage::Taking);
+        if let Some((offer, _)) = missed.filter(|_| messages.is_empty() && are_shards_up) {
             // Another instance was faster, or the transaction rolled back. A notification would only cause more
             // dequeues, which would in turn beat more offers. If the message comes back, our early polls find it.
             offer.accept();
         }
-        is_found
+        false
     }
 
     /// Records that a worker has received these jobs.

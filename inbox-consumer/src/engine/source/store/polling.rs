@@ -14,6 +14,14 @@ use crate::engine::worker::DueTimes;
 /// Roughly the time from enqueuing a message to its commit, if the transaction does nothing else.
 const MIN_POLL_DELAY: Duration = Duration::from_millis(3);
 
+/// How long we wait for the store's [offer](super::offers) before we poll for a message that this process enqueued. An
+/// earlier poll would often come just before the commit, and find nothing.
+const OFFER_DELAY: Duration = Duration::from_millis(10);
+
+/// The store pauses between offers. If an enqueue follows the previous one within this time, its offer may be late, so
+/// we do not wait for it.
+const OFFER_GAP: Duration = Duration::from_millis(50);
+
 /// When polls keep finding messages that no notification announced, we poll this many times per gap between such finds.
 /// For example, one message per second leads to a poll every 100 ms. When the traffic stops, polling slows down to the
 /// configured interval.
@@ -71,6 +79,10 @@ pub(super) struct Polling {
     committed_at: Option<Instant>,
     /// When to poll for the first time for a message that this process enqueued.
     first_poll: Option<Instant>,
+    /// The time from the latest enqueue to its first poll.
+    first_poll_delay: Duration,
+    /// From when an enqueue gets a prompt offer. `None` until the store has made an offer.
+    prompt_offers_from: Option<Instant>,
     /// When this process last enqueued a message that it has not dequeued since.
     latest_enqueue: Option<Instant>,
     last_take_start: Option<Instant>,
@@ -91,6 +103,8 @@ impl Polling {
             jittered_poll: None,
             committed_at: None,
             first_poll: None,
+            first_poll_delay: MIN_POLL_DELAY,
+            prompt_offers_from: None,
             latest_enqueue: None,
             last_take_start: None,
             last_lost_race: None,
@@ -167,7 +181,7 @@ impl Polling {
     /// messages. Call this after each dequeue, before [`record_take_result`](Self::record_take_result).
     pub(super) fn set_latest_enqueue(&mut self, time: Option<Instant>) {
         self.latest_enqueue = time;
-        let first_poll = time.map(|time| time + MIN_POLL_DELAY);
+        let first_poll = time.map(|time| time + self.first_poll_delay);
         self.first_poll = first_poll.filter(|poll| self.last_take_start < Some(*poll));
     }
 
@@ -250,13 +264,23 @@ impl Polling {
     /// Schedules a dequeue for a message that this process enqueued.
     pub(super) fn wake(&mut self, wakeup: Wakeup, now: Instant) {
         match wakeup {
-            Wakeup::Enqueued => self.first_poll.get_or_insert(now + MIN_POLL_DELAY),
-            Wakeup::Committed => self.committed_at.get_or_insert(now),
-        };
+            Wakeup::Enqueued => {
+                let expects_offer = self.prompt_offers_from.is_some_and(|start| start <= now);
+                self.prompt_offers_from = self.prompt_offers_from.map(|_| now + OFFER_GAP);
+                self.first_poll_delay = if expects_offer { OFFER_DELAY } else { MIN_POLL_DELAY };
+                self.first_poll = self.first_poll.into_iter().chain([now + self.first_poll_delay]).min();
+            }
+            Wakeup::Committed => self.committed_at = self.committed_at.or(Some(now)),
+        }
         self.jittered_poll = None;
         // The application may commit directly through its database driver, in which case no `Wakeup::Committed`
         // follows. We then learn of the commit only from the store's notification, so be ready to react to it.
         self.backoff.expect_own_commit(now + self.interval);
+    }
+
+    /// Records an offer from the store.
+    pub(super) fn record_offer(&mut self, now: Instant) {
+        self.prompt_offers_from = Some(now + OFFER_GAP);
     }
 
     /// Records a notification from the store. Notifications follow the commit, so one dequeue finds the message unless
