@@ -167,6 +167,33 @@ async fn idle_consumer_runs_its_own_message_without_a_notification() {
     .await;
 }
 
+/// On a loaded machine, this can miss a wait. So it tries until it sees two.
+#[tokio::test]
+async fn store_waits_again_for_a_transaction_that_outlasts_the_first_wait() {
+    const SAMPLES: usize = 200;
+    let mut fleet = Fleet::new().await;
+    let producer = fleet.start(PRODUCER).await;
+    let wait_start = format!(
+        "SELECT coalesce(max(extract(epoch FROM query_start) * 1e6), 0)::bigint FROM pg_stat_activity
+         WHERE application_name = '{}-{PRODUCER}' AND wait_event = 'advisory'",
+        fleet.database.schema
+    );
+    eventually("the store waits twice", async || {
+        let name = Uuid::new_v4().to_string();
+        let mut tx = producer.inbox.store().pool().begin().await.unwrap();
+        producer.inbox.enqueue(&mut tx, job(&name, "quick")).await.unwrap();
+        let mut waits = HashSet::new();
+        for _ in 0..SAMPLES {
+            waits.insert(fleet.database.number(&wait_start).await);
+        }
+        tx.commit().await.unwrap();
+        fleet.runner_of(&name).await;
+        waits.remove(&0);
+        waits.len() >= 2
+    })
+    .await;
+}
+
 #[tokio::test]
 async fn four_instances_share_slow_jobs_from_one_transaction_or_many() {
     for per_transaction in [SLOW_JOBS, 1] {

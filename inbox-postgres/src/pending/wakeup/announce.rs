@@ -4,7 +4,8 @@
 //! that a transaction has ended:
 //!
 //! - Each transaction holds an advisory lock. If a round has just one new transaction, the task briefly waits for that
-//!   lock, so that the notification immediately follows the commit.
+//!   lock, so that the notification immediately follows the commit. A round without a new transaction waits for the
+//!   oldest [recent](RECENT) one.
 //! - For all other transactions, the task polls the server.
 //!
 //! A `NOTIFY` makes every instance dequeue, which is wasteful for a single message. If a consumer in this process is
@@ -45,6 +46,9 @@ const BEGIN: &str = "BEGIN; SET LOCAL synchronous_commit = off";
 /// How long the task waits for a single transaction to end. This also limits how long that wait can delay other
 /// notifications.
 const LOCK_TIMEOUT: Duration = Duration::from_millis(20);
+
+/// For this long after its last enqueue, an open transaction is *recent*: the task keeps waiting for its lock.
+const RECENT: Duration = Duration::from_millis(100);
 
 /// How long a consumer has to start an offered message before we notify all instances.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(20);
@@ -147,12 +151,15 @@ impl Task {
         let mut last_round = Instant::now();
         loop {
             let newest = self.open.values().map(|watched| watched.since).max();
-            let recv_timeout = newest.map_or(MAX_POLL_INTERVAL, |since| MAX_POLL_INTERVAL.min(since.elapsed() / 4));
+            let recv_timeout = match self.oldest_recent() {
+                Some(_) => Duration::ZERO,
+                None => newest.map_or(MAX_POLL_INTERVAL, |since| MAX_POLL_INTERVAL.min(since.elapsed() / 4)),
+            };
             let first = timeout(recv_timeout, self.receiver.recv()).await.ok().flatten();
             self.open.retain(|_, watched| watched.since.elapsed() < LIFETIME);
             let new = self.receive(first);
             if !self.open.is_empty() {
-                let idle_time = last_round.elapsed();
+                let (started_at, idle_time) = (Instant::now(), last_round.elapsed());
                 let result = self.round(&new).await;
                 last_round = Instant::now();
                 let declined = self.wait_for_offers().await;
@@ -161,6 +168,11 @@ impl Task {
                     failure => failure,
                 };
                 delay = match result {
+                    // Waiting for a lock counts toward the delay, so that we do not sleep through the commit.
+                    Ok(()) if new.len() <= 1 && self.oldest_recent().is_some() => {
+                        let remaining = SHORT_DELAY.saturating_sub(last_round - started_at);
+                        remaining.min(delay_after(new.len(), idle_time))
+                    }
                     Ok(()) => delay_after(new.len(), idle_time),
                     Err(error) => {
                         log(&error);
@@ -197,6 +209,13 @@ impl Task {
         new
     }
 
+    /// Returns the oldest [recent](RECENT) transaction, if we can wait for its lock.
+    fn oldest_recent(&self) -> Option<i64> {
+        let recent = self.open.iter().filter(|(_, watched)| watched.since.elapsed() < RECENT);
+        let (oldest, _) = recent.min_by_key(|(_, watched)| watched.since)?;
+        self.can_wait.then_some(oldest.transaction)
+    }
+
     async fn round(&mut self, new: &[Enqueuer]) -> Result<()> {
         // Take the connection out of `self` for the round, so that an error drops and closes it.
         let conn = match self.conn.take() {
@@ -207,11 +226,14 @@ impl Task {
             self.open.clear();
             return Ok(());
         };
-        if let Some(first) = new.first()
+        if let Some(transaction) = new
+            .first()
+            .map(|first| first.transaction)
+            .or_else(|| self.oldest_recent())
             && self.can_wait
-            && new.iter().all(|other| other.transaction == first.transaction)
+            && new.iter().all(|other| other.transaction == transaction)
         {
-            self.announce_at_end(&mut conn, first.transaction).await?;
+            self.announce_at_end(&mut conn, transaction).await?;
             self.receive(None);
         }
         if !self.open.is_empty() {
