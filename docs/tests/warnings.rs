@@ -151,6 +151,21 @@ fn each_event_gives_the_next_step() {
 }
 
 #[test]
+fn guide_pages_named_in_the_source_exist() {
+    let mut count = 0;
+    for (path, code) in library_files() {
+        for (at, _) in code.match_indices("docs/src/") {
+            let is_in_path = |letter: &char| letter.is_ascii_alphanumeric() || "/-_.".contains(*letter);
+            let named: String = code[at..].chars().take_while(is_in_path).collect();
+            let named = named.trim_end_matches('.');
+            assert!(repository().join(named).exists(), "{path} names the missing {named}");
+            count += 1;
+        }
+    }
+    assert!(count > 20, "only {count} paths were found");
+}
+
+#[test]
 fn page_lists_exactly_the_logged_codes_with_their_levels() {
     let mut logged = BTreeSet::new();
     for (_, Event { level, codes, .. }) in library_events() {

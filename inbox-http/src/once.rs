@@ -165,8 +165,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
                     %group, %message_id,
                     help = "The client got its response. Look for a frozen process or a database outage, and check for \
                             duplicate calls to other services.",
-                    "the request's lease on its idempotency key was lost, so its response was not stored; the handler \
-                     could run again"
+                    "the request's exclusive claim on its idempotency key expired, so its response was not stored; the \
+                     handler could run again"
                 ),
                 Ok(Outcome::Processed(()) | Outcome::Duplicate(_)) => {}
             }
@@ -195,8 +195,9 @@ impl<S: Transactions> IdempotencyLayer<S> {
                     tracing::error!(
                         code = "http_handler_failed",
                         %group, %message_id, error = error.details(),
-                        help = "Fix the cause in `error`. Effects outside the transaction were not undone.",
-                        "the request's handler failed; its transaction was rolled back, or its lease released"
+                        help = "Fix the cause in `error`. Effects outside the transaction, such as calls to other \
+                                services, were not undone, and repeat if a retry runs the handler again.",
+                        "an HTTP handler failed; any writes through the inbox's transaction were rolled back"
                     );
                 }
                 undone.reply.take()

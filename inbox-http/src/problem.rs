@@ -113,10 +113,11 @@ pub(crate) fn no_transaction(request: &Parts) -> Response {
     tracing::error!(
         code = "http_transaction_missing",
         %method, path,
-        help = "To fix this, add an IdempotencyLayer of the same store to this route. Use `Tx` only for POST and \
-                PATCH, or PUT and DELETE, only once per handler, and not under a lease.",
-        "a handler uses `Tx`, but the request has no open transaction; responding with status 500 without running the \
-         handler"
+        help = "Fix the route's code: add an IdempotencyLayer of the same store. `Tx` works only for POST and PATCH, \
+                or PUT and DELETE, only once per handler, and not under a lease (`IdempotencyLayer::leased`, a mode \
+                that runs handlers without a transaction).",
+        "an HTTP handler asks for a database transaction (`Tx`), but none is available; returning status 500 without \
+         running the handler"
     );
     internal()
 }
@@ -126,9 +127,10 @@ pub(crate) fn body_was_read(request: &Parts) -> Response {
     tracing::error!(
         code = "http_body_already_read",
         %method, path,
-        help = "Call `IdempotencyLayer::method` with this request's method.",
-        "a handler uses `Tx`, but another layer already read the request body; responding with status 500 without \
-         running the handler"
+        help = "For this HTTP method, the layer restarts the request to open a transaction, which needs the unread \
+                body. Call `IdempotencyLayer::method` with this request's method, so that the transaction opens first.",
+        "middleware read the request body before the handler's database transaction (`Tx`) could start; returning \
+         status 500 without running the handler"
     );
     internal()
 }
@@ -169,7 +171,8 @@ pub(crate) fn from_error(error: &Error) -> Response {
             code = "http_request_unavailable",
             error = error.details(),
             help = "If this persists, check `error` for a database outage, a locked row or a handler timeout.",
-            "a request hit a temporary error and got status 503; the client can retry with the same idempotency key"
+            "a request hit a temporary error and got status 503; a retry with the same idempotency key repeats no \
+             committed transaction"
         );
         let response = problem(
             StatusCode::SERVICE_UNAVAILABLE,

@@ -86,7 +86,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
             ReadOutcome::Partial { .. } => tracing::error!(
                 code = "http_response_too_large",
                 status = parts.status.as_u16(),
-                help = "Return a smaller response, or call `pass_large_bodies`.",
+                help = "Return a smaller response, or call `IdempotencyLayer::pass_large_bodies` to commit and send \
+                        large responses without storing them. Retries of those requests then get status 409.",
                 "a response is too large to be stored; responding with status 500 instead, and rolling back the \
                  request's transaction"
             ),

@@ -138,7 +138,7 @@ impl From<Error> for Problem {
                 error = format!("{error:#}"),
                 help = "Check `error`, and that the web UI's server can reach the database with the required \
                         privileges.",
-                "a web UI request failed because of a database error"
+                "a web UI request failed because of a database error; if it was a change, it may not have been applied"
             );
         }
         Self {

@@ -84,10 +84,11 @@ impl IdGuard {
             _ => tracing::warn!(
                 code = "ordered_ids_switch_started",
                 group = %inbox.group(), first = configured.first(),
-                help = "Deploy this setting to all instances before message numbers reach `first`. Otherwise, \
-                        checkpoints start over, and a restore can repeat follow-up messages.",
-                "the group started switching to ordered ids; if the deployment finishes too late, a restore could send \
-                 duplicate messages"
+                help = "Finish deploying to all instances before the sequence number or timestamp in incoming ids \
+                        reaches `first`. Otherwise, checkpoints start over, and a database restore can resend outbox \
+                        messages under new ids. See docs/src/ordered-ids.md.",
+                "the group started switching to time-ordered message ids; if the deployment finishes too late, a \
+                 restore could send duplicate messages"
             ),
         }
         store_order(inbox, &read, configured).await
@@ -111,8 +112,8 @@ impl IdGuard {
                      messages can be redelivered.",
                     configured.first().unwrap_or_default()
                 ),
-                "the group now uses ordered ids, but may have older records; if so, redelivered messages are processed \
-                 again"
+                "the group now uses time-ordered message ids; any messages that it processed before this change run \
+                 again if redelivered"
             );
         }
         Ok(())
@@ -163,9 +164,10 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
             tracing::warn!(
                 code = "ordered_ids_setting_unreadable",
                 %group, error = format!("{error:#}"),
-                help = "Allow the consumer's database user to read the checkpoints table.",
-                "no permission to check whether the group uses ordered ids; if it does, this consumer processes \
-                 redelivered messages again"
+                help = "Allow the consumer's database user to read the `inbox_checkpoints` table, then restart. \
+                        Nothing is at risk if no consumer of this group has used `.ordered()` ids.",
+                "no permission to read the group's id format; if the group uses time-ordered ids, this consumer \
+                 reprocesses redelivered messages"
             );
             return Ok(());
         }
@@ -180,10 +182,11 @@ async fn check_unordered(inbox: &AnyInbox) -> Result<()> {
             tracing::warn!(
                 code = "ordered_ids_switch_reverted",
                 %group,
-                help = "Finish the pending messages, because a late duplicate of one with an ordered id would run too. \
-                        The switch must then start again.",
-                "this consumer uses unordered ids, which cancels the group's switch to ordered ids; pending messages \
-                 could run twice"
+                help = "Check whether this rollback was intended. Finish the messages in `inbox pending list`, because \
+                        a late duplicate of one with an ordered id would run too. The switch must then start again; \
+                        see docs/src/ordered-ids.md.",
+                "this consumer lacks `.ordered()`, which cancels the group's switch to time-ordered message ids; \
+                 unfinished messages could run twice"
             );
             store_order(inbox, &read, IdOrder::Unordered).await
         }
@@ -205,7 +208,7 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
                     code = "outbox_id_setting_unchecked",
                     %group, error = format!("{error:#}"),
                     help = "Fix the cause in `error`, and keep the setting the same across deployments.",
-                    "cannot check whether the outbox's `ordered_ids_from` setting changed; if it did, a database \
+                    "cannot check whether the outbox's id setting `ordered_ids_from` changed; if it did, a database \
                      restore could send duplicate messages"
                 );
             }
@@ -220,9 +223,10 @@ async fn check_relay(inbox: &AnyInbox, configured: IdOrder) -> Result<()> {
     tracing::warn!(
         code = "outbox_id_setting_changed",
         %group, first = configured.first(), before = stored.first(),
-        help = "The risk applies only to follow-up messages that were already sent and would now get other ids. Deploy \
-                the same setting to all instances before incoming messages reach the number in `first`.",
-        "the outbox's `ordered_ids_from` setting changed; after a database restore, receivers could process resent \
+        help = "It changed from `before` to `first`. Deploy it to all instances before the number in incoming message \
+                ids reaches `first`. Only messages that were already sent and would now get other ids are at risk. See \
+                docs/src/ordered-ids.md.",
+        "the outbox's id setting `ordered_ids_from` changed; after a database restore, receivers could process resent \
          messages twice"
     );
     match store_order(inbox, &read, configured).await {
@@ -299,10 +303,11 @@ fn check_switch_age(
             tracing::warn!(
                 code = "ordered_ids_switch_age_unknown",
                 group = %inbox.group(), since = %humantime::format_rfc3339_seconds(since),
-                help = "If a message from before the switch can be redelivered with a number beyond the end of \
-                        `switched_during`, return to `switching_at`.",
-                "cannot check that the switch to ordered ids lasted long enough, because no retention is set; \
-                 duplicates could run"
+                help = "No retention is set, so check yourself whether messages from before `since` can still be \
+                        redelivered. If they can, with a number beyond the range in the `switched_during` setting, \
+                        deploy `switching_at` again. See docs/src/ordered-ids.md.",
+                "the switch to time-ordered message ids may be ending too early; duplicates of older messages could \
+                 run again"
             );
             Ok(())
         }
@@ -316,10 +321,11 @@ async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> 
     tracing::warn!(
         code = "ordered_ids_switch_ended",
         group = %inbox.group(), end,
-        help = "Version 0.1.4 and earlier must get no message numbered `end` or higher. If such an instance got one \
-                within the retention period, return to `switching_at` until no duplicate of it can arrive.",
-        "the group finished switching to ordered ids; effects could repeat if version 0.1.4 or earlier handles newer \
-         messages"
+        help = "Check that no instance runs inbox 0.1.4 or earlier. If one got a message numbered `end` or higher \
+                within the retention period, deploy the `switching_at` setting again until no duplicate of it can \
+                arrive. See docs/src/ordered-ids.md.",
+        "the group finished switching to time-ordered message ids; effects could repeat only if inbox 0.1.4 or earlier \
+         still handles messages"
     );
     Ok(())
 }

@@ -106,8 +106,8 @@ async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &Canc
                 %group, error = format!("{error:#}"),
                 help = "If this persists, fix the cause in `error`. Until then, existing records may keep their \
                         previous expiry time.",
-                "could not apply the retention to existing records, retrying later; records that expire early would \
-                 let duplicates through"
+                "could not update the expiry time of existing deduplication records, retrying later; if they expire \
+                 early, duplicates can run"
             );
             if !error.is_retryable() || ended.run_until_cancelled(sleep(RETRY_DELAY)).await.is_none() {
                 return;
@@ -123,8 +123,8 @@ async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &Canc
             %group,
             help = "If you raised the retention, let a consumer run for longer, so that it can extend all existing \
                     records.",
-            "the consumer stopped before applying the retention to all records; records that expire early would let \
-             duplicates through"
+            "the consumer stopped before updating the expiry time of all deduplication records; if they expire early, \
+             duplicates can run"
         );
     };
     select(Box::pin(extend), Box::pin(shutdown_deadline)).await;

@@ -103,8 +103,9 @@ async fn reject_outbox_group(inbox: &AnyInbox) -> Result<()> {
     tracing::warn!(
         code = "group_named_like_outbox",
         %group,
-        help = "Rename the consumer's group so that it does not end in `-outbox`. Records belong to a group, so if \
-                this group has already run, follow \"Changing a running service\" in the guide.",
+        help = "Rename the consumer's group so that it does not end in `-outbox`. A renamed group no longer sees its \
+                deduplication records, so if this group has already run, follow \"Changing a running service\" \
+                (docs/src/changing.md).",
         "this consumer's group is named like an outbox; it would consume that outbox's messages before they are \
          published"
     );

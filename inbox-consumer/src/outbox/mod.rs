@@ -159,10 +159,11 @@ impl<S: Transactions> Outbox<S> {
             tracing::warn!(
                 code = "follow_up_may_repeat",
                 group = %self.inbox.group(), cause = cause.original_id,
-                help = "Check the receivers for duplicates. Use `follow_up_as` instead of `follow_up`, so that the id \
-                        does not depend on the payload.",
-                "a message is being reprocessed after lost commits; if its outgoing message's payload changed, \
-                 receivers process both versions"
+                help = "This happens only if the outgoing payload differs from the first run, because `follow_up` \
+                        derives the id from it. Check the receivers for duplicates. `cause` is the incoming message's \
+                        id. Use `follow_up_as` to prevent this.",
+                "a message is being reprocessed after a database restore or failover; receivers may process its outbox \
+                 message twice"
             );
         }
         let (subject, payload) = (subject.into(), payload.into());

@@ -166,9 +166,11 @@ impl Service {
                     tracing::warn!(
                         code = "server_shutdown_timed_out",
                         ?limit,
-                        help = "Look for slow requests or long-lived connections. If they need more time, raise \
+                        help = "Committed work is safe, but a client may have missed its response. Look for slow \
+                                requests or long-lived connections. If they need more time than `limit`, raise \
                                 `Service::server_timeout`.",
-                        "a server did not shut down in time and was canceled; its open requests may be cut off"
+                        "the application's server (such as HTTP) outlasted the shutdown timeout and was canceled; \
+                         clients may need to retry open requests"
                     );
                     Ok(())
                 }

@@ -63,7 +63,8 @@ impl Running {
             tracing::warn!(
                 code = "service_task_exited",
                 part,
-                help = "`part` names the task. Use `tokio::spawn` for work that can finish.",
+                help = "`part` names the task; check why it returned, and restart the service. Tasks added to \
+                        `Service` must run until shutdown, so use `tokio::spawn` for work that can finish.",
                 "a service task or server returned, so the whole service is shutting down; no messages are lost"
             );
         }

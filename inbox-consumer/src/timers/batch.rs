@@ -151,9 +151,9 @@ impl Slots<'_> {
             tracing::warn!(
                 code = "schedule_removed_from_shard",
                 group = %self.inbox.group(), schedule = row.message.original_id,
-                help = "Another shard runs the schedules now. Check that a run has not happened there before you make \
-                        up for it with `inbox timers run`.",
-                "removed a leftover schedule from a shard that no longer runs schedules; runs that it missed there are \
+                help = "Another shard runs the schedule now. Check whether the job ran at its recent due times. Only \
+                        if it did not, make up for it with `inbox timers run NAME`.",
+                "removed a cron schedule's leftover copy from a database shard; runs that were due on that shard are \
                  dropped"
             );
         }
@@ -176,9 +176,9 @@ impl Slots<'_> {
             tracing::warn!(
                 code = "schedule_removed",
                 %group, schedule, times,
-                help = "No action is needed if the schedule was removed on purpose. Otherwise, deploy a consumer that \
-                        declares it.",
-                "removed a schedule that no consumer has declared for an hour; its missed runs are dropped"
+                help = "No action is needed if the schedule was removed from the code on purpose. Otherwise, deploy a \
+                        consumer that defines it. `times` is the number of dropped runs.",
+                "removed a cron schedule that no running consumer has defined for an hour; its missed runs are dropped"
             );
         }
         Ok(())

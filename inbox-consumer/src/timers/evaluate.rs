@@ -188,9 +188,9 @@ impl Slots<'_> {
                     tracing::warn!(
                         code = "schedule_runs_skipped",
                         %group, schedule, times,
-                        help = "`times` is the number of skipped runs. Check why no consumer ran them. To make up for \
-                                one, use `inbox timers run`.",
-                        "a schedule missed runs, which are skipped as its policy specifies"
+                        help = "`times` is the number of skipped runs. Check whether the consumers were down or \
+                                paused. To make up for a run, use `inbox timers run NAME`.",
+                        "a cron schedule missed runs; they are skipped as configured, so their work is not done"
                     );
                 }
                 Skip::RunIsWaiting => {
@@ -205,10 +205,11 @@ impl Slots<'_> {
             tracing::warn!(
                 code = "schedule_rule_unreadable",
                 %group, schedule, rule,
-                help = "If `rule` is a cron expression, keep the `cron` feature enabled during the deployment that \
+                help = "Check whether the job missed runs, and make up for them with `inbox timers run NAME`. If \
+                        `rule` is a cron expression, keep the `cron` feature enabled during the deployment that \
                         replaces it.",
-                "cannot parse the schedule's previous rule; of the runs missed under that rule, all but the first are \
-                 dropped"
+                "cannot parse a schedule's previous timing rule; if it missed several runs under that rule, all but \
+                 the first are dropped"
             );
         }
     }

@@ -232,8 +232,9 @@ impl Timers {
             tracing::warn!(
                 code = "timers_paused",
                 %group,
-                help = "Run `inbox timers resume` for this group to continue. Each schedule's missed-run policy then \
-                        applies.",
+                help = "Run `inbox timers resume` for this group to continue. Overdue timers then fire, and each \
+                        schedule runs or skips its missed runs as configured. After a database restore, first let the \
+                        consumers catch up.",
                 "an operator paused this group's timers and schedules; nothing fires until they are resumed"
             );
             state.paused_gauge = Some(meter::timers_paused(group));

@@ -26,9 +26,12 @@ impl<S: InboxStore> Inbox<S> {
             tracing::warn!(
                 code = "checkpoint_abandoned",
                 %group, reason = problem,
-                help = format!("`reason` names the checkpoint. To fix this, {ABANDONED_REMEDY}."),
-                "no consumer has updated an unfinished checkpoint for a day; purges keep all newer records, so the \
-                 table grows"
+                help = format!(
+                    "No data is at risk yet. `reason` names the partition. To fix this, {ABANDONED_REMEDY}. After a \
+                     release, reading that partition again can repeat effects."
+                ),
+                "a partition's checkpoint has had no consumer for a day; newer records cannot be purged, so the table \
+                 grows"
             );
         }
     }

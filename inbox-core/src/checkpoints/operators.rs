@@ -162,11 +162,11 @@ pub(crate) fn warn_if_denied<T>(result: Result<T>) -> Result<()> {
             tracing::warn!(
                 code = "checkpoint_change_denied",
                 error,
-                help = "To let a replay process those messages, use a database user who can write to the checkpoints \
-                        table. After a `forget`, repeat it unless the message has run again. After a purge, run `inbox \
+                help = "Act only if they should run again, with a database user who can write to `inbox_checkpoints`. \
+                        After `inbox forget`, repeat it unless the message has run again. After a purge, run `inbox \
                         checkpoints reset`, because another purge would also delete newer records.",
-                "no permission to update the checkpoints; consumers that use them will still skip the deleted records' \
-                 messages in a replay"
+                "no permission to update the checkpoints while deleting records; those messages will still be skipped \
+                 in a replay"
             );
             Ok(())
         }

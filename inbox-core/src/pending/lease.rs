@@ -117,9 +117,10 @@ impl<S: Transactions> Inbox<S> {
                 tracing::warn!(
                     code = "lease_lost",
                     group = %self.group(), message_id = %leased.id,
-                    help = "This instance could not renew its exclusive claim in time. Look for a frozen process or a \
-                            database outage, and check for duplicate calls to other services.",
-                    "the lease is lost, so this message's work is canceled; another instance may rerun it and repeat \
+                    help = "The claim (lease) was not renewed in time, so another instance may take the message. Look \
+                            for a frozen process or a database outage, and check for duplicate calls to other \
+                            services.",
+                    "this instance's exclusive claim on a message expired, so its work is canceled; a rerun may repeat \
                      external effects"
                 );
                 return Ok(Outcome::InFlight(InFlight::new()));
@@ -179,9 +180,10 @@ impl<S: Transactions> Inbox<S> {
                 tracing::warn!(
                     code = "lease_lost",
                     group = %self.group(), message_id,
-                    help = "This instance could not renew its exclusive claim in time. Look for a frozen process or a \
-                            database outage, and check for duplicate calls to other services.",
-                    "the lease is lost, so this message's work is canceled; another instance may rerun it and repeat \
+                    help = "The claim (lease) was not renewed in time, so another instance may take the message. Look \
+                            for a frozen process or a database outage, and check for duplicate calls to other \
+                            services.",
+                    "this instance's exclusive claim on a message expired, so its work is canceled; a rerun may repeat \
                      external effects"
                 );
                 None

@@ -11,7 +11,9 @@ pub(crate) fn log(level: RDKafkaLogLevel, facility: &str, text: &str) {
             target: "librdkafka",
             code = "kafka_client_warning",
             facility,
-            help = "If this persists, check the Kafka cluster and the client's settings.",
+            help = "This line alone does not mean data loss, and the client retries most errors. If it persists, check \
+                    that the Kafka brokers are reachable, the client's credentials, and the consumer lag. `facility` \
+                    is librdkafka's log category.",
             "the Kafka client library reported a problem: {text}"
         ),
     }

@@ -167,8 +167,8 @@ impl FaultMonitor {
                     topic,
                     partition = number,
                     lost,
-                    help = "`lost` is the most that can be missing. Raise the topic's retention, and alert on the \
-                            group's lag.",
+                    help = "Up to `lost` messages are missing; have their producers resend them with the same ids. To \
+                            prevent this, raise the topic's retention, and alert on the group's lag.",
                     "Kafka deleted messages before the consumer read them; they are lost unless their producers resend \
                      them"
                 );

@@ -189,9 +189,10 @@ fn warn_barrier_rejected(rejection: &sqlx::Error) {
     tracing::warn!(
         code = "mysql_durability_unconfirmed",
         error = %rejection,
-        help = "Allow three connections in addition to the pool, on a server that is not read-only. Logged once.",
-        "cannot confirm that a duplicate's original commit is on disk; a power failure could lose an acknowledged \
-         message's effects"
+        help = "The check needs an extra writable connection, which MySQL refused; see `error`. Allow three \
+                connections in addition to the pool, on a server that is not read-only. Logged once.",
+        "skipped a duplicate without confirming that its first commit reached disk; a power failure now could lose its \
+         effects"
     );
 }
 

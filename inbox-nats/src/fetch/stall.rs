@@ -61,8 +61,8 @@ impl StallWarning {
             consumer,
             seconds,
             help = format!(
-                "Either a slow handler holds the unacked messages, possibly on another instance, or this user may no \
-                 longer publish to $JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
+                "Look for a slow handler that holds the unacked messages, on any instance. If there is none, check \
+                 that this NATS user may publish to $JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}"
             ),
             "JetStream is not responding to pull requests, and `max_ack_pending` is reached; messages are delayed"
         );

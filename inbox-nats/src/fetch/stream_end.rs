@@ -81,8 +81,9 @@ async fn check(context: &Context, consumer: &PullConsumer) -> Option<()> {
             consumer = info.name,
             position = last + 1,
             delivered,
-            help = "Rewind the durable consumer to `position`, or to the time of the server's failure if anything was \
-                    published since.",
+            help = "Reset the durable consumer to stream sequence `position`, or to the time of the server's failure \
+                    if anything was published since. Have producers resend the lost messages with the same ids. See \
+                    docs/src/runbooks/log-changed.md.",
             "the JetStream stream lost messages, and the durable consumer is now past its end, so new messages will be \
              skipped"
         );

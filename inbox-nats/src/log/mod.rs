@@ -113,8 +113,8 @@ impl StreamLog {
                 reason,
                 help = "Change the setting that `reason` names, then restart. Messages that still have a record are \
                         deduplicated as usual.",
-                "a JetStream consumer setting disables checkpoints until restart; lost database commits go undetected, \
-                 and replays could repeat effects"
+                "a JetStream consumer setting disables checkpoints; messages lost in a database restore are not \
+                 reprocessed, and replays can repeat effects"
             );
         }
     }

@@ -47,10 +47,12 @@ impl ConfirmedPositions {
                     stream = ack.stream,
                     position = ack.sequence,
                     confirmed = highest.position,
-                    help = "Run `inbox forget` for the lost messages in the outbox's group, and send them again with \
-                            the same ids. To survive power failures, set `sync_interval: always` on the servers.",
-                    "the JetStream stream's sequence went backward; the stream lost confirmed messages or was \
-                     recreated"
+                    help = "Resend the lost messages with the same ids. The outbox skips ids that it already sent, so \
+                            first delete only those ids' records with `inbox forget ID --group OUTBOX_GROUP`. See \
+                            docs/src/runbooks/log-changed.md. To survive power failures, set `sync_interval: always` \
+                            on the servers.",
+                    "the JetStream stream lost published messages or was recreated; its sequence number fell from \
+                     `confirmed` to `position`"
                 );
             }
         }

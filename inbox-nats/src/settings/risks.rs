@@ -48,14 +48,14 @@ impl StreamRisk {
             Self::MaxMessages => tracing::warn!(
                 code = "jetstream_max_msgs",
                 stream,
-                help = "Set the stream's `discard` to `new`.",
+                help = "Set the stream's `discard` to `new`, so that a full stream rejects new messages instead.",
                 "the JetStream stream is configured to drop its oldest messages, even unread ones, when it reaches \
                  `max_msgs`"
             ),
             Self::MaxBytes => tracing::warn!(
                 code = "jetstream_max_bytes",
                 stream,
-                help = "Set the stream's `discard` to `new`.",
+                help = "Set the stream's `discard` to `new`, so that a full stream rejects new messages instead.",
                 "the JetStream stream is configured to drop its oldest messages, even unread ones, when it reaches \
                  `max_bytes`"
             ),
@@ -88,7 +88,7 @@ impl StreamRisk {
             Self::AsyncPersistence => tracing::warn!(
                 code = "jetstream_async_persistence",
                 stream,
-                help = "Use the `default` mode.",
+                help = "Use a stream whose `persist_mode` is `default`.",
                 "the JetStream stream's `persist_mode` is `async`, so a server crash can lose confirmed messages"
             ),
         }

@@ -74,7 +74,8 @@ impl EvictionMonitor {
                 code = "redis_keys_evicted",
                 prefix,
                 keys,
-                help = "Set `maxmemory-policy` to `noeviction`, and raise `maxmemory`.",
+                help = "Set `maxmemory-policy` to `noeviction`, and raise `maxmemory`. `keys` is the number evicted. \
+                        Check your data for effects that were applied twice.",
                 "Redis evicted keys; deduplication records may be gone, so duplicate messages can repeat their effects"
             );
         } else if memory.unsafe_policy.is_some() {

@@ -87,7 +87,9 @@ fn non_atomic_results(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Ve
     tracing::error!(
         code = "redis_commit_not_atomic",
         multi = ?replies.first(),
-        help = "Watched keys were not checked, so check this commit's effects. Allow this user to run MULTI.",
+        help = "Redis or a proxy rejected MULTI; `multi` is its reply. Allow this user to run MULTI. Check the keys \
+                that handlers wrote at this time for duplicate or conflicting updates; see \
+                docs/src/runbooks/partial-effects.md.",
         "Redis ran a commit without a transaction, so conflicts were not checked; its effects may be duplicated or \
          inconsistent"
     );

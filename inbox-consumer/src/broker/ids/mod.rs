@@ -314,9 +314,11 @@ fn with_uuid_text(id: MessageId) -> (MessageId, String) {
 fn warn_unchecked_order() {
     tracing::warn!(
         code = "ordered_ids_from_custom_function",
-        help = "If the `from_fn` function calls `MessageId::ordered`, use `from_text_fn(..).ordered()` instead. If the \
-                producer made this id, return its text from `from_text_fn`. Logged once.",
-        "a custom id function returned a UUIDv8; if it switched to ordered ids, processed messages can run again"
+        help = "If the `IdSource::from_fn` function calls `MessageId::ordered`, use `from_text_fn(..).ordered()` \
+                instead, which checks for older ids. If the producer made this id, return its text from \
+                `from_text_fn`. See docs/src/ordered-ids.md. Logged once.",
+        "a custom id function returned a UUIDv8; if it recently changed to time-ordered ids, redelivered messages can \
+         run twice"
     );
 }
 

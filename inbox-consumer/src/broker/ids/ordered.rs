@@ -167,10 +167,10 @@ impl OrderedIds {
 fn warn_missing_check() {
     tracing::warn!(
         code = "ordered_ids_unchecked",
-        help = "Use these ids in a `Consumer` whose broker implements `Broker::id_source`, so that they are checked \
-                against the group's records. Logged once.",
-        "ordered ids are in use without a startup check; messages recorded under unordered ids could be processed \
-         again"
+        help = "If this group never ran without `.ordered()`, nothing is at risk. To enable the check, use these ids \
+                in a `Consumer` whose broker implements `Broker::id_source`. See docs/src/ordered-ids.md. Logged once.",
+        "time-ordered message ids are enabled without a startup check; messages processed before they were enabled \
+         could run again if redelivered"
     );
 }
 

@@ -174,9 +174,9 @@ impl PartitionTasks<'_, '_> {
                 code = "checkpoints_disabled",
                 group = %shard.store.group(), error = format!("{error:#}"),
                 help = "Fix the cause in `error`, then restart the consumer. Messages that still have a record are \
-                        deduplicated as usual.",
-                "checkpoints are off until restart; lost database commits go undetected, and replayed messages with \
-                 purged records run again"
+                        deduplicated as usual; only those with purged records run again in a replay.",
+                "checkpoints are off until restart; messages lost in a database restore are not reprocessed, and \
+                 replays can repeat effects"
             );
         }
         ctx.gate.partitions.lock().turn_off();

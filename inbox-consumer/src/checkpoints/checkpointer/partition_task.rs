@@ -385,7 +385,8 @@ impl<'s> PartitionTask<'_, 's> {
                     %group, partition, error,
                     help = "If this persists, fix the cause in `error`. Do not delete records by hand, or a replay \
                             could repeat effects.",
-                    "could not add older messages to the checkpoint, retrying; purges are delayed"
+                    "could not add older messages to the checkpoint, retrying; old records are kept longer, so the \
+                     table may grow"
                 );
                 self.survey_due = Instant::now() + SURVEY_BACKOFF;
                 Ok(())

@@ -134,9 +134,11 @@ impl<'s> TaskContext<'s> {
                 tracing::warn!(
                     code = "checkpoint_update_failed",
                     %group, error = format!("{error:#}"),
-                    help = "If this persists, fix the cause in `error`, which comes from the database or the broker.",
-                    "could not update the checkpoints, retrying; purges, some deliveries and the detection of lost \
-                     commits may be delayed"
+                    help = "If this persists, fix the database or broker problem in `error`. Reprocessing after a \
+                            database restore or failover may also wait until then. See \
+                            docs/src/runbooks/no-checkpoints.md.",
+                    "could not update the checkpoints, retrying; this loses no data, but some messages and the purging \
+                     of old records may wait"
                 );
             }
         };

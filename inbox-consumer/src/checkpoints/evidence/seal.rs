@@ -235,11 +235,11 @@ async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
     tracing::warn!(
         code = "records_gone",
         group = %key.group(), newest = %humantime::format_rfc3339_seconds(newest),
-        help = "Act only if a backup was restored without the checkpoints, because a replay would then skip the lost \
-                messages: run `inbox checkpoints reset` for this group, and rewind it to the oldest message that was \
-                unprocessed at the time of the backup.",
-        "the group's deduplication records are gone; harmless after a purge or expiry, but after a restore, effects \
-         are missing"
+        help = "If nobody restored it, the records were purged or expired, and no action is needed. If it was restored \
+                without `inbox_checkpoints`, a replay would skip the lost messages: stop the consumers, run `inbox \
+                checkpoints reset`, and reset the group's offsets to the oldest message unprocessed at backup time. \
+                See docs/src/restore.md.",
+        "the group's deduplication records are gone; if the database was restored from a backup, effects are missing"
     );
     shard.store.insert_marker(key.id()).await?;
     // The new record gets the store's current time. If that clock has gone back, the record is older than the latest
@@ -270,11 +270,11 @@ fn report_restore(shard: &ShardContext, newest: SystemTime) -> Result<(), Failur
     tracing::error!(
         code = "restored_without_checkpoints",
         %group, %newest,
-        help = "The records are older than the checkpoints, so the checkpoints start over. Leave only one primary, run \
-                `inbox checkpoints reset`, and rewind the group to the oldest message that was unprocessed at the \
-                time of the backup or the split.",
-        "the database was restored without its checkpoints, or connections reach two primaries; effects of recent \
-         messages may be missing"
+        help = "Stop the consumers. Connections to two primaries also cause this; leave only one. Run `inbox \
+                checkpoints reset`, and reset the group's offsets to the oldest message unprocessed at the backup or \
+                split. See docs/src/restore.md. `newest` is the checkpoints' latest timestamp.",
+        "the deduplication records are older than the checkpoints, as after a partial database restore; recent effects \
+         may be missing"
     );
     Ok(())
 }

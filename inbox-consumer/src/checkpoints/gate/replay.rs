@@ -218,9 +218,9 @@ impl<'w> HeldDeliveries<'w, '_> {
             tracing::warn!(
                 code = "replay_skipped",
                 group = %self.shard.store.group(), partition = %self.partition, position,
-                help = "Usually no action is needed. To process them again, on purpose or because the database was \
-                        restored without its checkpoints, run `inbox checkpoints reset` for this group. Messages that \
-                        have a record are still skipped.",
+                help = "Usually no action is needed. To process them again, on purpose or after restoring a backup \
+                        that lacked the `inbox_checkpoints` table, run `inbox checkpoints reset` for this group. \
+                        Messages that have a record are still skipped. See docs/src/runbooks/replay.md.",
                 "the broker is replaying messages that were already processed; skipping them, so no effects are \
                  repeated"
             );
@@ -252,11 +252,11 @@ fn report_possible_repeats(shard: &ShardContext, partition: &str, position: u64,
     tracing::warn!(
         code = "replay_in_doubt",
         %group, partition, position, until,
-        help = "To prevent that, stop the consumer now, and check your tables for the effects of all messages from \
-                `position` to just before `until`. Move the subscription forward only up to the first message that you \
-                still need, because all earlier messages are skipped.",
-        "processing possibly replayed messages that have no record or checkpoint; if they were processed before, their \
-         effects are repeated"
+        help = "Stop the consumer, and check your tables for the effects of all messages from offset `position` to \
+                just before `until`. Advance the group's offset only to the first message that you still need, because \
+                all earlier messages are skipped. See docs/src/runbooks/replay.md.",
+        "processing old messages that may have run before their records were purged; if so, their effects are \
+         repeating now"
     );
     Ok(())
 }

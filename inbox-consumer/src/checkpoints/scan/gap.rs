@@ -366,10 +366,11 @@ impl GapScan<'_, '_> {
         tracing::warn!(
             code = "acked_messages_presumed_lost",
             group = %self.shard.store.group(), partition, position = first,
-            help = "That is correct after a restore or failover, and nothing shows that the subscription was moved. \
-                    Only if you moved it past them on purpose, run `inbox checkpoints reset` for this group to skip \
-                    the rest.",
-            "acknowledged messages have no record in the database; treating them as lost, so they will be reprocessed"
+            help = "After a database restore or failover, let this run; see docs/src/restore.md. The messages start at \
+                    offset `position`. Only if someone set the subscription's offset and moved it past them on \
+                    purpose, run `inbox checkpoints reset` for this group now, to skip the rest.",
+            "acknowledged messages have no record in the database; reprocessing them as lost, which can repeat effects \
+             outside the database"
         );
         Ok(false)
     }

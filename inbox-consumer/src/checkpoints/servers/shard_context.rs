@@ -23,8 +23,8 @@ use crate::engine::parts::{Parts, Pause};
 ///
 /// Suppose that a backup is taken, and a rewind then processes messages that we had moved past. Restoring that backup
 /// loses their effects. We might not notice, because the backup's checkpoint is already past those messages.
-const AFTER_A_REWIND: &str = "After a rewind, take a new backup: if you restore an earlier one, you must rewind again, and \
-                              may get no further report.";
+const AFTER_A_REWIND: &str = "For the rewind commands, see docs/src/restore.md. After a rewind, take a new backup: \
+                              restoring an older one needs the same rewind, possibly without a warning.";
 
 pub(crate) struct ShardContext {
     pub(crate) store: RecordStore,
@@ -130,10 +130,11 @@ impl ShardContext {
                 code = "possible_loss_id_source_changed",
                 %group, partition, position = unchecked.position, messages = positions, %since,
                 reason = unchecked.reason.text(),
-                help = "Do not rewind, unless the database was also restored or failed over and your tables lack the \
-                        effects of these messages.",
-                "cannot verify that acknowledged messages were processed, probably because the id source changed; a \
-                 rewind could repeat effects"
+                help = "Do not reset the group's offsets, unless the database was also restored or failed over after \
+                        `since` and your tables lack the effects of these messages, which start at offset `position`. \
+                        See docs/src/runbooks/log-changed.md.",
+                "acknowledged messages have no record, probably because message ids are now derived differently; \
+                 replaying them could repeat effects"
             );
             return;
         }
@@ -152,12 +153,13 @@ impl ShardContext {
             %group, partition, position = unchecked.position, messages = positions, %since,
             reason = unchecked.reason.text(),
             help = format!(
-                "`reason` says what to do. A rewind also repeats the effects of messages whose records were only \
-                 purged. If two primaries accepted commits, earlier effects are missing too: run `inbox checkpoints \
-                 reset`, and rewind to before the split. {AFTER_A_REWIND}"
+                "Check for a restore or failover after `since`, and your tables for effects from offset `position` on. \
+                 Then follow `reason` and docs/src/runbooks/missing-effects.md. Rewinding (resetting offsets) also \
+                 repeats messages whose records were only purged. If two primaries accepted commits, earlier effects \
+                 are missing too: run `inbox checkpoints reset`, and rewind to before the split. {AFTER_A_REWIND}"
             ),
-            "cannot verify or reprocess acknowledged messages; if the database was restored or failed over, their \
-             effects may be missing"
+            "acknowledged messages cannot be verified or reprocessed automatically; if the database was restored or \
+             failed over, effects may be missing"
         );
     }
 
@@ -167,9 +169,10 @@ impl ShardContext {
             Warning::LogReplaced => tracing::warn!(
                 code = "broker_log_replaced",
                 %group, partition,
-                help = "Find out what changed. The checkpoint restarts after the last message that it recognizes, so \
-                        only records protect later messages from a replay. The old checkpoint is kept in case the \
-                        original topic or stream returns.",
+                help = "Ask whether someone recreated the topic or stream, or changed how ids are derived. The \
+                        checkpoint no longer covers later messages, so avoid replaying those whose records were \
+                        purged. The old checkpoint is kept in case the original returns. See \
+                        docs/src/runbooks/log-changed.md.",
                 "the topic or stream was recreated or truncated, or message ids changed; redelivered messages with \
                  purged records could run twice"
             ),
@@ -177,11 +180,11 @@ impl ShardContext {
             Warning::IdsChanged => tracing::warn!(
                 code = "id_source_changed",
                 %group, partition,
-                help = "Do not rewind: earlier messages were recorded under other ids, and are not reread. Take a new \
-                        backup once all consumers use the same id source. If the id source is unchanged, the topic or \
-                        stream was replaced. Logged once.",
-                "a known message now has a different id, so the id source probably changed; a rewind would repeat \
-                 effects"
+                help = "Do not reset the group's offsets: earlier messages are recorded under their old ids. Take a \
+                        new backup once all consumers derive ids the same way. If no deployment changed that, the \
+                        topic or stream was replaced. See docs/src/runbooks/log-changed.md. Logged once.",
+                "a processed message now has a different id, probably because a deployment changed how ids are \
+                 derived; replays would repeat effects"
             ),
             Warning::FormerLogReturned => {
                 tracing::warn!(
@@ -189,60 +192,69 @@ impl ShardContext {
                     %group, partition,
                     help = "No action is needed if this was intended, as after a broker failback. Otherwise, check \
                             which cluster the consumer connects to.",
-                    "the broker is serving an earlier topic or stream again after a replacement; resuming from its \
-                     saved checkpoint"
+                    "the broker switched back to a topic or stream that had been replaced; replayed messages that its \
+                     saved checkpoint covers are skipped"
                 );
             }
             Warning::AnchorsDeleted => tracing::warn!(
                 code = "checkpoint_messages_deleted",
                 %group, partition,
-                help = "This is expected after compaction. Otherwise, check the broker for data loss. Beyond the last \
-                        such message that remains, the checkpoint covers only messages that still have a record.",
-                "the broker deleted or lost messages that the checkpoint relies on; replayed messages with purged \
-                 records could run twice"
+                help = "No action is needed if the topic is compacted. Otherwise, check the broker for data loss; see \
+                        docs/src/runbooks/log-changed.md. The checkpoint relied on the deleted messages and now covers \
+                        less, so avoid resetting offsets to messages whose records were purged.",
+                "the broker no longer has some processed messages; replaying this partition could repeat the effects \
+                 of messages with purged records"
             ),
             Warning::FilterChanged => tracing::warn!(
                 code = "subscription_filter_changed",
                 %group, partition,
-                help = format!("If you need those messages, rewind the subscription. {AFTER_A_REWIND}"),
-                "the subscription's filter changed; older messages that the previous filter excluded are processed \
-                 only after a rewind"
+                help = format!(
+                    "If you do not need those messages, do nothing. Otherwise, rewind the subscription (reset its \
+                     offset) to the first one that you need. {AFTER_A_REWIND}"
+                ),
+                "the subscription's filter changed; older messages that only the new filter matches will not be \
+                 processed"
             ),
             Warning::ShardsChanged => tracing::warn!(
                 code = "shards_changed_early",
                 %group, partition, shard = self.index, position = checkpoint.next,
-                help = format!("Only if a shard was restored, rewind the subscription to `position`. {AFTER_A_REWIND}"),
-                "sharding may have changed before all shards caught up; a restored shard's lost messages are \
-                 reprocessed only after a rewind"
+                help = format!(
+                    "If no shard was restored from a backup, do nothing. Otherwise, its lost messages are not \
+                     reprocessed automatically, so rewind the subscription to offset `position`. {AFTER_A_REWIND}"
+                ),
+                "the database shards may have been reconfigured before this shard caught up; if it was restored, \
+                 effects may be missing"
             ),
             Warning::MovedForward { position, positions } => tracing::warn!(
                 code = "subscription_moved_forward",
                 %group, partition, position, positions,
                 help = format!(
-                    "An operator, another program or the broker's retention moved it, and the checkpoint does not \
-                     cover those messages. If the database was restored, rewind the subscription to `position`. \
-                     {AFTER_A_REWIND}"
+                    "It skipped `positions` offsets, starting at `position`. Ask whether an operator or another \
+                     program moved it, and check whether the broker's retention deleted them. If you need them, or the \
+                     database was restored, rewind to `position`. {AFTER_A_REWIND}"
                 ),
-                "the subscription was moved forward; effects may be missing for any skipped messages that have no \
-                 record"
+                "the subscription's offset jumped forward; any skipped messages that were not processed before are \
+                 missing their effects"
             ),
             Warning::Unprocessed { position } => tracing::warn!(
                 code = "subscription_passed_unrecorded",
                 %group, partition, position,
                 help = format!(
-                    "The broker may have truncated the topic or stream and reused its positions. Only if the effects \
-                     of these messages are missing, rewind the subscription to `position`. {AFTER_A_REWIND}"
+                    "Check your tables for the effects of the messages from offset `position` on. If present, the \
+                     records were only purged; do nothing. If missing, the broker may have reused offsets after a \
+                     truncation; rewind to `position`. {AFTER_A_REWIND}"
                 ),
-                "the subscription is past messages that have no record; either their records were purged, or they were \
-                 never processed"
+                "the subscription's offset is past messages that have no record; if they were never processed, their \
+                 effects are missing"
             ),
             Warning::OtherDatabase { position } => tracing::warn!(
                 code = "subscription_shared",
                 %group, partition, position,
                 help = format!(
-                    "A replay would process them here. If this database was restored, its own lost messages may be \
-                     among them, so rewind the subscription to `position`. If the other database is a former primary, \
-                     stop it, and rewind to before the split. {AFTER_A_REWIND}"
+                    "Find that consumer, and see docs/src/runbooks/log-changed.md. A replay would process its messages \
+                     here. If this database was restored, rewind to offset `position` to recover its own lost \
+                     messages. If the other database is a former primary, stop it, and rewind to before the split. \
+                     {AFTER_A_REWIND}"
                 ),
                 "a consumer that uses another database acknowledged messages on this subscription; their effects may \
                  be missing from this database"

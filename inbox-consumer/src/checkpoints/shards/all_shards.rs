@@ -55,9 +55,11 @@ pub(super) fn report_missed_move(shard: &ShardContext, partition: &str) {
     tracing::error!(
         code = "shard_missed_resharding",
         group = %shard.store.group(), partition, shard = shard.index,
-        help = "If so, move the data and its inbox records to this shard again. A replay does not repair this, because \
-                it skips those messages.",
-        "this shard missed the last resharding; if it was restored from an older backup, data moved to it is missing"
+        help = "Check whether `shard` has the application rows that the resharding moved to it. If not, copy those \
+                rows and their deduplication records to it again, as in docs/src/shards.md. A replay does not repair \
+                this, because it skips those messages.",
+        "a database shard missed the last resharding, probably because it was restored from an older backup; data may \
+         be missing"
     );
 }
 
@@ -117,10 +119,11 @@ impl<'s> AllShards<'s> {
             tracing::warn!(
                 code = "shard_removed",
                 group = %shard.store.group(), partition,
-                help = "The removed shard cannot confirm which messages it processed. Do not rewind to messages whose \
-                        records were purged.",
-                "a shard was removed during resharding, so checkpoints start over; replayed messages with purged \
-                 records could run twice"
+                help = "No action is needed now, but do not reset offsets to messages whose records were purged. Next \
+                        time, move a shard's data and remove the shard in separate deployments; see \
+                        docs/src/shards.md.",
+                "a database shard was removed during resharding, so checkpoints start over; replayed messages with \
+                 purged records could run twice"
             );
         }
         self.report_undone_moves(partition, from)?;

@@ -150,11 +150,11 @@ impl<'s> PeerCheckpoints<'s> {
             tracing::warn!(
                 code = "shard_checkpoint_unreadable",
                 group = %self.shard.store.group(), shard,
-                help = "Check that `shard` is reachable. The risk applies only to messages that just moved from that \
-                        shard to a restored one, and whose records were purged. Set `Consumer::shard_version` so that \
-                        the shards agree on each move.",
-                "cannot read another shard's checkpoint; continuing without it, so a replay after resharding and a \
-                 restore could repeat effects"
+                help = "Check that the database of `shard` is reachable. Only messages with purged records are at \
+                        risk, and only if they just moved from that shard to one restored from a backup. To track such \
+                        moves, set `Consumer::shard_version`; see docs/src/shards.md.",
+                "another database shard's checkpoint is unreadable; processing continues, with a small risk of \
+                 repeated effects in a replay"
             );
         }
     }

@@ -145,9 +145,9 @@ impl Home {
                 code = "schedule_shard_changed",
                 group = %self.shards[0].group(), shard = shard_index,
                 help = "The previous shard is no longer configured, or was restored from an older backup. Check \
-                        whether a run was due before now and has not happened.",
-                "schedules and rate limits moved to another shard; scheduled runs that were already due may have been \
-                 skipped"
+                        whether each recently due job ran. To make up for a skipped run, use `inbox timers run NAME`.",
+                "cron schedules and rate limits moved to another database shard; scheduled runs that were already due \
+                 may have been skipped"
             );
         }
         Ok(is_written)

@@ -68,10 +68,10 @@ impl Drop for WarnOnDrop<'_> {
             tracing::warn!(
                 code = "enqueue_incomplete",
                 %group, message_id = message.original_id,
-                help = "The application must roll back the transaction. This store cannot refuse the commit, because \
-                        it does not implement `unfinished_enqueues`.",
-                "an enqueue failed or was canceled; committing its transaction could lose the message and make its id \
-                 a duplicate"
+                help = "The application must roll back the transaction, so check its error handling. This custom store \
+                        cannot refuse the commit, because it does not implement `unfinished_enqueues`.",
+                "an enqueue failed or was canceled; committing its transaction could lose the message, and a retry \
+                 would be skipped"
             );
         }
     }

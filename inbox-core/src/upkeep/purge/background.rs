@@ -135,9 +135,9 @@ impl ClockGuard {
             tracing::warn!(
                 code = "database_clock_ahead",
                 group = %self.group, minutes = lead.as_secs() / 60,
-                help = "Synchronize both clocks. Records that expire automatically, as on Redis, do not get the extra \
-                        time.",
-                "the database clock is ahead of this host's; as a precaution, this purge keeps records that much \
+                help = "Synchronize both clocks; `minutes` is the difference. Records that expire automatically, as on \
+                        Redis, do not get the extra time, so they could expire early and let duplicates through.",
+                "the database clock is ahead of this host's; as a precaution, deduplication records are kept that much \
                  longer"
             );
         });
@@ -185,8 +185,8 @@ impl BackgroundPurge {
                     %group, error = format!("{error:#}"),
                     help = "If this persists, fix the cause in `error`. Until then, existing records may keep their \
                             previous expiry time.",
-                    "could not apply the retention to existing records, retrying later; records that expire early \
-                     would let duplicates through"
+                    "could not update the expiry time of existing deduplication records, retrying later; if they \
+                     expire early, duplicates can run"
                 );
             }
             if should_sleep {

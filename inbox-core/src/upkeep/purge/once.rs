@@ -190,10 +190,11 @@ async fn release_stalled(table: &mut CheckpointTable<'_>, group: &ConsumerGroup,
                 StallReason::Gap | StallReason::Survey => "checkpoint_released_unreadable",
             },
             %group, subscription = checkpoint.subscription, partition = checkpoint.partition, reason,
-            help = "The risk applies to messages that this checkpoint does not cover, so do not rewind to them. If the \
-                    partition is still in use, fix the cause in `reason`.",
-            "purges stopped waiting for a checkpoint that stalled for three retention periods; a replay could repeat \
-             effects"
+            help = "Do not reset offsets to messages outside the `FINISHED` range in `inbox checkpoints`. If the \
+                    partition is still in use, fix the cause in `reason`: start its consumer, or check the broker. The \
+                    purge waited three retention periods; see docs/src/purges.md.",
+            "old records are now being purged although this partition's checkpoint is stuck; replaying its messages \
+             could repeat effects"
         );
     }
     Ok(())

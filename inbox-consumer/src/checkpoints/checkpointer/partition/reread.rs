@@ -77,10 +77,11 @@ impl<'s> PartitionUpdater<'_, 's> {
             tracing::warn!(
                 code = "commits_lost_deferred",
                 %group, %partition, since,
-                help = "Keep a consumer of this group running, and check whether the database was restored or failed \
-                        over after `since`.",
-                "the database has lost commits; their effects are missing until the next consumer of this partition \
-                 reprocesses the messages"
+                help = "Keep a consumer of this group running; it reprocesses them automatically. Check whether the \
+                        database was restored or failed over after the time in `since`, and if so, follow \
+                        docs/src/restore.md.",
+                "the database lost recent commits; those messages' effects are missing until this partition's next \
+                 consumer reprocesses them"
             );
             return Ok(Some(GapResume::OnNextPoll));
         }
@@ -97,9 +98,9 @@ impl<'s> PartitionUpdater<'_, 's> {
         tracing::warn!(
             code = "commits_lost",
             %group, %partition, position = next, messages = lost.messages.len(), since,
-            help = "After a restore or failover, only effects outside the database repeat; follow \"Disaster \
-                    recovery\" in the guide. If there was neither, the messages may have records under another id \
-                    source, and their database effects repeat too.",
+            help = "Check whether the database was restored or failed over after `since`. If so, only effects outside \
+                    the database repeat; follow docs/src/restore.md. If not, the messages may have records under \
+                    another id source (ids are now derived differently), and database effects repeat too.",
             "the database appears to have lost commits (restore or failover); reprocessing the affected messages, \
              which can repeat effects"
         );
