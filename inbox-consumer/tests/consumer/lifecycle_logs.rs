@@ -1,6 +1,8 @@
 //! Tests of the INFO events about starting, and about taking over another instance's messages.
 
-use inbox_consumer::Consumer;
+use std::time::Duration;
+
+use inbox_consumer::{Broker, Consumer};
 use inbox_core::Pending;
 use inbox_test_support::{Logs, events};
 use tokio::time::sleep;
@@ -12,6 +14,7 @@ use crate::store::{Setup, handle};
 use crate::timers::{Billing, MINUTE, SECOND, billing, effects};
 
 const TAKEOVER: &str = "taking over a message";
+const REDELIVERY: &str = "the broker redelivered a message";
 
 #[tokio::test(start_paused = true)]
 async fn consumer_logs_its_settings_once() {
@@ -25,7 +28,7 @@ async fn consumer_logs_its_settings_once() {
     assert_eq!(lines.len(), 1, "{lines:?}");
     let values = ["group", "concurrency", "batch", "attempts"].map(|name| lines[0][name].as_str());
     assert_eq!(values, ["billing", "3", "7", "4"]);
-    let source = inbox_consumer::Broker::source(&setup.broker);
+    let source = Broker::source(&setup.broker);
     assert_eq!(lines[0]["source"], source.as_deref().unwrap_or("a broker"));
 }
 
@@ -73,4 +76,34 @@ async fn first_attempt_and_ordinary_retry_are_not_takeovers() {
     consume(&inbox).await;
     assert!(logs.count("code=message_failed") > 1);
     assert_eq!(logs.count_lines(&[TAKEOVER]), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn relay_logs_one_takeover() {
+    let (setup, outbox) = (Setup::new(), outbox_with([event("a"), event("b")]).await);
+    let inbox = outbox.inbox();
+    let taken = inbox.store().take(inbox.group(), u32::MAX, SECOND).await.unwrap();
+    assert_eq!(taken.len(), 2);
+    sleep(2 * SECOND).await;
+
+    let (logs, _collecting) = Logs::collect(&[("", Level::INFO)]);
+    let relay = outbox.relay(setup.broker.clone()).until(sleep(MINUTE / 2));
+    relay.run().await.unwrap();
+    assert_eq!(setup.broker.unacknowledged(), 2);
+    assert_eq!(logs.count_lines(&["INFO", TAKEOVER, "attempt=2"]), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn redeliveries_cause_one_line_and_first_deliveries_none() {
+    for (redelivered, lines) in [(0, 0), (2, 1)] {
+        let setup = Setup::new();
+        setup.publish(["a", "b", "c"]);
+        for fetched in setup.broker.fetch(redelivered).await.unwrap() {
+            setup.broker.nack(&fetched.receipt, Duration::ZERO).await.unwrap();
+        }
+        let (logs, _collecting) = Logs::collect(&[("", Level::INFO)]);
+        assert_eq!(setup.consumer().run(handle).await.unwrap().processed, 3);
+        assert_eq!(logs.count_lines(&[REDELIVERY]), lines);
+        assert_eq!(logs.count_lines(&["INFO", REDELIVERY, "deliveries=2"]), lines);
+    }
 }

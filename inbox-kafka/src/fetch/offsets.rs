@@ -38,6 +38,13 @@ pub(crate) fn load_committed_offsets(
             Offset::Offset(offset) => Some(Commit::parse(offset, metadata)),
             _ => None,
         };
+        if found.is_some_and(|commit| commit.marker.is_some()) {
+            tracing::info!(
+                topic = element.topic(),
+                partition = element.partition(),
+                "taking over a partition whose previous owner may have crashed; its unfinished messages are redelivered"
+            );
+        }
         if let Some(partition) = assignment.lock().by_name(element.topic(), element.partition()) {
             partition.inherit(found);
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use inbox_core::store::internal::cut_text;
 use inbox_core::{Error, PendingMessage, PendingState, Result};
 use tokio::time::{Instant, sleep_until};
 
@@ -18,6 +19,7 @@ use crate::engine::acks::outcomes::DeliveryOutcome;
 use crate::engine::counts::Reordering;
 use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, ParkReason, Task};
 use crate::engine::options::Sources;
+use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Scheduler, Source};
 use crate::engine::source::sharding::{check_switch, shard_of};
@@ -37,12 +39,16 @@ const OUTAGE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// find other keys. Each such fetch requests the extra allowance divided by this number.
 const LOOK_AHEAD_FETCHES: usize = 16;
 
+/// The minimum interval between log lines about redeliveries. One crash can cause thousands.
+const REDELIVERY_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
 type Deliveries = Vec<Fetched<AnyReceipt>>;
 
 pub(crate) struct BrokerSource<'p> {
     parts: &'p Parts,
     order: DeliveryOrder,
     age_check: AgeCheck,
+    redelivery_logs: LogThrottle,
     gate: Box<dyn Gate>,
     /// The fetch in flight. Holds at most one future.
     fetch: FuturesUnordered<BoxFuture<'p, Result<Deliveries>>>,
@@ -61,6 +67,7 @@ impl<'p> BrokerSource<'p> {
             parts,
             order,
             age_check: AgeCheck::new(parts.options.retention),
+            redelivery_logs: LogThrottle::default(),
             gate,
             fetch: FuturesUnordered::new(),
         }
@@ -120,7 +127,26 @@ impl<'p> BrokerSource<'p> {
         check_switch(self.parts.options.shard.as_ref(), self.parts.shards.len(), fetched)
     }
 
+    /// Logs a redelivery, which is how a crashed instance's broker messages reach us. It does not prove a crash,
+    /// because brokers also redeliver after a nack, a lost ack or a shutdown.
+    fn log_redelivery(&self, deliveries: &[Fetched<AnyReceipt>]) {
+        let Some(fetched) = deliveries.iter().find(|fetched| fetched.deliveries > 1) else {
+            return;
+        };
+        if self.redelivery_logs.allows(REDELIVERY_LOG_INTERVAL) {
+            tracing::info!(
+                group = %self.parts.shards[0].inbox.group(),
+                message_id = &*cut_text(&fetched.message.original_id),
+                subject = &*cut_text(&fetched.message.subject),
+                deliveries = fetched.deliveries,
+                "the broker redelivered a message, for example after a crash, a restart or a nack (logged at most once \
+                 a minute)"
+            );
+        }
+    }
+
     fn admit(&mut self, deliveries: Deliveries, scheduler: &mut Scheduler) {
+        self.log_redelivery(&deliveries);
         let parts = self.parts;
         let arrived_at = self.gate.tracks_outcomes().then(Instant::now);
         let jobs = deliveries.into_iter().map(|mut fetched| {
