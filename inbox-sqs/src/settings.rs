@@ -96,7 +96,8 @@ fn warn_about(queue: &str, settings: &HashMap<QueueAttributeName, String>) {
         tracing::warn!(
             code = "sqs_content_deduplication",
             queue,
-            help = "Turn ContentBasedDeduplication off, and have the producers set MessageDeduplicationId.",
+            help = "First have all producers set MessageDeduplicationId, or SQS will reject their messages. Then turn \
+                    ContentBasedDeduplication off.",
             "the SQS queue drops messages whose body repeats within five minutes, even if their ids differ"
         );
     }

@@ -102,9 +102,9 @@ groups:
           runbook: runbooks/not-stored.md
           summary: "{{ $labels.messaging_consumer_group_name }}: the store rejects a failed message"
           description: >-
-            The broker keeps the message, and later ones with its ordering key wait. First, read the consumer's errors
-            with the code message_not_stored or dead_letter_payload_dropped. They name the message and the limit of the
-            database.
+            First, read the consumer's errors, which name the message and the limit of the database. With the code
+            message_not_stored, the broker keeps the message, and later ones with its ordering key wait. With
+            dead_letter_payload_dropped, the payload is gone and some effects may be stored.
 
       - alert: InboxOutOfOrder
         expr: >-

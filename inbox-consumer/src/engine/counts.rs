@@ -123,7 +123,7 @@ impl LiveCounts {
             code = "dead_letter",
             error = job.pending.error,
             help = "Fix the cause in `error`, then run `inbox pending retry`. If `error` says that effects may be \
-                    stored or that the message may be a copy, check your data first.",
+                    stored, or that the message has no id or may be a copy, check your data first.",
             "a message went to the dead letter queue, and will not be retried automatically"
         );
     }
@@ -196,8 +196,8 @@ impl LiveCounts {
             job,
             code = "message_not_stored",
             error = error.details(),
-            help = "`error` names the database's limit. Raise it, or fix what makes the message fail. Later messages \
-                    with the same ordering key wait.",
+            help = "`error` gives the reason, usually a size limit. Raise that limit, or fix what makes the message \
+                    fail. Later messages with the same ordering key wait.",
             "the database refused to store a message for a later attempt; the broker still has it, so it is delayed"
         );
     }

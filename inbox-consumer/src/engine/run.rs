@@ -97,10 +97,9 @@ impl Engine {
             () = parts.commits.next.run(&parts.shards[0].inbox) => {}
             () = shutdown_deadline => tracing::warn!(
                 code = "consumer_shutdown_timed_out",
-                help = "If this happens on every deployment, shorten the handlers or raise `shutdown_timeout`. Effects \
-                        outside the database may repeat.",
-                "shutdown timed out, so the remaining handlers are canceled; unfinished messages will be processed by \
-                 another instance"
+                help = "If this happens on every deployment, shorten the handlers or raise `shutdown_timeout`.",
+                "shutdown timed out, so the remaining handlers are canceled; unfinished messages will run again, \
+                 which can repeat external effects"
             ),
         }
         parts.commits.next.close();

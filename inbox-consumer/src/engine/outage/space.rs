@@ -153,7 +153,8 @@ impl SpaceMonitor {
                 parent: span,
                 code = "store_full_for_message",
                 %group, id, subject, error = error.details(),
-                help = "Free some space, or discard the message if it needs too much. Waiting uses no attempts.",
+                help = "Free some space. If the message needs too much, pause the group, wait a minute, and discard \
+                        the message. Waiting uses no attempts.",
                 "the database is out of space for this message, although others commit; it waits, and blocks its \
                  ordering key"
             );

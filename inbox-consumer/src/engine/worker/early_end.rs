@@ -57,8 +57,8 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
                 %group, message_id, error = error.details(),
                 help = "Remove the commit from the handler. If there is a dead letter, check its effects before you \
                         retry it.",
-                "a handler committed the inbox's transaction itself; if it failed afterward, only some of its effects \
-                 are stored"
+                "a handler committed the inbox's transaction itself; if it failed afterward, its effects may be only \
+                 partly stored"
             );
             TxOutcome::Committed
         }
