@@ -90,8 +90,9 @@ impl RabbitMq {
             tracing::warn!(
                 code = "rabbitmq_settings_unchecked",
                 queue = queue.name,
-                help = "As a precaution, check that it is a durable classic queue, or a quorum queue with a \
-                        `delivery-limit` of 1000000. By default, RabbitMQ 4 deletes a message after 21 deliveries.",
+                help = "As a precaution, check in RabbitMQ's management UI that it is a durable classic queue, or a \
+                        quorum queue with a `delivery-limit` of 1000000, without a TTL or length limit that deletes \
+                        messages. By default, RabbitMQ 4 deletes a message after 21 deliveries.",
                 "cannot check an existing RabbitMQ queue's settings, so settings that delete messages would go \
                  unnoticed"
             );

@@ -58,8 +58,9 @@ impl SettingsCheck {
             tracing::warn!(
                 code = "sqs_settings_unchecked",
                 queue = queue.name(),
-                help = "Either allow sqs:GetQueueAttributes, or check MessageRetentionPeriod, maxReceiveCount and \
-                        ContentBasedDeduplication yourself.",
+                help = "This is a precaution. Either allow sqs:GetQueueAttributes and restart, or check in the AWS \
+                        console that MessageRetentionPeriod is 14 days, that maxReceiveCount is 1000 or unset, and \
+                        that ContentBasedDeduplication is off.",
                 "no permission to read the SQS queue's settings, so settings that lose messages would go unnoticed"
             );
         }

@@ -108,8 +108,9 @@ impl LiveCounts {
             job,
             code = "message_failed",
             error = error.details(),
-            help = "Check `error`. A message that is not retried goes to the dead letter queue, or to its failure \
-                    handler.",
+            help = "Fix the cause in `error` if this repeats. Without a retry, the message goes to the dead letter \
+                    queue or its failure handler. Uncommitted writes were rolled back, but external calls can repeat. \
+                    See docs/src/runbooks/messages-fail.md.",
             "an attempt to process a message failed; it is retried unless the failure is permanent or no attempts \
              remain"
         );
@@ -122,8 +123,9 @@ impl LiveCounts {
             job,
             code = "dead_letter",
             error = job.pending.error,
-            help = "Fix the cause in `error`, then run `inbox pending retry`. If `error` says that effects may be \
-                    stored, or that the message has no id or may be a copy, check your data first.",
+            help = "Fix the cause in `error`, then run `inbox pending retry MESSAGE_ID --group GROUP`. If `error` says \
+                    that effects may be stored, or that the message has no id or may be a copy, check your data first. \
+                    See docs/src/runbooks/dead-letters.md.",
             "a message went to the dead letter queue, and will not be retried automatically"
         );
     }
@@ -136,8 +138,11 @@ impl LiveCounts {
             job,
             code = "failure_handled",
             error = error.details(),
-            help = "Check `error`. If a bug or an outage caused it, pause the group and repair the affected data.",
-            "a message failed permanently and its failure handler committed; there is no dead letter to retry"
+            help = "`error` is the handler's error. If it is expected, do nothing. After a bug or outage, run `inbox \
+                    pause --group GROUP`, and have the developers undo the failure handler's writes. External calls \
+                    were not rolled back. See docs/src/runbooks/handled-failures.md.",
+            "a message failed permanently; its handler's writes were rolled back, its failure handler's were \
+             committed, and no dead letter remains"
         );
     }
 
@@ -147,9 +152,9 @@ impl LiveCounts {
         log::warn!(
             job,
             code = "lease_lost",
-            help = "This instance no longer has its exclusive claim on the message. Look for a frozen process or a \
-                    database outage, and check for duplicate calls to other services. A step that blocks the runtime \
-                    should use `spawn_blocking`.",
+            help = "A lease is an instance's expiring lock on a message. Writes in the inbox's transaction are not \
+                    repeated. Check other services for duplicate calls. Look for a database outage or frozen process \
+                    at this time; blocking handler code should use `spawn_blocking`.",
             "the lease is lost, so this message's work is canceled; another instance may rerun it and repeat external \
              effects"
         );
@@ -163,8 +168,9 @@ impl LiveCounts {
                 job,
                 code = "out_of_order_gap",
                 reason = "the broker did not deliver an earlier message, or the database has lost this one",
-                help = "Check the data that belongs to this message's ordering key, and look for a broker failover or \
-                        a database restore.",
+                help = "Ask the developers to find this message's ordering key from `message_id`, and to check that \
+                        key's data for stale updates. Look for a broker failover or a database restore. See \
+                        docs/src/runbooks/out-of-order.md.",
                 "a message may be processed out of order, because an earlier one was not delivered or the database \
                  lost commits"
             ),
@@ -172,8 +178,9 @@ impl LiveCounts {
                 job,
                 code = "out_of_order_redelivery",
                 reason = "it is a redelivery, and this broker does not hold later messages back",
-                help = "Check the data that belongs to this message's ordering key. To prevent this, use a broker or \
-                        queue type that preserves order.",
+                help = "Nothing is lost or repeated. Ask the developers to find this message's ordering key from \
+                        `message_id`, and to check that key's data for stale updates. To prevent this, use a queue \
+                        that preserves order, such as SQS FIFO.",
                 "a redelivered message may be processed out of order, because this broker does not hold back later \
                  messages"
             ),
@@ -181,8 +188,9 @@ impl LiveCounts {
                 job,
                 code = "out_of_order_early_commit",
                 reason = "a handler's commit has moved it to the end of its key",
-                help = "Check the data that belongs to this message's ordering key. Fix the handler, which must not \
-                        commit the transaction.",
+                help = "Ask the developers to find this message's ordering key from `message_id`, and to check that \
+                        key's data for stale updates. They must also remove the commit from the handler. See \
+                        docs/src/runbooks/partial-effects.md.",
                 "a message may be processed out of order, because a handler's own commit moved it behind later \
                  messages"
             ),
@@ -196,8 +204,9 @@ impl LiveCounts {
             job,
             code = "message_not_stored",
             error = error.details(),
-            help = "`error` gives the reason, usually a size limit. Raise that limit, or fix what makes the message \
-                    fail. Later messages with the same ordering key wait.",
+            help = "Raise the database limit in `error`, usually a size limit, or fix the handler's error in the \
+                    `message_failed` warning. Later messages with the same ordering key wait. See \
+                    docs/src/runbooks/not-stored.md.",
             "the database refused to store a message for a later attempt; the broker still has it, so it is delayed"
         );
     }
@@ -210,8 +219,9 @@ impl LiveCounts {
             job,
             code = "dead_letter_payload_dropped",
             error = error.details(),
-            help = "Check which of its effects were committed. Only if none were, discard it, run `inbox forget` for \
-                    it, and have it republished.",
+            help = "`error` is the database's reason. Check your tables for this message's writes. Only if none were \
+                    committed, run `inbox pending discard MESSAGE_ID` and `inbox forget MESSAGE_ID`, and have the \
+                    producer resend it. Otherwise, see docs/src/runbooks/partial-effects.md.",
             "the database refused to store a dead letter; storing it without its payload, so it cannot be retried"
         );
     }

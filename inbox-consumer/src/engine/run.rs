@@ -97,7 +97,9 @@ impl Engine {
             () = parts.commits.next.run(&parts.shards[0].inbox) => {}
             () = shutdown_deadline => tracing::warn!(
                 code = "consumer_shutdown_timed_out",
-                help = "If this happens on every deployment, shorten the handlers or raise `shutdown_timeout`.",
+                help = "Uncommitted writes are rolled back, and the next instance gets the messages. Check other \
+                        services for duplicate calls. If this happens on every deployment, shorten the handlers or \
+                        raise the consumer's `shutdown_timeout`.",
                 "shutdown timed out, so the remaining handlers are canceled; unfinished messages will run again, \
                  which can repeat external effects"
             ),

@@ -119,7 +119,9 @@ async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usi
                         code = "long_hold",
                         group = %inbox.group(), scope = limit.bucket.scope,
                         until = %humantime::format_rfc3339_seconds(until), reason = state.held_for,
-                        help = "`until` gives the end of the pause. `inbox holds` shows how to end it early.",
+                        help = "The pause ends at `until`. `scope` names the rate limit, and `reason` is the handler's \
+                                explanation, usually throttling by another service. If the pause is a mistake, find \
+                                its id with `inbox holds`, and run `inbox holds end ID`.",
                         "a handler paused all messages under a rate limit for a long time; they are delayed but not \
                          lost"
                     );

@@ -198,8 +198,10 @@ impl RateLimit {
             tracing::warn!(
                 code = "hold_not_shared",
                 %group, error,
-                help = "Expect extra calls to the throttled service, and check `error`.",
-                "could not store a rate limit pause, so other instances keep running until they are throttled too"
+                help = "No messages are lost. Each instance pauses once that service throttles it too. If this \
+                        repeats, fix the database error in `error`; `inbox check` tests the connection and privileges.",
+                "could not store a handler's request to pause a rate limit, so other instances keep calling the \
+                 throttled service"
             );
         }
     }

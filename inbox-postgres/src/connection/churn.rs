@@ -37,9 +37,9 @@ impl ChurnWarning {
             self.warned_at = Some(Instant::now());
             tracing::warn!(
                 code = "postgres_connection_churn",
-                help = "Unless several migrations just ran, a handler probably switches `search_path` between schemas \
-                        whose tables differ. Migrate the remaining schemas, or qualify the table names in the \
-                        handler's SQL with their schema.",
+                help = "No data is at risk. If several migrations just ran, do nothing. Otherwise, ask the developers \
+                        whether a handler switches `search_path` between schemas whose tables differ. If so, migrate \
+                        the remaining schemas, or qualify the handler's table names with their schema.",
                 "closed more than {threshold} PostgreSQL connections within a minute because of stale prepared \
                  statements; reconnecting slows processing"
             );

@@ -135,8 +135,9 @@ impl SpareSlot {
                 tracing::warn!(
                     code = "postgres_spare_connection_failed",
                     %error,
-                    help = "Check `error`, and leave room for the extra connections in `max_connections` and any \
-                            `CONNECTION LIMIT`.",
+                    help = "If `error` reports too many connections, raise `max_connections` or the role's or \
+                            database's `CONNECTION LIMIT`, or shrink the pools. Otherwise, check that PostgreSQL is \
+                            reachable with `inbox check`.",
                     "could not open an extra PostgreSQL connection outside the pool; waiting for a pooled connection, \
                      which may cause delays"
                 );

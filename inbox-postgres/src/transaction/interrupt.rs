@@ -61,7 +61,9 @@ async fn signal(spares: &Spares, sql: String, identity: Identity) {
         Err(error) => tracing::warn!(
             code = "postgres_interrupt_failed",
             %error,
-            help = "Check `error`. If messages are stuck, end the statement's session with `pg_terminate_backend`.",
+            help = "`error` says why PostgreSQL did not stop it. If messages are stuck, find the statement in \
+                    `pg_stat_activity`, and end its session with `pg_terminate_backend`, which rolls back its \
+                    transaction. See docs/src/runbooks/locked-row.md.",
             "could not stop a canceled handler's SQL statement; it keeps its locks until it ends, which can delay \
              messages"
         ),

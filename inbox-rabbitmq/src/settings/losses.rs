@@ -24,21 +24,27 @@ pub(crate) fn warn_about_arguments(queue: &str, arguments: &BTreeMap<String, AMQ
                 code = "rabbitmq_loss_message_ttl",
                 queue,
                 setting,
-                help = "Remove this queue argument.",
+                help = "Have the developers remove this argument from the queue's declaration, and have producers \
+                        resend any expired messages. Arguments cannot be changed in place: stop the producers and \
+                        drain the queue before you recreate it.",
                 "the RabbitMQ queue sets `x-message-ttl`, so messages that wait too long are deleted unprocessed"
             ),
             "x-expires" => tracing::warn!(
                 code = "rabbitmq_loss_queue_expiry",
                 queue,
                 setting,
-                help = "Remove this queue argument.",
+                help = "Keep a consumer running, and have the developers remove this argument from the queue's \
+                        declaration. Arguments cannot be changed in place: stop the producers and drain the queue \
+                        before you recreate it.",
                 "the RabbitMQ queue sets `x-expires`, so the queue and its messages are deleted if no consumer runs"
             ),
             "x-max-length" | "x-max-length-bytes" if !rejects => tracing::warn!(
                 code = "rabbitmq_loss_max_length",
                 queue,
                 setting,
-                help = "Set `x-overflow` to `reject-publish`.",
+                help = "Set `x-overflow` to `reject-publish` in the queue's declaration (drain the queue before you \
+                        recreate it), or `overflow` in a RabbitMQ policy. If the queue has ever been full, have \
+                        producers resend the deleted messages.",
                 "the RabbitMQ queue has a length limit, and deletes its oldest unprocessed messages when it is full"
             ),
             _ => {}
@@ -101,7 +107,9 @@ impl Risk {
                 code = "rabbitmq_loss_expiration",
                 queue,
                 setting = "expiration",
-                help = "Have the producer remove this property.",
+                help = "Unless these messages are meant to expire, have the producer stop setting `expiration`. If the \
+                        queue has had a backlog, compare the producer's events with your data, and have the missing \
+                        ones resent.",
                 "a producer sets the `expiration` property, so RabbitMQ deletes its messages unprocessed if they wait \
                  too long"
             ),
@@ -109,14 +117,17 @@ impl Risk {
                 code = "rabbitmq_loss_transient",
                 queue,
                 setting = "delivery_mode",
-                help = "Have the producer set `delivery_mode` to 2.",
+                help = "Have the producer set `delivery_mode` to 2 (persistent). Until then, drain the queue before \
+                        you restart RabbitMQ. Quorum queues are not affected.",
                 "a producer sends non-persistent messages, which a classic RabbitMQ queue loses when its node restarts"
             ),
             Self::DeliveryLimit => tracing::warn!(
                 code = "rabbitmq_loss_delivery_limit",
                 queue,
                 setting = "delivery-limit",
-                help = "Make sure that a policy sets `delivery-limit` to 1000000. The default in RabbitMQ 4 is 20.",
+                help = "Check with `rabbitmqctl list_policies` that a policy sets this queue's `delivery-limit` to \
+                        1000000, and add one if not; the default in RabbitMQ 4 is 20. Then look for consumer restarts \
+                        or outages that cause the redeliveries.",
                 "a message was delivered more than ten times; a RabbitMQ quorum queue deletes messages that reach its \
                  delivery limit"
             ),
@@ -124,8 +135,9 @@ impl Risk {
                 code = "rabbitmq_loss_stream",
                 queue,
                 setting = "x-queue-type",
-                help = "Consume from a classic or quorum queue. Each subscription to a stream skips all earlier \
-                        messages.",
+                help = "Consume from a classic or quorum queue instead, because each subscription to a stream skips \
+                        all earlier messages. Have producers resend what they published while no consumer ran; \
+                        duplicates with the same id are skipped.",
                 "the RabbitMQ queue is a stream, so messages published while no consumer is subscribed are never \
                  processed"
             ),

@@ -41,8 +41,9 @@ impl AttachedFiles {
                 code = "sqlite_attached_file",
                 name,
                 file,
-                help = "Write effects only to the inbox's file, because SQLite commits each file separately in WAL \
-                        mode. Reading is safe. Logged once.",
+                help = "Ask the developers whether handlers write to `file`. Reading is safe. If they write, move \
+                        those tables into the inbox's file, because SQLite commits each file separately in WAL mode. \
+                        Logged once.",
                 "another SQLite file is attached to this connection; a crash can lose or repeat effects written to \
                  that file"
             );

@@ -19,8 +19,8 @@ pub(crate) fn warn_if_url(path: &Path) {
         tracing::warn!(
             code = "sqlite_path_is_url",
             path = %path.display(),
-            help = "Pass the path without `sqlite:`. If this file already has records, move them first, or effects can \
-                    repeat.",
+            help = "Remove `sqlite:` from the configured path. If the file at `path` already has deduplication \
+                    records, first stop the service and move them to the intended database, or effects can repeat.",
             "the SQLite path looks like a URL, so `sqlite:` becomes part of the filename; this may be the wrong \
              database"
         );

@@ -67,8 +67,10 @@ impl VisibilityBatcher {
                 tracing::warn!(
                     code = "sqs_visibility_limit_reached",
                     queue,
-                    help = "Each redelivery counts toward `maxReceiveCount`. End the pause or database outage before \
-                            the queue's retention period expires.",
+                    help = "Run `inbox stats` to see if the group is paused, and `inbox check` for a database outage. \
+                            Resume or fix it before the queue's retention period deletes messages. Each redelivery \
+                            counts toward `maxReceiveCount`, after which SQS moves the message to its own dead-letter \
+                            queue.",
                     "a message reached SQS's 12-hour visibility limit; SQS will redeliver it, and it is deduplicated \
                      as usual"
                 );
@@ -82,8 +84,9 @@ impl VisibilityBatcher {
                     code = "sqs_visibility_denied",
                     queue,
                     error,
-                    help = "Check `error` for a missing permission or expired credentials. Each redelivery counts \
-                            toward `maxReceiveCount`.",
+                    help = "Grant `sqs:ChangeMessageVisibility` on the queue, or renew the credentials if `error` says \
+                            that they expired. Each redelivery counts toward `maxReceiveCount`, after which SQS moves \
+                            the message to its own dead-letter queue.",
                     "SQS denied a request to extend visibility timeouts; messages will be redelivered, and are \
                      deduplicated as usual"
                 );

@@ -362,7 +362,9 @@ impl JobState {
             log::warn!(
                 self,
                 code = "message_isolated",
-                help = "If the process crashes again, keep restarting it, and have the developers check this message.",
+                help = "This is a retry, and a crash rolls back any uncommitted writes. If the process crashes again, \
+                        keep restarting it, and send `message_id` and the crash output to the developers. See \
+                        docs/src/runbooks/process-ends.md.",
                 "a message may have crashed the process, so it runs alone; this consumer's other messages wait for it"
             );
         }

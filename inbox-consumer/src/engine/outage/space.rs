@@ -153,8 +153,9 @@ impl SpaceMonitor {
                 parent: span,
                 code = "store_full_for_message",
                 %group, id, subject, error = error.details(),
-                help = "Free some space. If the message needs too much, pause the group, wait a minute, and discard \
-                        the message. Waiting uses no attempts.",
+                help = "Free disk or temporary space; the message is kept and retried without using attempts. To give \
+                        up its effect instead, run `inbox pause --group GROUP`, wait a minute, then run `inbox pending \
+                        discard ID` and `inbox resume --group GROUP`.",
                 "the database is out of space for this message, although others commit; it waits, and blocks its \
                  ordering key"
             );
@@ -163,8 +164,9 @@ impl SpaceMonitor {
                 parent: span,
                 code = "store_full",
                 %group, id, subject, error = error.details(),
-                help = "Free some space. Do not restart the process meanwhile, or steps that ran before the \
-                        transaction run again.",
+                help = "Free disk space on the database server; processing then resumes by itself. Do not restart this \
+                        process meanwhile: it would repeat work that handlers did before their transaction, such as \
+                        calls to other services.",
                 "the database is out of space; messages wait until space is freed, without using up their attempts"
             );
         }

@@ -47,8 +47,9 @@ impl LockTimeouts {
                 code = "lock_timeouts",
                 ?waited,
                 error = error.details(),
-                help = "Each wait ties up a worker. Look for a long transaction, such as a migration, or an exhausted \
-                        connection pool.",
+                help = "No data is at risk. `error` says what timed out, and `waited` is the total wait. Look for a \
+                        long transaction, such as a migration; if there is none, enlarge the connection pool. See \
+                        docs/src/runbooks/locked-row.md for a query that lists open transactions.",
                 "transactions keep timing out waiting for a database lock or a pooled connection; retrying, so \
                  messages are delayed"
             );

@@ -41,8 +41,9 @@ impl ReusedIds {
         tracing::warn!(
             code = "fingerprints_disabled",
             %group, error = rejection.details(),
-            help = "Add the `fingerprint` column or grant access to it, and restart. To accept the risk, call \
-                    `ignore_payloads`.",
+            help = "`error` is the database's reason. Add the `fingerprint` column to the inbox's table, or grant \
+                    access to it, and restart. Ordinary duplicates are still skipped. If producers never reuse ids, \
+                    the developers can call `Consumer::ignore_payloads` instead.",
             "cannot store payload hashes, so a different message that reuses an id is skipped as a duplicate without \
              warning"
         );
@@ -79,9 +80,9 @@ impl ReusedIds {
                     tracing::warn!(
                         code = "duplicate_payload_differs",
                         %group, id = message.original_id, subject = message.subject, origin = message.origin,
-                        help = "Give each message its own id, and call `compare_payloads` to keep such messages as \
-                                dead letters. If the producer's duplicates legitimately differ, call \
-                                `ignore_payloads`.",
+                        help = "Compare the two messages with this `id` at the producer. If they are different events, \
+                                have this one resent with a new id; `compare_payloads` keeps future ones as dead \
+                                letters. Otherwise, nothing is lost. See docs/src/runbooks/differing-duplicates.md.",
                         "skipped a message with a known id but a different payload; unless it is a duplicate, its \
                          effect is missing"
                     );
@@ -93,8 +94,9 @@ impl ReusedIds {
                 tracing::warn!(
                     code = "duplicate_placeholder_id",
                     %group, id = message.original_id, subject = message.subject, origin = message.origin,
-                    help = "Have the producer set a unique id. The payload could not be compared with the earlier \
-                            message's.",
+                    help = "Have the producer set unique ids. Check your data for this message's effect; if it is \
+                            missing, have the message resent with a new id. `origin` locates it in the broker. See \
+                            docs/src/runbooks/differing-duplicates.md.",
                     "skipped a message as a duplicate, but its id is a placeholder like `null`; its effect is probably \
                      missing"
                 );

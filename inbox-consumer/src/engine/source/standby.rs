@@ -75,9 +75,10 @@ impl Election {
                 tracing::warn!(
                     code = "standby_broker_unreachable",
                     group = %inbox.group(),
-                    help = "Check the broker, and this instance's connection to it.",
-                    "the active consumer cannot reach the broker, so it steps down to let another instance take over; \
-                     messages are delayed"
+                    help = "Only one instance consumes at a time, to keep messages in order. Check the broker and this \
+                            instance's connection to it; the `broker_unavailable` warning has the error.",
+                    "this instance cannot reach the broker, so it lets a standby instance consume instead; messages \
+                     are delayed but not lost"
                 );
                 drop(role.send_replace(Ok(Role::StandingBy)));
                 self.resign(store).await;
@@ -147,9 +148,9 @@ fn log_change(group: &ConsumerGroup, old_role: Role, new_role: Role) {
         (Role::Active, Role::StandingBy) => tracing::warn!(
             code = "standby_taken_over",
             %group,
-            help = "No action is needed unless this happens often. If it does, look for a frozen process or a slow \
-                    database.",
-            "another instance took over as the active consumer; this instance is now on standby"
+            help = "Only one instance consumes at a time, to keep messages in order. No action is needed unless this \
+                    happens often. If it does, check whether this process froze or the database was slow.",
+            "another instance took over as the active consumer; this instance is now on standby, and no data is at risk"
         ),
         (Role::StandingBy, Role::Active) => tracing::info!(%group, "this consumer is active now"),
         _ => {}

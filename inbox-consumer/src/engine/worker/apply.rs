@@ -264,8 +264,11 @@ impl<'p> ResultCollector<'p> {
                     job,
                     code = "failure_not_handled",
                     error = error.details(),
-                    help = "Fix the cause and retry the dead letter. The handler then runs again first.",
-                    "the failure handler failed or the payload cannot be decoded; the message keeps its original error"
+                    help = "`error` is the failure handler's or decoder's error; `inbox show MESSAGE_ID` gives the \
+                            original one. Neither handler's writes were committed. Fix the cause, then run `inbox \
+                            pending retry MESSAGE_ID --group GROUP`, which runs the normal handler first.",
+                    "a message failed permanently, and its failure handler failed too or could not decode it; it \
+                     becomes a dead letter"
                 );
                 original
             }
@@ -332,8 +335,11 @@ impl<'p> ResultCollector<'p> {
                 log::warn!(
                     job,
                     code = "hold_without_rate_limit",
-                    help = "To make `Error::hold_back` pause the other messages too, give the route a `rate_limit`.",
-                    "a handler asked to pause its route, which has no rate limit; only this message is delayed"
+                    help = "No data is at risk, but other messages keep calling the service that the handler wanted to \
+                            back off from. Ask the developers to set a `rate_limit` on this handler's `Route`, which \
+                            `Error::hold_back` needs.",
+                    "a handler asked to pause all its messages, but has no rate limit to pause; only this message is \
+                     delayed"
                 );
             }
         }

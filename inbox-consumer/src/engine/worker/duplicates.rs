@@ -66,10 +66,10 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningB
             code = "retry_without_id_assigned",
             late_id = &*cut_text(&current.message.original_id),
             origin = job.message().origin,
-            help = "That can happen if the retried message came from a stream with another id source. Only if a later \
-                    message's effect is missing, run `inbox forget` for `late_id`, and have that message sent again.",
-            "a retried message had no id and was assigned one; a different message with that id could be wrongly \
-             skipped"
+            help = "This matters only if the group reads several streams that derive ids differently. If the \
+                    producer's message with id `late_id` is a different event and its effect is missing, run `inbox \
+                    forget LATE_ID --group GROUP`, and have it resent.",
+            "a retried dead letter had no id and now uses `late_id`; a different message with that id would be skipped"
         );
     }
     job.late_id = Some(Box::new(LateId::new(current, comparison)));
@@ -83,7 +83,8 @@ fn warn_unchecked_duplicates(job: &Job, warnings: &mut WarningBudget) {
         job,
         code = "retry_without_id_unchecked",
         origin = job.message().origin,
-        help = "Check whether a duplicate has run or will run. See \"Missing ids\" in the guide.",
+        help = "Check your data for a repeated effect, and tell the producer not to resend this message. `origin` \
+                locates it in the broker. Have the producer set ids. See \"Missing ids\" in docs/src/id-sources.md.",
         "a retried message apparently has no id, so it cannot be deduplicated; any duplicate repeats its effect"
     );
 }

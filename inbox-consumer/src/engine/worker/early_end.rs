@@ -55,8 +55,9 @@ pub(super) async fn inspect(shard: &Shard, jobs: &mut [Job], error: Error) -> Re
             tracing::warn!(
                 code = "handler_committed",
                 %group, message_id, error = error.details(),
-                help = "Remove the commit from the handler. If there is a dead letter, check its effects before you \
-                        retry it.",
+                help = "Have the developers remove the commit from the handler. Run `inbox pending list --group \
+                        GROUP`: if the message is a dead letter, check which writes were committed before you retry \
+                        it, or they repeat. See docs/src/runbooks/partial-effects.md.",
                 "a handler committed the inbox's transaction itself; if it failed afterward, its effects may be only \
                  partly stored"
             );

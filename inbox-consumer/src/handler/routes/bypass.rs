@@ -97,8 +97,10 @@ fn log(group: &str, message: &Message, mut lost: Vec<&str>) {
         group,
         message_id = &*cut_text(&message.original_id),
         lost = lost.join(", "),
-        help = "The `lost` field lists them. Instead of calling `Routes::handle`, pass `Routes` to the consumer, and \
-                move your code to `Routes::around_with`. Logged once.",
-        "a custom handler wraps `Routes`, so the consumer ignores some route settings, such as ordering or limits"
+        help = "Deduplication still works, but messages may run out of order or too fast. Ask the developers to pass \
+                `Routes` to the consumer instead of calling `Routes::handle`, and to move the wrapper's code to \
+                `Routes::around_with`. Logged once.",
+        "the application wraps its message router (`Routes`), so the settings in `lost`, such as ordering or rate \
+         limits, are ignored"
     );
 }

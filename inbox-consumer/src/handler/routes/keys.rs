@@ -69,7 +69,9 @@ impl Keys {
                 message_id,
                 subject,
                 route = route.map(tracing::field::display),
-                help = "Read the key with a type that has only the key's field.",
+                help = "Check with `inbox show MESSAGE_ID` whether it became a dead letter. Before you retry it, check \
+                        that it would not overwrite newer data. Ask the developers to decode only the key's field in \
+                        `in_order_of`, so that other bad fields do not matter.",
                 "cannot decode a payload to get its ordering key, so later messages with that key can overtake this \
                  message"
             );
@@ -79,8 +81,10 @@ impl Keys {
                 group,
                 message_id,
                 subject,
-                help = "Use `Routes::in_order_of`, which reads the key of every message type.",
-                "no route matches this message, so its ordering key is unknown and later messages with that key can \
+                help = "Ask the developers to deploy a handler for it. Before you retry its dead letter, check that it \
+                        would not overwrite newer data. To prevent this, they can use `Routes::in_order_of`, which \
+                        reads the key of every message type.",
+                "no handler matches this message, so its ordering key is unknown and later messages with that key can \
                  overtake it"
             );
         }

@@ -281,7 +281,9 @@ impl Route {
             tracing::warn!(
                 code = "cloud_event_not_unwrapped",
                 group = group.get(), message_id = message.original_id, route = %self,
-                help = "To receive the event's data, use `Route::cloud_event`. Logged once per route.",
+                help = "Ask the developers whether the handler in `route` expects the CloudEvent envelope. If not, \
+                        they should register it with `Route::cloud_event`, and check the data that it has written. \
+                        Logged once per handler.",
                 "a handler receives a whole CloudEvent instead of its data, so it may read the wrong fields, such as \
                  `id`"
             );
@@ -312,10 +314,11 @@ impl Route {
             tracing::warn!(
                 code = "route_shadowed",
                 group = group.get(), message_id = candidate.message.original_id, route = %self, later_route = %shadowed,
-                help = "If the message is meant for `later_route`, move that route above `route`. Logged once per \
-                        route.",
-                "an enqueued message or timer may reach the wrong handler; an earlier route matches its content before \
-                 its subject's route"
+                help = "The handler in `route` gets it instead of the one in `later_route`. Ask the developers if that \
+                        is intended. If not, they should register `later_route` first, and check the data that the \
+                        wrong handler wrote. Logged once per handler.",
+                "a background job or timer may reach the wrong handler, because an earlier handler's rule also matches \
+                 its content"
             );
         }
     }

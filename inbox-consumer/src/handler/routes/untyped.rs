@@ -33,10 +33,11 @@ impl UntypedWarning {
             code = "message_type_unreadable",
             group = group.get(), message_id = ignored.message.original_id, subject = ignored.message.subject,
             route = %first, found = ignored.outline(),
-            help = "Check the routes' field path, the case of their header name, and the payload format. If the \
-                    message is not for you, list it with `ignore`. Logged once.",
-            "dropped a message because no route could read its type; `ignore_unknown` may be dropping messages that \
-             you need"
+            help = "Have the developers compare `route` (where the type is expected) with `found` (what the message \
+                    has), including letter case. After a fix, have needed messages resent. They can list unwanted ones \
+                    with `Routes::ignore`. Logged once.",
+            "dropped a message unprocessed because its type could not be read; `ignore_unknown` may be dropping \
+             messages that you need"
         );
     }
 }

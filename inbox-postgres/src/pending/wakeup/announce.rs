@@ -372,7 +372,8 @@ fn log(error: &Error) {
         tracing::warn!(
             code = "postgres_notify_failed",
             %error,
-            help = "Fix the cause in `error`, or turn notifications off with `wakeups(false)`.",
+            help = "No data is at risk. Fix the PostgreSQL error in `error`, or have the developers turn `NOTIFY` off \
+                    with the store's `wakeups(false)` option.",
             "could not notify other instances of new messages; they find them by polling, so latency is higher"
         );
     }

@@ -74,7 +74,9 @@ impl<P: Pool> Maintenance<'_, P> {
             match node {
                 Node::Worker => tracing::warn!(
                     code = "citus_worker_connection",
-                    help = "Connect only to the coordinator, and do not run `setup` on a worker.",
+                    help = "Point the database URL at the Citus coordinator, and do not run `setup` on a worker. If \
+                            consumers have used several nodes, check your data for repeated effects. See \
+                            docs/src/stores/citus.md.",
                     "connected to a Citus worker; each node has separate inbox tables, so a message can be processed \
                      once per node"
                 ),
@@ -91,8 +93,9 @@ impl<P: Pool> Maintenance<'_, P> {
         if !health.findings().is_empty() {
             tracing::warn!(
                 code = "citus_set_propagation",
-                help = "Set `citus.propagate_set_commands = 'none'` for this role. `local` breaks chained and strict \
-                        transactions.",
+                help = "Run `ALTER ROLE name SET citus.propagate_set_commands = 'none'` for the service's database \
+                        role, and restart the service. Failed transactions roll back; check `inbox pending list` for \
+                        dead letters to retry.",
                 "`citus.propagate_set_commands` is `local`, which can make the inbox's transactions fail"
             );
         }

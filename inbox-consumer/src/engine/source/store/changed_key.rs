@@ -19,7 +19,9 @@ pub(super) fn warn_if_changed(options: &Options, job: &Job) {
         code = "out_of_order_key_changed",
         group = %job.pending.group, message_id = &*cut_text(&job.message().original_id),
         stored_key = job.key().map(cut_text).as_deref(), ordering_key = &*cut_text(&ordering_key),
-        help = "Check the data that belongs to `ordering_key`. A deployment may have changed how the key is computed.",
+        help = "Newer messages with `ordering_key` do not wait for this one, which was stored under `stored_key`. Have \
+                the developers check the data of `ordering_key` for stale updates, and whether a deployment changed \
+                how the key is computed.",
         "a message may be processed out of order, because its ordering key changed while it waited in the database"
     );
 }

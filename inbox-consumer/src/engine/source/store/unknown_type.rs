@@ -74,10 +74,9 @@ impl UnknownTypes {
                 job,
                 code = "enqueued_type_unknown",
                 reason = problem,
-                help = "This is expected during a rolling deployment. Otherwise, deploy a route for the type in \
-                        `reason`, or the message eventually fails.",
-                "this consumer has no handler for an enqueued message's type; the message waits for an instance that \
-                 has one"
+                help = "This is expected during a rolling deployment. Otherwise, deploy a handler for the type in \
+                        `reason`. After about an hour, the job fails and becomes a dead letter, which you can retry.",
+                "this consumer has no handler for a background job's type; the job waits for an instance that has one"
             );
         }
         let delay = if waited.is_zero() && self.is_in_fast_retry_window(message.id) {
@@ -125,10 +124,10 @@ fn warn_ignored(job: &Job) {
         code = "stored_message_ignored",
         group = %job.pending.group, message_id = &*cut_text(&message.original_id),
         subject = &*cut_text(&message.subject), origin = message.origin, error = &*cut_text(&job.pending.error),
-        help = "The message counts as processed. If you need its effect, deploy its route, run `inbox forget` for it, \
-                and publish it again.",
-        "dropping a previously failed message, because no route matches it and `ignore_unknown` is set; its effect is \
-         missing"
+        help = "`error` is its earlier failure. If you need its effect, deploy a handler for its type, delete its \
+                deduplication record with `inbox forget MESSAGE_ID --group GROUP`, and have it published again.",
+        "dropping a previously failed message, because no handler matches it and `ignore_unknown` is set; its effect \
+         is missing"
     );
 }
 
