@@ -58,8 +58,9 @@ impl SettingsCheck {
             tracing::warn!(
                 code = "sqs_settings_unchecked",
                 queue = queue.name(),
-                help = "Either allow sqs:GetQueueAttributes, or check MessageRetentionPeriod, maxReceiveCount and \
-                        ContentBasedDeduplication yourself.",
+                help = "This is a precaution. Either allow sqs:GetQueueAttributes and restart, or check in the AWS \
+                        console that MessageRetentionPeriod is 14 days, that maxReceiveCount is 1000 or unset, and \
+                        that ContentBasedDeduplication is off.",
                 "no permission to read the SQS queue's settings, so settings that lose messages would go unnoticed"
             );
         }
@@ -96,7 +97,8 @@ fn warn_about(queue: &str, settings: &HashMap<QueueAttributeName, String>) {
         tracing::warn!(
             code = "sqs_content_deduplication",
             queue,
-            help = "Turn ContentBasedDeduplication off, and have the producers set MessageDeduplicationId.",
+            help = "First have all producers set MessageDeduplicationId, or SQS will reject their messages. Then turn \
+                    ContentBasedDeduplication off.",
             "the SQS queue drops messages whose body repeats within five minutes, even if their ids differ"
         );
     }
