@@ -170,7 +170,8 @@ pub(crate) fn from_error(error: &Error) -> Response {
         tracing::warn!(
             code = "http_request_unavailable",
             error = error.details(),
-            help = "If this persists, check `error` for a database outage, a locked row or a handler timeout.",
+            help = "If this persists, check `error` for a database outage, a locked row or a handler timeout. A retry \
+                    can repeat the handler's calls to other services.",
             "a request hit a temporary error and got status 503; a retry with the same idempotency key repeats no \
              committed transaction"
         );

@@ -164,8 +164,8 @@ impl Broker for Sqs {
         tracing::warn!(
             code = "sqs_queue_unordered",
             queue,
-            help = "Nothing is lost or repeated, but an older update can overwrite a newer one. If order matters, \
-                    switch to a FIFO queue, and have producers use the ordering key as the `MessageGroupId`.",
+            help = "Deduplication still works, but an older update can overwrite a newer one. If order matters, switch \
+                    to a FIFO queue, and have producers use the ordering key as the `MessageGroupId`.",
             "a standard SQS queue does not preserve order, so messages with the same ordering key can run out of order"
         );
         DeliveryOrder::Unknown

@@ -139,8 +139,8 @@ impl LiveCounts {
             code = "failure_handled",
             error = error.details(),
             help = "`error` is the handler's error. If it is expected, do nothing. After a bug or outage, run `inbox \
-                    pause --group GROUP`, and have the developers undo the failure handler's writes. External calls \
-                    were not rolled back. See docs/src/runbooks/handled-failures.md.",
+                    pause --group GROUP`, fix the cause, resume the group, and have the developers undo the failure \
+                    handler's effects. External calls were not rolled back. See docs/src/runbooks/handled-failures.md.",
             "a message failed permanently; its handler's writes were rolled back, its failure handler's were \
              committed, and no dead letter remains"
         );
@@ -152,11 +152,11 @@ impl LiveCounts {
         log::warn!(
             job,
             code = "lease_lost",
-            help = "A lease is an instance's expiring lock on a message. Writes in the inbox's transaction are not \
-                    repeated. Check other services for duplicate calls. Look for a database outage or frozen process \
-                    at this time; blocking handler code should use `spawn_blocking`.",
-            "the lease is lost, so this message's work is canceled; another instance may rerun it and repeat external \
-             effects"
+            help = "Another instance may take the message. Check other services for duplicate calls. Look for a \
+                    database outage or a frozen process at this time; code that blocks the runtime should use \
+                    `spawn_blocking`.",
+            "this instance lost its lease (exclusive claim) on a message and canceled the work; a rerun may repeat \
+             external effects"
         );
     }
 
@@ -178,7 +178,7 @@ impl LiveCounts {
                 job,
                 code = "out_of_order_redelivery",
                 reason = "it is a redelivery, and this broker does not hold later messages back",
-                help = "Nothing is lost or repeated. Ask the developers to find this message's ordering key from \
+                help = "Deduplication still works. Ask the developers to find this message's ordering key from \
                         `message_id`, and to check that key's data for stale updates. To prevent this, use a queue \
                         that preserves order, such as SQS FIFO.",
                 "a redelivered message may be processed out of order, because this broker does not hold back later \
@@ -220,8 +220,9 @@ impl LiveCounts {
             code = "dead_letter_payload_dropped",
             error = error.details(),
             help = "`error` is the database's reason. Check your tables for this message's writes. Only if none were \
-                    committed, run `inbox pending discard MESSAGE_ID` and `inbox forget MESSAGE_ID`, and have the \
-                    producer resend it. Otherwise, see docs/src/runbooks/partial-effects.md.",
+                    committed, run `inbox pending discard MESSAGE_ID --group GROUP` and `inbox forget MESSAGE_ID \
+                    --group GROUP`, and have the producer resend it. Otherwise, see \
+                    docs/src/runbooks/partial-effects.md.",
             "the database refused to store a dead letter; storing it without its payload, so it cannot be retried"
         );
     }

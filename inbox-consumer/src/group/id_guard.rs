@@ -324,8 +324,8 @@ async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> 
         help = "Check that no instance runs inbox 0.1.4 or earlier. If one got a message numbered `end` or higher \
                 within the retention period, deploy the `switching_at` setting again until no duplicate of it can \
                 arrive. See docs/src/ordered-ids.md.",
-        "the group finished switching to time-ordered message ids; effects could repeat only if inbox 0.1.4 or earlier \
-         still handles messages"
+        "the group finished switching to time-ordered message ids; effects could repeat if inbox 0.1.4 or earlier got \
+         newer messages"
     );
     Ok(())
 }

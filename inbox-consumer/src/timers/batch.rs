@@ -152,7 +152,7 @@ impl Slots<'_> {
                 code = "schedule_removed_from_shard",
                 group = %self.inbox.group(), schedule = row.message.original_id,
                 help = "Another shard runs the schedule now. Check whether the job ran at its recent due times. Only \
-                        if it did not, make up for it with `inbox timers run NAME`.",
+                        if it did not, make up for it with `inbox timers run NAME --group GROUP`.",
                 "removed a cron schedule's leftover copy from a database shard; runs that were due on that shard are \
                  dropped"
             );

@@ -189,7 +189,7 @@ impl Slots<'_> {
                         code = "schedule_runs_skipped",
                         %group, schedule, times,
                         help = "`times` is the number of skipped runs. Check whether the consumers were down or \
-                                paused. To make up for a run, use `inbox timers run NAME`.",
+                                paused. To make up for a run, use `inbox timers run NAME --group GROUP`.",
                         "a cron schedule missed runs; they are skipped as configured, so their work is not done"
                     );
                 }
@@ -205,9 +205,9 @@ impl Slots<'_> {
             tracing::warn!(
                 code = "schedule_rule_unreadable",
                 %group, schedule, rule,
-                help = "Check whether the job missed runs, and make up for them with `inbox timers run NAME`. If \
-                        `rule` is a cron expression, keep the `cron` feature enabled during the deployment that \
-                        replaces it.",
+                help = "Check whether the job missed runs, and make up for them with `inbox timers run NAME --group \
+                        GROUP`. If `rule` is a cron expression, keep the `cron` feature enabled during the deployment \
+                        that replaces it.",
                 "cannot parse a schedule's previous timing rule; if it missed several runs under that rule, all but \
                  the first are dropped"
             );

@@ -141,8 +141,9 @@ impl Slots<'_> {
                 code = "run_request_dropped",
                 group = %self.inbox.group(), name, subject = run.subject(), next_subject,
                 due = %humantime::format_rfc3339_millis(run.due),
-                help = "The run of `subject` requested for `due` will not happen, so request it again if you need it. \
-                        Each job `name` keeps only one next run; use a separate name for each subject and each time.",
+                help = "The run of `subject` requested for `due` will not happen, so request it under another name if \
+                        you need it. Each job `name` keeps only one next run; use a separate name for each subject and \
+                        each time.",
                 "dropped a request to run a background job, because its next run has another subject or an earlier \
                  time"
             );

@@ -117,11 +117,11 @@ impl<S: Transactions> Inbox<S> {
                 tracing::warn!(
                     code = "lease_lost",
                     group = %self.group(), message_id = %leased.id,
-                    help = "The claim (lease) was not renewed in time, so another instance may take the message. Look \
-                            for a frozen process or a database outage, and check for duplicate calls to other \
-                            services.",
-                    "this instance's exclusive claim on a message expired, so its work is canceled; a rerun may repeat \
-                     external effects"
+                    help = "Another instance may take the message. Check other services for duplicate calls. Look for \
+                            a database outage or a frozen process at this time; code that blocks the runtime should \
+                            use `spawn_blocking`.",
+                    "this instance lost its lease (exclusive claim) on a message and canceled the work; a rerun may \
+                     repeat external effects"
                 );
                 return Ok(Outcome::InFlight(InFlight::new()));
             }
@@ -180,11 +180,11 @@ impl<S: Transactions> Inbox<S> {
                 tracing::warn!(
                     code = "lease_lost",
                     group = %self.group(), message_id,
-                    help = "The claim (lease) was not renewed in time, so another instance may take the message. Look \
-                            for a frozen process or a database outage, and check for duplicate calls to other \
-                            services.",
-                    "this instance's exclusive claim on a message expired, so its work is canceled; a rerun may repeat \
-                     external effects"
+                    help = "Another instance may take the message. Check other services for duplicate calls. Look for \
+                            a database outage or a frozen process at this time; code that blocks the runtime should \
+                            use `spawn_blocking`.",
+                    "this instance lost its lease (exclusive claim) on a message and canceled the work; a rerun may \
+                     repeat external effects"
                 );
                 None
             }

@@ -110,7 +110,7 @@ impl ReorderDetector {
             tracing::warn!(
                 code = "rabbitmq_mixed_priorities",
                 queue = self.queue,
-                help = "Nothing is lost or repeated. Configure the producers not to set the `priority` property, and \
+                help = "Deduplication still works. Configure the producers not to set the `priority` property, and \
                         have the developers check for newer data that an older message overwrote.",
                 "RabbitMQ messages have different priorities, so they can be processed out of order despite their \
                  ordering keys"

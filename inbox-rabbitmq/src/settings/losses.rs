@@ -25,8 +25,8 @@ pub(crate) fn warn_about_arguments(queue: &str, arguments: &BTreeMap<String, AMQ
                 queue,
                 setting,
                 help = "Have the developers remove this argument from the queue's declaration, and have producers \
-                        resend any expired messages. Arguments cannot be changed in place: stop the producers and \
-                        drain the queue before you recreate it.",
+                        resend any expired messages with the same ids. Arguments cannot be changed in place: stop the \
+                        producers and drain the queue before you recreate it.",
                 "the RabbitMQ queue sets `x-message-ttl`, so messages that wait too long are deleted unprocessed"
             ),
             "x-expires" => tracing::warn!(
@@ -42,9 +42,9 @@ pub(crate) fn warn_about_arguments(queue: &str, arguments: &BTreeMap<String, AMQ
                 code = "rabbitmq_loss_max_length",
                 queue,
                 setting,
-                help = "Set `x-overflow` to `reject-publish` in the queue's declaration (drain the queue before you \
-                        recreate it), or `overflow` in a RabbitMQ policy. If the queue has ever been full, have \
-                        producers resend the deleted messages.",
+                help = "Set `x-overflow` to `reject-publish` in the queue's declaration (stop the producers and drain \
+                        the queue before you recreate it), or `overflow` in a RabbitMQ policy. If the queue has ever \
+                        been full, have producers resend the deleted messages with the same ids.",
                 "the RabbitMQ queue has a length limit, and deletes its oldest unprocessed messages when it is full"
             ),
             _ => {}
@@ -109,7 +109,7 @@ impl Risk {
                 setting = "expiration",
                 help = "Unless these messages are meant to expire, have the producer stop setting `expiration`. If the \
                         queue has had a backlog, compare the producer's events with your data, and have the missing \
-                        ones resent.",
+                        ones resent with the same ids.",
                 "a producer sets the `expiration` property, so RabbitMQ deletes its messages unprocessed if they wait \
                  too long"
             ),
@@ -126,8 +126,8 @@ impl Risk {
                 queue,
                 setting = "delivery-limit",
                 help = "Check with `rabbitmqctl list_policies` that a policy sets this queue's `delivery-limit` to \
-                        1000000, and add one if not; the default in RabbitMQ 4 is 20. Then look for consumer restarts \
-                        or outages that cause the redeliveries.",
+                        1000000, and set it if not; only one policy applies to a queue. The default in RabbitMQ 4 is \
+                        20. Then look for consumer restarts or outages that cause the redeliveries.",
                 "a message was delivered more than ten times; a RabbitMQ quorum queue deletes messages that reach its \
                  delivery limit"
             ),
@@ -136,8 +136,8 @@ impl Risk {
                 queue,
                 setting = "x-queue-type",
                 help = "Consume from a classic or quorum queue instead, because each subscription to a stream skips \
-                        all earlier messages. Have producers resend what they published while no consumer ran; \
-                        duplicates with the same id are skipped.",
+                        all earlier messages. Have producers resend what they published while no consumer ran, with \
+                        the same ids.",
                 "the RabbitMQ queue is a stream, so messages published while no consumer is subscribed are never \
                  processed"
             ),

@@ -345,7 +345,7 @@ async fn move_that_only_a_program_without_checkpoints_has_seen_is_neither_overru
         let mut world = moved_behind_the_back(filter).await;
         let test = async { assert_eq!(world.bill(10).await.reread, 0) };
         let reports = events(Level::ERROR, "code=possible_loss_*", test).await;
-        assert!(matches!(&reports[..], [one] if one["reason"].contains("rewind it")));
+        assert!(matches!(&reports[..], [one] if one["reason"].contains("If neither is true, rewind")));
         assert_eq!(world.tally()[1..], [3 * share, 0]);
 
         let backup = world.database().backup();

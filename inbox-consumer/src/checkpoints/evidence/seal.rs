@@ -235,10 +235,10 @@ async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
     tracing::warn!(
         code = "records_gone",
         group = %key.group(), newest = %humantime::format_rfc3339_seconds(newest),
-        help = "If nobody restored it, the records were purged or expired, and no action is needed. If it was restored \
-                without `inbox_checkpoints`, a replay would skip the lost messages: stop the consumers, run `inbox \
-                checkpoints reset`, and reset the group's offsets to the oldest message unprocessed at backup time. \
-                See docs/src/restore.md.",
+        help = "If nobody restored the database, the records were purged or expired, and no action is needed. If it \
+                was restored without `inbox_checkpoints`, a replay would skip the lost messages: stop the consumers, \
+                run `inbox checkpoints reset --group GROUP`, and reset the group's offsets to the oldest message \
+                unprocessed at backup time. See docs/src/restore.md.",
         "the group's deduplication records are gone; if the database was restored from a backup, effects are missing"
     );
     shard.store.insert_marker(key.id()).await?;

@@ -252,9 +252,10 @@ fn report_possible_repeats(shard: &ShardContext, partition: &str, position: u64,
     tracing::warn!(
         code = "replay_in_doubt",
         %group, partition, position, until,
-        help = "Stop the consumer, and check your tables for the effects of all messages from offset `position` to \
-                just before `until`. Advance the group's offset only to the first message that you still need, because \
-                all earlier messages are skipped. See docs/src/runbooks/replay.md.",
+        help = "If you rewound on purpose because their effects are missing, let this run. Otherwise, stop the \
+                consumer, and check your tables for the effects of all messages from offset `position` to just before \
+                `until`. Advance the group's offset only to the first message that you still need, because all earlier \
+                messages are skipped. See docs/src/runbooks/replay.md.",
         "processing old messages that may have run before their records were purged; if so, their effects are \
          repeating now"
     );

@@ -81,39 +81,42 @@ pub(crate) enum Reason {
 impl Reason {
     pub(crate) const fn text(self) -> &'static str {
         match self {
-            Self::Deleted => "the broker has deleted them; have their producers send them again, with the same ids",
+            Self::Deleted => {
+                "the broker has deleted these messages. Have their producers resend them with the same ids"
+            }
             Self::Purged => {
-                "records were deleted since, so messages without one may have been processed; if their effects are missing, \
-                 rewind the subscription to this position"
+                "records were purged or deleted, so these messages may have been processed. Only if their effects are \
+                 missing, rewind the subscription to `position`"
             }
             Self::Moved => {
-                "the subscription was moved, or its filter or shards have changed, so they may be left out on purpose or \
-                 processed elsewhere; to process them, rewind it to this position"
+                "the subscription's offset, filter or shards changed, so these messages may have been skipped on \
+                 purpose or processed elsewhere. If neither is true, rewind the subscription to `position`"
             }
             Self::Unversioned => {
-                "other shards lack records of that time, so messages may have moved between shards. If none has since the \
-                 backup, start with `Consumer::shard_version(0)`; then rewind the group to this position"
+                "other shards have no records from that time, so messages may have moved between shards. Only if none \
+                 moved since the backup, deploy `Consumer::shard_version(0)`, then rewind the group to `position`"
             }
             Self::UnknownLog => {
-                "nothing shows that this is the checkpoint's log, and the messages are older than the records; if their \
-                 effects are missing, rewind the subscription to this position"
+                "the checkpoint may belong to another topic or stream, and these messages are older than the \
+                 deduplication records. Only if their effects are missing, rewind the subscription to `position`"
             }
             Self::OtherDatabase => {
-                "consumers of another database have shared the subscription, and may have processed them; to process them \
-                 here, rewind it to this position"
+                "consumers that use another database shared this subscription, and may have processed these messages. \
+                 If this database needs them too, rewind the subscription to `position`"
             }
             Self::OtherIds => {
-                "the source of ids has probably changed, so they may have records under other ids. Then nothing is missing, \
-                 and a rewind would repeat the effects of all messages that were processed under those"
+                "message ids are probably derived differently now, so these messages may be recorded under their old \
+                 ids. If so, nothing is missing, and a rewind would repeat the effects of every message processed \
+                 under an old id"
             }
             Self::NoCheckpoint => {
-                "they have no record, and were acknowledged before this database had a checkpoint for their subscription; \
-                 if their effects are missing, rewind the subscription to this position. If the inbox's group was \
-                 renamed, do not rewind, because that would repeat their effects"
+                "these messages have no record, and were acknowledged before this database had a checkpoint for their \
+                 subscription. Only if their effects are missing, rewind the subscription to `position`. If the \
+                 inbox's group was renamed, do not rewind, because that would repeat their effects"
             }
             Self::Released => {
-                "the checkpoint was released, and the broker does not return them; have their producers send them again, with \
-                 the same ids"
+                "the checkpoint was released, and the broker does not return these messages. Have their producers \
+                 resend them with the same ids"
             }
         }
     }

@@ -153,8 +153,8 @@ impl<'s> PeerCheckpoints<'s> {
                 help = "Check that the database of `shard` is reachable. Only messages with purged records are at \
                         risk, and only if they just moved from that shard to one restored from a backup. To track such \
                         moves, set `Consumer::shard_version`; see docs/src/shards.md.",
-                "another database shard's checkpoint is unreadable; processing continues, with a small risk of \
-                 repeated effects in a replay"
+                "another database shard's checkpoint is unreadable; processing continues, but a replay after \
+                 resharding and a restore could repeat effects"
             );
         }
     }

@@ -153,9 +153,9 @@ impl SpaceMonitor {
                 parent: span,
                 code = "store_full_for_message",
                 %group, id, subject, error = error.details(),
-                help = "Free disk or temporary space; the message is kept and retried without using attempts. To give \
-                        up its effect instead, run `inbox pause --group GROUP`, wait a minute, then run `inbox pending \
-                        discard ID` and `inbox resume --group GROUP`.",
+                help = "Free disk or temporary space; the message is kept and retried without using attempts. Only if \
+                        it needs too much and you can do without its effect, run `inbox pause`, wait a minute, then \
+                        run `inbox pending discard ID` and `inbox resume`, each with `--group GROUP`.",
                 "the database is out of space for this message, although others commit; it waits, and blocks its \
                  ordering key"
             );

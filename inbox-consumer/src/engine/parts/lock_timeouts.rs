@@ -47,8 +47,8 @@ impl LockTimeouts {
                 code = "lock_timeouts",
                 ?waited,
                 error = error.details(),
-                help = "No data is at risk. `error` says what timed out, and `waited` is the total wait. Look for a \
-                        long transaction, such as a migration; if there is none, enlarge the connection pool. See \
+                help = "No messages are lost. `error` says what timed out, and `waited` is the total wait. Look for a \
+                        long transaction, such as a migration; if the connection pool is exhausted, enlarge it. See \
                         docs/src/runbooks/locked-row.md for a query that lists open transactions.",
                 "transactions keep timing out waiting for a database lock or a pooled connection; retrying, so \
                  messages are delayed"

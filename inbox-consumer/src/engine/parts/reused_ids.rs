@@ -82,7 +82,8 @@ impl ReusedIds {
                         %group, id = message.original_id, subject = message.subject, origin = message.origin,
                         help = "Compare the two messages with this `id` at the producer. If they are different events, \
                                 have this one resent with a new id; `compare_payloads` keeps future ones as dead \
-                                letters. Otherwise, nothing is lost. See docs/src/runbooks/differing-duplicates.md.",
+                                letters. Otherwise, nothing is lost, and `ignore_payloads` turns this check off. See \
+                                docs/src/runbooks/differing-duplicates.md.",
                         "skipped a message with a known id but a different payload; unless it is a duplicate, its \
                          effect is missing"
                     );

@@ -21,9 +21,9 @@ impl AgeCheck {
             tracing::warn!(
                 code = "message_older_than_retention",
                 %group, message_id = message.original_id, origin = message.origin, ?retention,
-                help = "Ask whether someone rewound the subscription (reset its offsets). If so, stop the consumer and \
-                        move the subscription past the processed messages. A backlog that was never processed is safe. \
-                        Keep records (`retention`) longer than the broker keeps messages. Logged once.",
+                help = "A backlog that the group has never processed is safe. Otherwise, as after an offset reset, \
+                        stop the consumer and move the subscription past the processed messages only. Keep records \
+                        (`retention`) longer than the broker keeps messages. Logged once.",
                 "received a message older than the retention of deduplication records; if it was processed before, its \
                  effects can repeat"
             );

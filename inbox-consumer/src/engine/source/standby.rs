@@ -150,7 +150,8 @@ fn log_change(group: &ConsumerGroup, old_role: Role, new_role: Role) {
             %group,
             help = "Only one instance consumes at a time, to keep messages in order. No action is needed unless this \
                     happens often. If it does, check whether this process froze or the database was slow.",
-            "another instance took over as the active consumer; this instance is now on standby, and no data is at risk"
+            "another instance took over as the active consumer; this instance is now on standby, and no messages are \
+             lost"
         ),
         (Role::StandingBy, Role::Active) => tracing::info!(%group, "this consumer is active now"),
         _ => {}

@@ -265,8 +265,9 @@ impl<'p> ResultCollector<'p> {
                     code = "failure_not_handled",
                     error = error.details(),
                     help = "`error` is the failure handler's or decoder's error; `inbox show MESSAGE_ID` gives the \
-                            original one. Neither handler's writes were committed. Fix the cause, then run `inbox \
-                            pending retry MESSAGE_ID --group GROUP`, which runs the normal handler first.",
+                            original one. Neither handler's writes were committed, but a retry can repeat external \
+                            calls. Fix the cause, then run `inbox pending retry MESSAGE_ID --group GROUP`, which runs \
+                            the normal handler first.",
                     "a message failed permanently, and its failure handler failed too or could not decode it; it \
                      becomes a dead letter"
                 );

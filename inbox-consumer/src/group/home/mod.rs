@@ -145,7 +145,8 @@ impl Home {
                 code = "schedule_shard_changed",
                 group = %self.shards[0].group(), shard = shard_index,
                 help = "The previous shard is no longer configured, or was restored from an older backup. Check \
-                        whether each recently due job ran. To make up for a skipped run, use `inbox timers run NAME`.",
+                        whether each recently due job ran. To make up for a skipped run, use `inbox timers run NAME \
+                        --group GROUP`.",
                 "cron schedules and rate limits moved to another database shard; scheduled runs that were already due \
                  may have been skipped"
             );

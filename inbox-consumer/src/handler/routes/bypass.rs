@@ -97,9 +97,9 @@ fn log(group: &str, message: &Message, mut lost: Vec<&str>) {
         group,
         message_id = &*cut_text(&message.original_id),
         lost = lost.join(", "),
-        help = "Deduplication still works, but messages may run out of order or too fast. Ask the developers to pass \
-                `Routes` to the consumer instead of calling `Routes::handle`, and to move the wrapper's code to \
-                `Routes::around_with`. Logged once.",
+        help = "Deduplication still works, but depending on `lost`, messages may run out of order, too fast, or \
+                without their lease or failure handler. Ask the developers to pass `Routes` to the consumer instead of \
+                calling `Routes::handle`, and to move the wrapper's code to `Routes::around_with`. Logged once.",
         "the application wraps its message router (`Routes`), so the settings in `lost`, such as ordering or rate \
          limits, are ignored"
     );

@@ -34,8 +34,9 @@ impl UntypedWarning {
             group = group.get(), message_id = ignored.message.original_id, subject = ignored.message.subject,
             route = %first, found = ignored.outline(),
             help = "Have the developers compare `route` (where the type is expected) with `found` (what the message \
-                    has), including letter case. After a fix, have needed messages resent. They can list unwanted ones \
-                    with `Routes::ignore`. Logged once.",
+                    has), including letter case. Dropped messages count as processed, so after a fix, run `inbox \
+                    forget MESSAGE_ID --group GROUP` for each one that you need, and have it resent. They can list \
+                    unwanted ones with `Routes::ignore`. Logged once.",
             "dropped a message unprocessed because its type could not be read; `ignore_unknown` may be dropping \
              messages that you need"
         );

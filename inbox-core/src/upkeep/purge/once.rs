@@ -190,9 +190,10 @@ async fn release_stalled(table: &mut CheckpointTable<'_>, group: &ConsumerGroup,
                 StallReason::Gap | StallReason::Survey => "checkpoint_released_unreadable",
             },
             %group, subscription = checkpoint.subscription, partition = checkpoint.partition, reason,
-            help = "Do not reset offsets to messages outside the `FINISHED` range in `inbox checkpoints`. If the \
-                    partition is still in use, fix the cause in `reason`: start its consumer, or check the broker. The \
-                    purge waited three retention periods; see docs/src/purges.md.",
+            help = "Do not replay processed messages outside the `FINISHED` ranges in `inbox checkpoints`; an offset \
+                    reset replays all later messages too. If the partition is still in use, fix the cause in `reason`: \
+                    start its consumer, or check the broker. The purge waited three retention periods; see \
+                    docs/src/purges.md.",
             "old records are now being purged although this partition's checkpoint is stuck; replaying its messages \
              could repeat effects"
         );

@@ -124,8 +124,9 @@ fn warn_ignored(job: &Job) {
         code = "stored_message_ignored",
         group = %job.pending.group, message_id = &*cut_text(&message.original_id),
         subject = &*cut_text(&message.subject), origin = message.origin, error = &*cut_text(&job.pending.error),
-        help = "`error` is its earlier failure. If you need its effect, deploy a handler for its type, delete its \
-                deduplication record with `inbox forget MESSAGE_ID --group GROUP`, and have it published again.",
+        help = "The message now counts as processed; `error` is its earlier failure. If you need its effect, deploy a \
+                handler for its type, delete its deduplication record with `inbox forget MESSAGE_ID --group GROUP`, \
+                and have it published again.",
         "dropping a previously failed message, because no handler matches it and `ignore_unknown` is set; its effect \
          is missing"
     );
