@@ -155,7 +155,7 @@ async fn message_that_nobody_knows_is_named_while_it_waits() {
         .until(sleep(4 * MINUTE))
         .run_parallel(old_routes(false));
     let warnings = warnings("code=enqueued_type_unknown", async {
-        assert_eq!(run.await.unwrap().dead, 0)
+        assert_eq!(run.await.unwrap().dead, 0);
     })
     .await;
     assert!((2..=3).contains(&warnings.len()), "{warnings:?}");
