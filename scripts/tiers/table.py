@@ -42,7 +42,7 @@ SLOW_MYSQL = (
 SLOW_REDIS = "^growth::.*_close$|^listen::(subscriptions_end_|.*_unsubscribe$)"
 # Most of these start a cluster.
 SLOW_MONGODB = (
-    "^(conformance::cluster|cluster|limits|majority|privileges|queues|unfinished)::"
+    "^(conformance::cluster|cluster|limits|majority|privileges|queues|unfinished)::|^conformance::.*::handover$"
     "|^consumer::each_message_|^sending::handler_that_sends_|^sessions::claims_and_enqueues_"
     "|^contention::(eight_takers|take_on_a_slow_server)_"
 )
