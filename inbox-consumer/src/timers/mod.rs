@@ -350,7 +350,7 @@ impl Timers {
                     code = "schedules_wait_for_shard",
                     %group, shard,
                     help = "Bring the database of `shard` back. Schedules then resume automatically, but runs that \
-                            were due during a long outage count as missed.",
+                            were due during a long outage count as missed, so the schedule's policy may skip them.",
                     "a shard is unreachable; schedules wait until all shards respond, so that no job runs twice"
                 );
             }

@@ -99,8 +99,9 @@ impl<'s> PartitionUpdater<'_, 's> {
             code = "commits_lost",
             %group, %partition, position = next, messages = lost.messages.len(), since,
             help = "Check whether the database was restored or failed over after `since`. If so, only effects outside \
-                    the database repeat; follow docs/src/restore.md. If not, the messages may have records under \
-                    another id source (ids are now derived differently), and database effects repeat too.",
+                    the database repeat; follow docs/src/restore.md. If not, check whether a deployment changed how \
+                    message ids are derived. Database effects then repeat too; see \
+                    docs/src/runbooks/repeated-effect.md.",
             "the database appears to have lost commits (restore or failover); reprocessing the affected messages, \
              which can repeat effects"
         );
