@@ -314,6 +314,19 @@ async fn consumer_without_the_route_hands_the_message_over_once_and_lets_others_
 }
 
 #[tokio::test(start_paused = true)]
+async fn consumer_that_recently_lacked_a_route_declines_offers_without_dequeuing() {
+    let instance = Instance::start().await;
+    assert_eq!(instance.enqueue_and_offer("a", "unknown").await, Response::Declined);
+    sleep(10 * MILLISECOND).await;
+    instance.takes();
+    assert_eq!(instance.enqueue_and_offer("b", "unknown").await, Response::Declined);
+    assert!(instance.takes().is_empty());
+
+    sleep(HOUR / 60).await;
+    assert_eq!(instance.enqueue_and_offer("c", "quick").await, Response::Accepted);
+}
+
+#[tokio::test(start_paused = true)]
 async fn relay_without_its_broker_hands_its_message_over_and_declines_the_next() {
     let outbox = outbox_with(std::iter::empty()).await;
     tokio::spawn(outbox.relay(Scripted::new(|_, _| Answer::IsDown)).run());

@@ -22,7 +22,7 @@ const TAKEOVER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Intake<'p> {
     parts: &'p Parts,
-    unknown_types: UnknownTypes,
+    pub(super) unknown_types: UnknownTypes,
     late_id_warnings: WarningBudget,
     takeover_logs: LogThrottle,
 }

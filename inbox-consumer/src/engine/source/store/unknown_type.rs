@@ -96,6 +96,12 @@ impl UnknownTypes {
         Some(Task::HandOff(Error::postpone(delay, reason)))
     }
 
+    /// Returns whether we have seen a new message of unknown type within the [`FAST_RETRY_WINDOW`].
+    pub(super) fn has_recent(&self, now: Instant) -> bool {
+        let newest = self.first_seen.back();
+        newest.is_some_and(|(_, time)| now < *time + FAST_RETRY_WINDOW)
+    }
+
     fn may_name_type(&mut self, problem: &String) -> bool {
         if self.named.len() < MAX_NAMED_TYPES && !self.named.contains(problem) {
             self.named.push(problem.clone());
