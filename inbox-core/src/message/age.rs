@@ -39,7 +39,8 @@ impl Message {
     /// 3. The time at which the store saved the message, or else at which the consumer received it.
     ///
     /// **A delayed job's age includes its delay**, and an operator's retry of a dead letter does not reset the age. A
-    /// RabbitMQ message's age excludes its time in the queue.
+    /// RabbitMQ message's age excludes its time in the queue. On a store without [`Pending`](crate::Pending), the
+    /// third time restarts with each redelivery.
     ///
     /// This compares the broker's or the store's clock with the local one, and returns zero if the time is in the
     /// future. Only `Consumer` provides the third time, so the age is also zero for a message from elsewhere that has
