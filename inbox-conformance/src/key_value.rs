@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{Error, ErrorKind, Result, async_trait};
+use inbox_core::{Error, ErrorKind, InboxStore, Result, async_trait};
 use inbox_key_value::{KeyValue, KeyValueInbox, KeyValueTx, Scan};
 use tokio::sync::Mutex;
 
@@ -206,11 +206,11 @@ impl Fixture for KeyValueFixture {
         Ok(store.database().scan(scan).await?.len() as u64)
     }
 
-    async fn fail_statement(&self, _: &Self::Store, tx: &mut KeyValueTx<AnyTx>) -> Result<bool> {
+    async fn fail_statement(&self, _: &Self::Store, tx: &mut <Self::Store as InboxStore>::Tx) -> Result<bool> {
         run_statement(self.failing_statement.as_ref(), tx).await
     }
 
-    async fn end_in_handler(&self, _: &Self::Store, tx: &mut KeyValueTx<AnyTx>) -> Result<bool> {
+    async fn end_in_handler(&self, _: &Self::Store, tx: &mut <Self::Store as InboxStore>::Tx) -> Result<bool> {
         run_statement(self.ending_statement.as_ref(), tx).await
     }
 
