@@ -140,7 +140,7 @@ fn hold_is_listed_and_ended(store: &Store) {
     ] {
         assert!(listed.contains(text) && !listed.contains('\u{1b}'), "{listed}");
     }
-    assert!(store.shell("check").stdout.contains("holds the consumer back"));
+    assert!(store.shell("check").stdout.contains("has put the consumer on hold"));
     store.shell("holds end 8").fails(3, "no hold 8");
     assert_eq!(store.shell("holds end 7 --json").json()[0]["result"], "ended");
     assert_eq!(store.shell("holds --json").success(), "");
