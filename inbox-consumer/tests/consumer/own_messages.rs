@@ -314,10 +314,15 @@ async fn consumer_without_the_route_hands_the_message_over_once_and_lets_others_
 }
 
 #[tokio::test(start_paused = true)]
-async fn consumer_that_recently_lacked_a_route_declines_offers_without_dequeuing() {
+async fn consumer_that_often_lacks_a_route_declines_offers_without_dequeuing() {
+    const FREQUENT: usize = 16;
     let instance = Instance::start().await;
-    assert_eq!(instance.enqueue_and_offer("a", "unknown").await, Response::Declined);
-    sleep(10 * MILLISECOND).await;
+    for number in 0..FREQUENT {
+        instance.takes();
+        instance.enqueue_and_offer(&number.to_string(), "unknown").await;
+        assert!(instance.takes().iter().any(|size| *size > 0), "job {number}");
+        sleep(10 * MILLISECOND).await;
+    }
     instance.takes();
     assert_eq!(instance.enqueue_and_offer("b", "unknown").await, Response::Declined);
     assert!(instance.takes().is_empty());

@@ -161,9 +161,9 @@ impl<'p> StoreSource<'p> {
             _ if scheduler.limiter.is_any_full() => WorkerState::AtConcurrencyLimit,
             _ => WorkerState::SomeIdle,
         };
-        // If this process enqueues jobs that only other instances can run, offers would make us dequeue every such job
-        // first, and we hand only a few per second back promptly.
-        let may_lack_route = self.intake.unknown_types.has_recent(now);
+        // If this process enqueues many jobs that only other instances can run, offers would make us dequeue every such
+        // job first, and we hand only a few per second back promptly.
+        let may_lack_route = self.intake.unknown_types.are_frequent(now);
         let can_start = is_active && workers == WorkerState::SomeIdle && !self.polling.is_quiet(now) && !may_lack_route;
         let for_offer = self.offers.needs_take(can_start).then_some((now, TakeTrigger::Hint));
         let next = (!self.has_suspect(now)).then(|| for_offer.unwrap_or_else(|| self.polling.next_take(workers, now)));

@@ -96,10 +96,10 @@ impl UnknownTypes {
         Some(Task::HandOff(Error::postpone(delay, reason)))
     }
 
-    /// Returns whether we have seen a new message of unknown type within the [`FAST_RETRY_WINDOW`].
-    pub(super) fn has_recent(&self, now: Instant) -> bool {
-        let newest = self.first_seen.back();
-        newest.is_some_and(|(_, time)| now < *time + FAST_RETRY_WINDOW)
+    /// Returns whether messages of unknown type are using at least half of the [`MAX_FAST_RETRIES`].
+    pub(super) fn are_frequent(&self, now: Instant) -> bool {
+        let middle = self.first_seen.iter().nth_back(MAX_FAST_RETRIES / 2 - 1);
+        middle.is_some_and(|(_, time)| now < *time + FAST_RETRY_WINDOW)
     }
 
     fn may_name_type(&mut self, problem: &String) -> bool {
