@@ -149,6 +149,6 @@ async fn rerun_without_an_anchor_names_other_ids_as_a_possibility() {
         world.database().restore_dump(&backup);
         let test = async { assert_eq!(world.run().await.reread, 10) };
         let said = warnings("code=commits_lost", test).await;
-        assert!(matches!(&said[..], [one] if one.contains("under another id source")));
+        assert!(matches!(&said[..], [one] if one.contains("changed how message ids are derived")));
     }
 }

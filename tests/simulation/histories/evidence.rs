@@ -231,7 +231,7 @@ fn commit_between_a_failover_and_a_crash_is_repeated_under_other_ids_with_a_warn
         world.pass(REST).await;
         world.act(ChangeIds).await;
         let said = warnings("code=commits_lost", world.settle()).await;
-        assert!(matches!(&said[..], [one] if one.contains("under another id source")));
+        assert!(matches!(&said[..], [one] if one.contains("changed how message ids are derived")));
     });
 }
 
