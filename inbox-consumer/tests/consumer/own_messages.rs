@@ -327,7 +327,8 @@ async fn consumer_that_often_lacks_a_route_declines_offers_without_dequeuing() {
     assert_eq!(instance.enqueue_and_offer("b", "unknown").await, Response::Declined);
     assert!(instance.takes().is_empty());
 
-    sleep(HOUR / 60).await;
+    // By then, those jobs are dead letters, so the consumer no longer leaves due messages to other instances.
+    sleep(2 * HOUR).await;
     assert_eq!(instance.enqueue_and_offer("c", "quick").await, Response::Accepted);
 }
 
