@@ -327,9 +327,11 @@ async fn consumer_that_often_lacks_a_route_declines_offers_without_dequeuing() {
     assert_eq!(instance.enqueue_and_offer("b", "unknown").await, Response::Declined);
     assert!(instance.takes().is_empty());
 
-    // By then, those jobs are dead letters, so the consumer no longer leaves due messages to other instances.
-    sleep(2 * HOUR).await;
-    assert_eq!(instance.enqueue_and_offer("c", "quick").await, Response::Accepted);
+    // Later offers cause a dequeue again. That dequeue finds the older jobs first, so this offer is not accepted.
+    sleep(HOUR / 60).await;
+    instance.takes();
+    instance.enqueue_and_offer("c", "quick").await;
+    assert!(instance.takes().iter().any(|size| *size > 0));
 }
 
 #[tokio::test(start_paused = true)]

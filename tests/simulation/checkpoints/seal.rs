@@ -193,7 +193,7 @@ async fn backup_without_records_looks_like_a_purge_and_the_warning_says_what_rep
     world.bill(20).await;
     world.database().restore_without_checkpoints(&world.empty_backup());
     let said = warnings(IN_DOUBT, async { assert_eq!(world.run().await.unchecked, 0) }).await;
-    assert!(matches!(&said[..], [one] if one.contains("`inbox checkpoints reset`")));
+    assert!(matches!(&said[..], [one] if one.contains("`inbox checkpoints reset --group GROUP`")));
 
     world.inbox().reset_checkpoints().await.unwrap();
     world.move_to(0);
