@@ -90,8 +90,8 @@ pub use {inbox_consumer::*, inbox_core::*};
 pub use inbox_consumer::Json;
 #[doc(inline)]
 pub use inbox_consumer::{
-    BatchHandler, Checkpointing, Consumer, Failed, Handler, IdSource, MemoryBroker, OrderedIds, Outbox, Relay, Route,
-    Routes, Schedule, Status, TestKit, handler_fn,
+    BatchHandler, Checkpointing, Consumer, Handler, IdSource, MemoryBroker, OrderedIds, Outbox, Relay, Route, Routes,
+    Schedule, Status, TestKit, handler_fn,
 };
 #[cfg(feature = "service")]
 #[doc(inline)]
