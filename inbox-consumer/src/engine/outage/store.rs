@@ -42,7 +42,7 @@ pub(crate) struct StoreHealth {
     pub(crate) effects: EffectTracker,
     pub(crate) space: SpaceMonitor,
     warnings: LogThrottle,
-    /// Throttles the "store has not answered" warning. A hanging request triggers that warning first, and fails with an
+    /// Throttles the `store_not_responding` warning. A hanging request triggers that warning first, and fails with an
     /// error later. With one shared throttle, the first warning would suppress the error.
     no_response_warnings: LogThrottle,
     shutdown: CancellationToken,
