@@ -149,7 +149,8 @@ impl<S: Store> Session<S> {
         Ok(found.pop())
     }
 
-    /// Builds the "not found" error for an id that exists in no group, with hints about likely mistakes.
+    /// Builds the "not found" error for an id that exists in no group, with hints about likely mistakes. If the search
+    /// for a job of that name fails, we omit that hint, because scripts rely on the exit code for "not found".
     pub(crate) async fn unknown_message(&self, id: &Id) -> Result<Failure> {
         let (name, groups) = (echo(&id.text), self.inbox.groups().await?);
         Ok(Failure::not_found(
@@ -158,7 +159,7 @@ impl<S: Store> Session<S> {
                     "{name} is a consumer group, and not the id of a message; `{}` lists its messages",
                     self.suggest.in_group(group, "pending list")
                 )
-            } else if let Some(commands) = self.commands_for_job(&id.text).await? {
+            } else if let Ok(Some(commands)) = self.commands_for_job(&id.text).await {
                 format!("{name} is the name of a job, timer or schedule, and not the id of a message; {commands}")
             } else {
                 format!(
