@@ -320,7 +320,7 @@ pub(super) async fn close<F: Fixture>(cx: &Context<F>) -> Checked {
     );
     ensure!(
         a < closed.floor && closed.floor <= b,
-        "the acked messages have positions {a} and {b}, but the progress is {closed:?}"
+        "the message at position {a} is acked and the message at {b} is not, but the progress is {closed:?}"
     );
     Ok(())
 }

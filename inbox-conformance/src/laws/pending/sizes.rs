@@ -122,7 +122,7 @@ async fn error(consumer: &Consumer, operation: Operation, bytes: usize) -> Check
     expect(
         found == text,
         "the unchanged error text",
-        format!("a different payload of {} bytes", found.len()),
+        format!("a different text of {} bytes", found.len()),
     )
 }
 
