@@ -15,6 +15,7 @@ use super::ignored::{self, Target};
 use super::parameters::Parameters;
 use super::tls::{TlsReport, configure_mysql, configure_postgres, translate_redis};
 use crate::failure::{Failure, Result};
+use crate::suggest::is_secret_parameter;
 use crate::text::echo;
 
 const EXAMPLES: &str = "use postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH, redis://HOST or \
@@ -85,6 +86,7 @@ impl StoreUrl {
         let url = sql_url("postgres", rest)?;
         let mut parameters = sql_parameters(&url);
         let (options, tls) = configure_postgres(sql_options(&url)?, &mut parameters, is_jdbc);
+        check_names(options.get_username(), options.get_database())?;
         let location = Location::Postgres(Box::new(options.application_name("inbox")));
         Ok(Self::new(location, tls, parameters, Target::Postgres))
     }
@@ -104,6 +106,7 @@ impl StoreUrl {
                 options = options.password(&password.value);
             }
         }
+        check_names(options.get_username(), options.get_database())?;
         Ok(Self::new(
             Location::MySql(Box::new(options)),
             tls,
@@ -220,6 +223,19 @@ fn check_password(rest: &str) -> Result<()> {
     ))
 }
 
+/// Rejects a URL that separates its password with `;`, as in `?user=app;password=…`. The password would become part of
+/// the user or database name, which the server quotes when it rejects the login.
+fn check_names(user: &str, database: Option<&str>) -> Result<()> {
+    let sets_secret = |pair: &str| pair.split_once('=').is_some_and(|(name, _)| is_secret_parameter(name));
+    let has_secret = |name: &str| name.split(';').skip(1).any(sets_secret);
+    if has_secret(user) || database.is_some_and(has_secret) {
+        return Err(Failure::usage(
+            "invalid store URL: `;` does not separate parameters; write `?user=USER&password=PASSWORD`",
+        ));
+    }
+    Ok(())
+}
+
 /// Returns whether the URL lists several hosts, as in `//A,B/DATABASE` or `?host=A,B`.
 fn has_several_hosts(url: &str) -> bool {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
@@ -312,6 +328,25 @@ mod tests {
             ("redis://db?protocol=s3cret", "protocol"),
         ] {
             assert_eq!(read(url), format!("invalid store URL: `{name}` has an invalid value"));
+        }
+    }
+
+    #[test]
+    fn password_after_a_semicolon_is_not_sent_as_part_of_a_name() {
+        for url in [
+            "jdbc:mysql://db/shop?user=app;password=s3cret",
+            "jdbc:mysql://db/shop;user=app;password=s3cret",
+            "postgres://db/shop?user=app;Password=s3cret",
+            "postgres://db?dbname=shop;pwd=s3cret",
+        ] {
+            assert!(read(url).contains("`;` does not separate parameters"), "{url}");
+        }
+        for url in [
+            "postgres://app:a;password=b@db:7/shop",
+            "postgres://db:7/a;b?user=c;d=e&password=a;password=b",
+            "mysql://app@db:7/shop?user=a;password=b",
+        ] {
+            assert_eq!(read(url), "db:7", "{url}");
         }
     }
 
