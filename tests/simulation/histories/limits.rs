@@ -5,8 +5,9 @@
 //! [`Checkpointing::Off`]: inbox_consumer::Checkpointing::Off
 
 use std::cell::OnceCell;
+use std::collections::BTreeSet;
 
-use inbox_simulation::actions::Action::{Compact, FailOver, Purge, Replay, Rest, Start};
+use inbox_simulation::actions::Action::{Compact, Cut, FailOver, MoveShards, Purge, Replay, Rest, Start};
 use inbox_simulation::broker::Entry;
 use inbox_simulation::database::Backup;
 use inbox_simulation::excuses::{self, Excuse};
@@ -15,6 +16,7 @@ use inbox_simulation::truth::{Facts, Service};
 use inbox_simulation::world::World;
 
 use crate::evidence::{OWNED, SHARED, process, publish, wait_until};
+use crate::scripts::check;
 use crate::simulate;
 
 /// What an excuse does in one history.
@@ -30,10 +32,9 @@ struct Outcome {
 fn effects(world: &World) -> Vec<usize> {
     let facts = world.truth.lock();
     let count = |entry: &Entry| {
-        facts
-            .done(Service::Blue, entry.id())
-            .map(|done| done.effects.len())
-            .sum()
+        // After a move between shards, both shards list the same effect.
+        let effects = facts.done(Service::Blue, entry.id()).flat_map(|done| &done.effects);
+        effects.map(|effect| effect.run).collect::<BTreeSet<_>>().len()
     };
     facts.entries.iter().map(count).collect()
 }
@@ -327,4 +328,63 @@ fn other_deleted_messages_get_no_exception() {
     ] {
         assert_eq!(delete_an_anchor(variant), NO_EXCEPTION, "{variant:?}");
     }
+}
+
+/// Renames the subscription, and moves messages between two shards right after the next start.
+fn move_after_rename(is_shard_slow: bool) -> Outcome {
+    compare(Setting { shards: 2, ..OWNED }, Excuse::ShardsChanged, async |world| {
+        process(world, 0, PURGED).await;
+        purge(world).await;
+        world.stop_all().await;
+        world.subscription = "renamed".into();
+        world.cluster.lock().move_to("renamed", 0, PURGED as u64);
+        world.blue[0].quirks.lock().failing_swaps = if is_shard_slow { u32::MAX } else { 0 };
+        world.ensure_process();
+        world.pass(2 * SECOND).await;
+        world.act(MoveShards).await;
+        world.blue[0].quirks.lock().failing_swaps = 0;
+    })
+}
+
+#[test]
+fn replay_after_a_move_without_a_checkpoint_repeats_no_more_than_without_checkpoints() {
+    let expected = Outcome {
+        excusable: PURGED,
+        harmed: PURGED,
+    };
+    assert_eq!(move_after_rename(true), expected);
+}
+
+#[test]
+fn move_with_a_checkpoint_in_each_shard_gets_no_exception() {
+    assert_eq!(move_after_rename(false), NO_EXCEPTION);
+}
+
+fn truncate_log(world: &World, end: u64) {
+    let lost = world.cluster.lock().cut(0, end, SECOND);
+    world.truth.lock().acted_at(Cut, 0, end, lost);
+}
+
+#[test]
+fn lost_copy_is_reported_at_its_own_position_if_the_original_is_gone() {
+    let tally = check(OWNED, 1, async |world| {
+        process(world, 0, 1).await;
+        let first_backup = world.blue[0].backup();
+        process(world, 0, 5).await;
+        let original = process(world, 0, 1).await;
+        world.restore_to(&first_backup).await;
+        truncate_log(world, 1);
+        process(world, 0, 1).await;
+
+        let second_backup = world.blue[0].backup();
+        let serial = world.truth.lock().entries.len();
+        let copy = world.cluster.lock().append(serial, original.order, 0, world.now());
+        world.truth.lock().published(copy);
+        process(world, 0, 1).await;
+        world.restore_to(&second_backup).await;
+        // The truncation looks like an offset reset, so the consumer warns instead of rerunning the copy.
+        truncate_log(world, copy.position + 1);
+    });
+    assert_eq!(tally.repaired, 0);
+    assert_eq!(tally.excused_by(Excuse::SubscriptionChanged), 1, "{tally:?}");
 }

@@ -344,6 +344,7 @@ impl World {
         self.shard_shift += 1;
         self.setting.shard_version = self.setting.shard_version.map(|version| version + 1);
         self.note(Action::MoveShards, self.setting.shard_version);
+        self.truth.lock().moved_shards(&self.subscription);
         let entries = self.truth.lock().entries.clone();
         for shards in [&self.blue, &self.green] {
             let recorded = shards

@@ -265,6 +265,26 @@ impl<'f> Case<'f> {
             && compactions.any(|step| step.entries.iter().any(|deleted| uncovers(step, deleted)))
     }
 
+    /// Returns whether messages moved between shards since `time`, while only some shards had the partition's checkpoint.
+    ///
+    /// A move keeps only the positions that all shards cover. A shard can lack a checkpoint if the consumers stopped
+    /// right after their first start on a renamed subscription.
+    fn was_moved_without_checkpoint(self, time: Instant) -> bool {
+        let mut moves = self.facts.moves_without_checkpoint.iter();
+        moves.any(|(at, partition)| time <= *at && *partition == self.entry.partition)
+    }
+
+    /// Returns whether the `loss` is that of a later copy, and the broker has lost this entry for good.
+    ///
+    /// Losses are tracked by id, so both entries share this one. The consumer can only report the copy's position,
+    /// which the checker demands when it judges the copy.
+    fn was_replaced_by_copy(self, loss: Loss) -> bool {
+        let (_, last_ack) = self.facts.acks[&(Service::Blue, self.entry.serial)];
+        self.has_copy()
+            && last_ack < loss.done_at
+            && self.was_taken_since(self.start(), &[Action::Cut, Action::Compact])
+    }
+
     /// Returns the entries of the partition that the blue service has acked, each with the time of its first ack.
     fn first_acks(self) -> impl Iterator<Item = (Entry, Instant)> {
         let acks = self
@@ -413,6 +433,7 @@ pub fn for_repeat(
         ),
         // The stop before the move may have left one shard's checkpoint behind.
         (has_moved && unsettled(&[Storm, Replay]), Excuse::ShardsChanged),
+        (case.was_moved_without_checkpoint(done.at), Excuse::ShardsChanged),
         (case.was_below_deleted_anchor(deleted_at), Excuse::AnchorDeleted),
     ])
 }
@@ -513,7 +534,7 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
             (Excuse::ShardsChanged, Nothing(Twin::Assumed)),
         ),
         (
-            case.was_taken_since(since, &[Cut, Compact, SwapVolume, Damage]),
+            case.was_taken_since(since, &[Cut, Compact, SwapVolume, Damage]) || case.was_replaced_by_copy(loss),
             (Excuse::MessagesDeleted, Nothing(Twin::NeverPublished)),
         ),
         (

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::actions::Action;
 use crate::alarms::{Alarm, Kind};
-use crate::broker::{Entry, Ids};
+use crate::broker::{Entry, Ids, partition_of};
 use crate::excuses::{self, Demand, Excuse, Twin};
 use crate::process::is_poison;
 use crate::setting::Setting;
@@ -51,8 +51,8 @@ pub struct Contents {
     /// When they last were.
     pub rested_at: Option<Instant>,
     pub taken_at: Option<Instant>,
-    /// The names of the partitions for which a checkpoint was written.
-    checkpointed: BTreeSet<String>,
+    /// The subscriptions for which a checkpoint was written, by the name of the partition.
+    checkpointed: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A message whose record was committed.
@@ -227,6 +227,8 @@ pub struct Facts {
     pub swaps_under_consumers: Vec<Instant>,
     /// Each restore or failover, with the partitions for which its backup had a checkpoint.
     restores: Vec<(Instant, Place, BTreeSet<String>)>,
+    /// Each move between shards, with a partition for which only some shards had a checkpoint.
+    pub moves_without_checkpoint: Vec<(Instant, usize)>,
     /// The entries that have run although their message was done.
     pub lost_repeats: BTreeSet<(Service, usize)>,
     /// Ids whose record a restore has lost, while the message kept its record under another id.
@@ -259,6 +261,7 @@ impl Truth {
             lone_starts: Vec::new(),
             swaps_under_consumers: Vec::new(),
             restores: Vec::new(),
+            moves_without_checkpoint: Vec::new(),
             lost_repeats: BTreeSet::new(),
             lost_second_records: BTreeSet::new(),
             alarms: Vec::new(),
@@ -329,6 +332,23 @@ impl Facts {
         self.contents(place).done.extend(original.map(|done| (id, done)));
     }
 
+    /// An operator has moved messages between the blue shards, whose consumers last read `subscription`.
+    pub fn moved_shards(&mut self, subscription: &str) {
+        let mut shards_by_partition = BTreeMap::<usize, usize>::new();
+        for (_, contents) in self.databases.iter().filter(|(place, _)| place.0 == Service::Blue) {
+            for (partition, subscriptions) in &contents.checkpointed {
+                if subscriptions.contains(subscription) {
+                    *shards_by_partition.entry(partition_of(partition)).or_default() += 1;
+                }
+            }
+        }
+        shards_by_partition.retain(|_, shards| *shards < self.setting.shards);
+        let moves = shards_by_partition
+            .into_keys()
+            .map(|partition| (Instant::now(), partition));
+        self.moves_without_checkpoint.extend(moves);
+    }
+
     pub fn runs(&self) -> usize {
         self.runs.len()
     }
@@ -375,7 +395,8 @@ impl Facts {
             loss.rested_at = loss.rested_at.min(backup.rested_at);
             loss.known_partitions = loss.known_partitions.min(backup.known_partitions);
         }
-        self.restores.push((Instant::now(), place, backup.checkpointed.clone()));
+        let partitions = backup.checkpointed.keys().cloned().collect();
+        self.restores.push((Instant::now(), place, partitions));
         self.databases.insert(place, backup);
     }
 
@@ -426,7 +447,8 @@ impl Facts {
             self.violate("a checkpoint breaks an invariant", broken);
         }
         if let Some(row) = &row {
-            self.contents(place).checkpointed.insert(row.partition.clone());
+            let subscriptions = self.contents(place).checkpointed.entry(row.partition.clone());
+            subscriptions.or_default().insert(row.subscription.clone());
         }
         let row = row.filter(|_| std::env::var_os("INBOX_TEST_TRACE").is_some());
         self.trace(&format!(
