@@ -12,10 +12,9 @@ use sqlx::postgres::PgConnectOptions;
 use url::{Position, Url};
 
 use super::ignored::{self, Target};
-use super::parameters::Parameters;
+use super::parameters::{Parameters, has_appended_secret};
 use super::tls::{TlsReport, configure_mysql, configure_postgres, translate_redis};
 use crate::failure::{Failure, Result};
-use crate::suggest::is_secret_parameter;
 use crate::text::echo;
 
 const EXAMPLES: &str = "use postgres://USER@HOST/DATABASE, mysql://USER@HOST/DATABASE, sqlite:PATH, redis://HOST or \
@@ -86,7 +85,12 @@ impl StoreUrl {
         let url = sql_url("postgres", rest)?;
         let mut parameters = sql_parameters(&url);
         let (options, tls) = configure_postgres(sql_options(&url)?, &mut parameters, is_jdbc);
-        check_names(options.get_username(), options.get_database())?;
+        check_names(
+            options.get_host(),
+            options.get_socket(),
+            options.get_username(),
+            options.get_database(),
+        )?;
         let location = Location::Postgres(Box::new(options.application_name("inbox")));
         Ok(Self::new(location, tls, parameters, Target::Postgres))
     }
@@ -106,7 +110,12 @@ impl StoreUrl {
                 options = options.password(&password.value);
             }
         }
-        check_names(options.get_username(), options.get_database())?;
+        check_names(
+            options.get_host(),
+            options.get_socket(),
+            options.get_username(),
+            options.get_database(),
+        )?;
         Ok(Self::new(
             Location::MySql(Box::new(options)),
             tls,
@@ -224,13 +233,13 @@ fn check_password(rest: &str) -> Result<()> {
 }
 
 /// Rejects a URL that separates its password with `;`, as in `?user=app;password=…`. The password would become part of
-/// the user or database name, which the server quotes when it rejects the login.
-fn check_names(user: &str, database: Option<&str>) -> Result<()> {
-    let sets_secret = |pair: &str| pair.split_once('=').is_some_and(|(name, _)| is_secret_parameter(name));
-    let has_secret = |name: &str| name.split(';').skip(1).any(sets_secret);
-    if has_secret(user) || database.is_some_and(has_secret) {
+/// a name that connection errors quote.
+fn check_names(host: &str, socket: Option<&PathBuf>, user: &str, database: Option<&str>) -> Result<()> {
+    let socket = socket.and_then(|path| path.to_str());
+    let mut names = [Some(host), socket, Some(user), database].into_iter().flatten();
+    if names.any(has_appended_secret) {
         return Err(Failure::usage(
-            "invalid store URL: `;` does not separate parameters; write `?user=USER&password=PASSWORD`",
+            "invalid store URL: `;` does not separate parameters; write credentials as `//USER:PASSWORD@HOST`",
         ));
     }
     Ok(())
@@ -338,6 +347,10 @@ mod tests {
             "jdbc:mysql://db/shop;user=app;password=s3cret",
             "postgres://db/shop?user=app;Password=s3cret",
             "postgres://db?dbname=shop;pwd=s3cret",
+            "postgres://db;user=app;password=s3cret",
+            "postgres:///shop?host=/run/postgresql;password=s3cret",
+            "mysql://db;password=s3cret",
+            "mysql://db/shop?socket=/run/mysql.sock;password=s3cret",
         ] {
             assert!(read(url).contains("`;` does not separate parameters"), "{url}");
         }

@@ -20,11 +20,13 @@ pub(super) struct Parameter {
 }
 
 impl Parameter {
-    /// Returns the file name to show in an error message. If the user passed PEM text instead of a path, names only the
-    /// parameter, because the text may contain a private key.
+    /// Returns the file name to show in an error message. Names only the parameter if the value may contain a secret,
+    /// such as a private key in PEM text.
     pub(super) fn file_name(&self) -> String {
         if self.value.contains("-----BEGIN") {
             format!("in `{}` (give a path, not PEM text)", echo(&self.name))
+        } else if has_appended_secret(&self.value) {
+            format!("in `{}` (separate parameters with `&`, not `;`)", echo(&self.name))
         } else {
             echo(&self.value)
         }
@@ -106,6 +108,12 @@ impl Parameters {
         let partly = self.partly_ignored.into_iter();
         ignored.chain(partly.map(|parameter| (parameter, "partly ignored")))
     }
+}
+
+/// Returns whether a secret parameter was appended to `value` with `;` instead of `&`, as in `app;password=…`.
+pub(super) fn has_appended_secret(value: &str) -> bool {
+    let mut pairs = value.split(';').skip(1).filter_map(|pair| pair.split_once('='));
+    pairs.any(|(name, _)| is_secret_parameter(name))
 }
 
 /// Removes the differences between spellings such as `VERIFY_CA`, `verify-ca` and `VerifyCA`.

@@ -103,14 +103,22 @@ mod tests {
 
     #[test]
     fn inline_pem_is_never_quoted() {
-        const PEM: &str = "-----BEGIN PRIVATE KEY-----s3cret";
+        assert_file_is_not_quoted("-----BEGIN PRIVATE KEY-----s3cret");
+    }
+
+    #[test]
+    fn password_after_a_semicolon_is_never_quoted() {
+        assert_file_is_not_quoted("missing.pem;password=s3cret");
+    }
+
+    fn assert_file_is_not_quoted(file: &str) {
         let errors = [
-            sqlx::Error::Io(std::fs::read(PEM).unwrap_err()),
+            sqlx::Error::Io(std::fs::read(file).unwrap_err()),
             sqlx::Error::Configuration("no key".into()),
             sqlx::Error::Tls("rejected".into()),
         ];
         for name in ["ssl-key", "ssl-cert", "ssl-ca"] {
-            for report in [mysql, postgres].map(|configure| configure(&format!("{name}={PEM}"))) {
+            for report in [mysql, postgres].map(|configure| configure(&format!("{name}={file}"))) {
                 let remedies = errors.each_ref().map(|error| report.remedy_for(error).unwrap());
                 assert!(remedies[0].contains(&format!("`{name}`")), "{remedies:?}");
                 assert!(!remedies.concat().contains("s3cret"), "{remedies:?}");
