@@ -330,34 +330,52 @@ fn other_deleted_messages_get_no_exception() {
     }
 }
 
-/// Renames the subscription, and moves messages between two shards right after the next start.
-fn move_after_rename(is_shard_slow: bool) -> Outcome {
-    compare(Setting { shards: 2, ..OWNED }, Excuse::ShardsChanged, async |world| {
+/// The history of seed 94003469, and its neighbors.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Resharding {
+    ShardHasNoCheckpoint,
+    BothHaveCheckpoints,
+    BeforeThePurge,
+}
+
+fn reshard_after_rename(variant: Resharding) -> Outcome {
+    let setting = Setting { shards: 2, ..OWNED };
+    compare(setting, Excuse::MovedWithoutCheckpoint, async |world| {
         process(world, 0, PURGED).await;
-        purge(world).await;
+        if variant != Resharding::BeforeThePurge {
+            purge(world).await;
+        }
         world.stop_all().await;
         world.subscription = "renamed".into();
         world.cluster.lock().move_to("renamed", 0, PURGED as u64);
-        world.blue[0].quirks.lock().failing_swaps = if is_shard_slow { u32::MAX } else { 0 };
+        if variant != Resharding::BothHaveCheckpoints {
+            world.blue[0].quirks.lock().failing_swaps = u32::MAX;
+        }
         world.ensure_process();
         world.pass(2 * SECOND).await;
         world.act(MoveShards).await;
         world.blue[0].quirks.lock().failing_swaps = 0;
+        if variant == Resharding::BeforeThePurge {
+            world.act(Rest).await;
+            purge(world).await;
+        }
     })
 }
 
 #[test]
-fn replay_after_a_move_without_a_checkpoint_repeats_no_more_than_without_checkpoints() {
+fn replay_after_resharding_without_a_checkpoint_repeats_no_more_than_without_checkpoints() {
     let expected = Outcome {
         excusable: PURGED,
         harmed: PURGED,
     };
-    assert_eq!(move_after_rename(true), expected);
+    assert_eq!(reshard_after_rename(Resharding::ShardHasNoCheckpoint), expected);
 }
 
 #[test]
-fn move_with_a_checkpoint_in_each_shard_gets_no_exception() {
-    assert_eq!(move_after_rename(false), NO_EXCEPTION);
+fn other_reshardings_get_no_exception() {
+    for variant in [Resharding::BothHaveCheckpoints, Resharding::BeforeThePurge] {
+        assert_eq!(reshard_after_rename(variant), NO_EXCEPTION, "{variant:?}");
+    }
 }
 
 fn truncate_log(world: &World, end: u64) {

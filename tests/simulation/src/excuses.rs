@@ -35,6 +35,7 @@ pub enum Excuse {
     DiskReplaced,
     SecondRestore,
     AnchorDeleted,
+    MovedWithoutCheckpoint,
 }
 
 /// What the consumer must at least have said of a loss that it has not repaired.
@@ -63,7 +64,7 @@ pub enum Twin {
 }
 
 impl Excuse {
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Operator,
         Self::SecondCopy,
         Self::RecordsDeleted,
@@ -77,6 +78,7 @@ impl Excuse {
         Self::DiskReplaced,
         Self::SecondRestore,
         Self::AnchorDeleted,
+        Self::MovedWithoutCheckpoint,
     ];
 
     pub const fn in_the_guide(self) -> &'static str {
@@ -94,6 +96,7 @@ impl Excuse {
             Self::DiskReplaced => "A Kafka broker's disk was replaced just before the backup",
             Self::SecondRestore => "The database lost commits twice in a row",
             Self::AnchorDeleted => "JetStream deleted a message that had just finished",
+            Self::MovedWithoutCheckpoint => "A shard had no checkpoint during resharding",
         }
     }
 }
@@ -265,13 +268,14 @@ impl<'f> Case<'f> {
             && compactions.any(|step| step.entries.iter().any(|deleted| uncovers(step, deleted)))
     }
 
-    /// Returns whether messages moved between shards since `time`, while only some shards had the partition's checkpoint.
+    /// Returns whether messages moved between shards when the entry's record was already gone, and only some shards had
+    /// the partition's checkpoint.
     ///
     /// A move keeps only the positions that all shards cover. A shard can lack a checkpoint if the consumers stopped
     /// right after their first start on a renamed subscription.
-    fn was_moved_without_checkpoint(self, time: Instant) -> bool {
+    fn was_moved_without_checkpoint(self, record_deleted_at: Instant) -> bool {
         let mut moves = self.facts.moves_without_checkpoint.iter();
-        moves.any(|(at, partition)| time <= *at && *partition == self.entry.partition)
+        moves.any(|(at, partition)| record_deleted_at <= *at && *partition == self.entry.partition)
     }
 
     /// Returns whether the `loss` is that of a later copy, and the broker has lost this entry for good.
@@ -280,7 +284,8 @@ impl<'f> Case<'f> {
     /// which the checker demands when it judges the copy.
     fn was_replaced_by_copy(self, loss: Loss) -> bool {
         let (_, last_ack) = self.facts.acks[&(Service::Blue, self.entry.serial)];
-        self.has_copy()
+        let is_later_copy = |other: Entry| other.order == self.entry.order && self.entry.serial < other.serial;
+        self.first_acks().any(|(other, _)| is_later_copy(other))
             && last_ack < loss.done_at
             && self.was_taken_since(self.start(), &[Action::Cut, Action::Compact])
     }
@@ -433,8 +438,11 @@ pub fn for_repeat(
         ),
         // The stop before the move may have left one shard's checkpoint behind.
         (has_moved && unsettled(&[Storm, Replay]), Excuse::ShardsChanged),
-        (case.was_moved_without_checkpoint(done.at), Excuse::ShardsChanged),
         (case.was_below_deleted_anchor(deleted_at), Excuse::AnchorDeleted),
+        (
+            done.deleted.is_some() && case.was_moved_without_checkpoint(deleted_at),
+            Excuse::MovedWithoutCheckpoint,
+        ),
     ])
 }
 

@@ -641,7 +641,9 @@ impl Facts {
         match excuse {
             Excuse::Operator => true,
             Excuse::OtherName => self.setting.retention.is_none() || has_logged(Kind::OldMessage),
-            Excuse::AnchorDeleted => self.was_logged(Kind::InDoubt, self.began_at, entry),
+            Excuse::AnchorDeleted | Excuse::MovedWithoutCheckpoint => {
+                self.was_logged(Kind::InDoubt, self.began_at, entry)
+            }
             // The error that has asked for the rewind says that it repeats messages whose records were purged.
             _ if is_rewound => has_logged(Kind::Missing) || self.was_logged(Kind::InDoubt, self.began_at, entry),
             _ => true,
