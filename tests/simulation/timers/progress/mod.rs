@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::{Inbox, Message, NewMessage, PendingState, Transactions};
-use inbox_test_support::{events, has_code};
+use inbox_test_support::{Fields, events, has_code};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 use tracing::Level;
@@ -58,10 +58,7 @@ pub(crate) async fn run() -> Verdict {
         world.finish().await;
     };
     let mut warnings = Box::pin(events(Level::WARN, "", history)).await;
-    for &wait in &world.waits {
-        let is_named = warnings.iter().any(|warning| has_code(warning, wait));
-        world.verdict.demand("a name for a wait", is_named, || wait.into());
-    }
+    world.check_waits(&warnings);
     if hazards.iter().all(|hazard| matches!(hazard, Deployment | Pause)) {
         let pauses = ["code=group_paused", "code=timers_paused"];
         warnings.retain(|warning| {
@@ -71,7 +68,8 @@ pub(crate) async fn run() -> Verdict {
             .verdict
             .demand("no alarm", warnings.is_empty(), || format!("{warnings:?}"));
     }
-    world.check_reports().await;
+    let warnings = Box::pin(events(Level::WARN, "", world.check_reports())).await;
+    world.check_waits(&warnings);
     world.verdict
 }
 
@@ -97,6 +95,14 @@ impl World {
             world.service.setting
         ));
         world
+    }
+
+    /// Demands a warning for each wait since the last call.
+    fn check_waits(&mut self, warnings: &[Fields]) {
+        for wait in std::mem::take(&mut self.waits) {
+            let is_named = warnings.iter().any(|warning| has_code(warning, wait));
+            self.verdict.demand("a name for a wait", is_named, || wait.into());
+        }
     }
 
     /// Brings new work, lets a hazard strike it, and then watches until after the leases of that time have expired.

@@ -55,6 +55,8 @@ impl World {
         for _ in 0..PASSES_WITHOUT_SPACE {
             self.check_neighbour(kind).await;
         }
+        // Other messages have committed, so a warning must name the report instead of a full disk.
+        self.waits.insert("code=store_full_for_message");
         let are_alive = self.dead_among(reports).await == 0;
         self.verdict
             .demand("no attempt for a lack of space", are_alive, || kind.into());
