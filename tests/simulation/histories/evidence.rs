@@ -50,6 +50,12 @@ pub(crate) async fn process(world: &mut World, partition: usize, count: usize) -
     first
 }
 
+/// Removes the messages of partition 0 from position `end` on.
+pub(crate) fn truncate_log(world: &World, end: u64) {
+    let lost = world.cluster.lock().cut(0, end, SECOND);
+    world.truth.lock().acted_at(Cut, 0, end, lost);
+}
+
 pub(crate) async fn wait_until(world: &mut World, condition: impl Fn(&World) -> bool) {
     for _ in 0..60_000 {
         if condition(world) {
@@ -295,8 +301,7 @@ fn survey_rereads_positions_that_another_process_has_uncovered() {
 /// Truncates a shared log, and publishes messages at positions that the subscription has already passed.
 async fn truncate_and_refill(world: &mut World) {
     ack_one(world).await;
-    let lost = world.cluster.lock().cut(0, 10, SECOND);
-    world.truth.lock().acted_at(Cut, 0, 10, lost);
+    truncate_log(world, 10);
     process(world, 0, 3).await;
 }
 

@@ -7,7 +7,7 @@
 use std::cell::OnceCell;
 use std::collections::BTreeSet;
 
-use inbox_simulation::actions::Action::{Compact, Cut, FailOver, MoveShards, Purge, Replay, Rest, Start};
+use inbox_simulation::actions::Action::{Compact, FailOver, MoveShards, Purge, Replay, Rest, Start};
 use inbox_simulation::broker::Entry;
 use inbox_simulation::database::Backup;
 use inbox_simulation::excuses::{self, Excuse};
@@ -15,7 +15,7 @@ use inbox_simulation::setting::{REST, RETENTION, Random, SECOND, Setting};
 use inbox_simulation::truth::{Facts, Service};
 use inbox_simulation::world::World;
 
-use crate::evidence::{OWNED, SHARED, process, publish, wait_until};
+use crate::evidence::{OWNED, SHARED, process, publish, truncate_log, wait_until};
 use crate::scripts::check;
 use crate::simulate;
 
@@ -376,11 +376,6 @@ fn other_reshardings_get_no_exception() {
     for variant in [Resharding::BothHaveCheckpoints, Resharding::BeforeThePurge] {
         assert_eq!(reshard_after_rename(variant), NO_EXCEPTION, "{variant:?}");
     }
-}
-
-fn truncate_log(world: &World, end: u64) {
-    let lost = world.cluster.lock().cut(0, end, SECOND);
-    world.truth.lock().acted_at(Cut, 0, end, lost);
 }
 
 #[test]
