@@ -99,7 +99,7 @@ pub use inbox_consumer::{Probes, Service};
 #[doc(inline)]
 pub use inbox_core::{
     BatchOptions, BoxError, Claim, Delivery, Error, ErrorKind, Headers, Health, Inbox, InboxStore, MemoryInbox,
-    Message, MessageId, NewMessage, Outcome, Result, RetryPolicy, Timer, WaitPolicy,
+    Message, MessageId, NewMessage, Outcome, Result, RetryPolicy, Risk, Timer, WaitPolicy,
 };
 
 /// Makes HTTP requests idempotent, with a layer for axum and other tower services.

@@ -112,7 +112,7 @@ pub use operators::{
 pub use outcome::Outcome;
 pub use store::types::{
     Enqueued, Finding, Health, NewMessage, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
-    RecordCounts, SchemaVersion, SetupProgress, Severity,
+    RecordCounts, Risk, SchemaVersion, SetupProgress, Severity,
 };
 #[doc(no_inline)]
 pub use store::{

@@ -10,8 +10,8 @@ use async_trait::async_trait;
 use futures_util::FutureExt;
 use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
-    Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Enqueued, Error, ErrorKind, Inbox, InboxStore, Key, Lease,
-    Pending, PendingMessage, Result, Transactions,
+    Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Enqueued, Error, ErrorKind, Health, Inbox, InboxStore, Key,
+    Lease, Pending, PendingMessage, Result, Transactions,
 };
 
 /// Wraps a store so that its transaction type is an `Option`.
@@ -53,6 +53,10 @@ impl<S: Transactions> InboxStore for MovableStore<S> {
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         self.0.store().find_answer(key).await
+    }
+
+    async fn check_durability(&self, health: &mut Health) -> Result<()> {
+        self.0.store().check_durability(health).await
     }
 
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {

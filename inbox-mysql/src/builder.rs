@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Result, check_name};
+use inbox_core::store::internal::AcceptedRisks;
+use inbox_core::{Result, Risk, check_name};
 use sqlx::MySqlPool;
 
 use crate::claim::Claims;
@@ -30,6 +31,7 @@ impl MySqlInbox {
             pool,
             table: "inbox_events".into(),
             longest_wait: Duration::from_secs(5),
+            accepted_risks: AcceptedRisks::default(),
         }
     }
 }
@@ -41,6 +43,7 @@ pub struct Builder {
     pool: MySqlPool,
     table: String,
     longest_wait: Duration,
+    accepted_risks: AcceptedRisks,
 }
 
 impl Builder {
@@ -65,6 +68,16 @@ impl Builder {
         self
     }
 
+    /// Lets [`Inbox::setup`](inbox_core::Inbox::setup), consumers and relays start although the server's settings carry
+    /// this risk. Call this once for each risk. By default, no risk is accepted.
+    ///
+    /// Use it for a development server, or for a hosted service that protects your data in another way. The health
+    /// check then reports the setting as a warning.
+    pub const fn accept_risk(mut self, risk: Risk) -> Self {
+        self.accepted_risks = self.accepted_risks.with(risk);
+        self
+    }
+
     /// Creates the store, without connecting to the database.
     ///
     /// # Errors
@@ -83,6 +96,7 @@ impl Builder {
             pending: Arc::new(PendingMessages::new(&sessions, &claims)),
             sessions,
             claims,
+            accepted_risks: self.accepted_risks,
         })
     }
 }

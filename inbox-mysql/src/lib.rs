@@ -48,10 +48,10 @@
 //!
 //! # Durability
 //!
-//! If the server loses a commit, the effects of an acknowledged message are lost. This can happen if
-//! `innodb_flush_log_at_trx_commit` is not 1, or after a failover to a replica that has not received the commit. Tables
-//! must use InnoDB, because other storage engines cannot roll back. [`Upkeep::check`](inbox_core::Upkeep::check)
-//! reports unsafe settings and tables.
+//! If the server loses a commit, the effects of an acknowledged message are lost. Settings such as
+//! `innodb_flush_log_at_trx_commit = 2` therefore [prevent startup](Builder::accept_risk). A failover to a replica that
+//! has not received a commit loses it too. Tables must use InnoDB, because other storage engines cannot roll back.
+//! [`Upkeep::check`](inbox_core::Upkeep::check) reports such replicas and tables.
 //!
 //! The store supports Galera, including consumers connected to different nodes. With semi-synchronous replication, the
 //! store reports a duplicate only after a replica has received the record.

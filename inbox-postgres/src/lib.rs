@@ -118,10 +118,10 @@
 //!
 //! # Durability
 //!
-//! If PostgreSQL loses a commit, the effects of an acknowledged message are lost. This can happen with
-//! `synchronous_commit = off`, or after a failover to a standby that has not received the commit.
-//! [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings. A consumer that reads from a log uses the
-//! [checkpoints](inbox_core::Checkpoint) in the `inbox_checkpoints` table to reread the lost messages.
+//! If PostgreSQL loses a commit, the effects of an acknowledged message are lost. Settings such as
+//! `synchronous_commit = off` therefore [prevent startup](Builder::accept_risk). A failover to a standby that has not
+//! received a commit loses it too. A consumer that reads from a log uses the [checkpoints](inbox_core::Checkpoint) in
+//! the `inbox_checkpoints` table to reread the lost messages.
 //!
 //! With synchronous standbys, the store reports a commit or a duplicate only once the standbys have the record. Grant
 //! your role `pg_read_all_stats`, so that the store can see their WAL positions.

@@ -6,7 +6,8 @@ use std::time::Duration;
 
 #[cfg(doc)]
 use inbox_core::ErrorKind;
-use inbox_core::{BoxError, Error, Result, check_name};
+use inbox_core::store::internal::AcceptedRisks;
+use inbox_core::{BoxError, Error, Result, Risk, check_name};
 use redis::IntoConnectionInfo;
 
 use crate::connection::{Credentials, Database, Pool, Servers};
@@ -17,7 +18,6 @@ use crate::schema::{Keys, split_at_tag};
 use crate::store::RedisInbox;
 use crate::transaction::begin::Permits;
 use crate::transaction::{Guards, WaitFor};
-use crate::upkeep::check::Fsync;
 use crate::upkeep::retention::MAX_RETENTION;
 
 impl RedisInbox {
@@ -54,7 +54,7 @@ pub struct Builder {
     pub(crate) permit_timeout: Duration,
     wait_for: Option<WaitFor>,
     credentials: Option<Credentials>,
-    pub(crate) required_fsync: Fsync,
+    accepted_risks: AcceptedRisks,
 }
 
 impl Default for Builder {
@@ -68,7 +68,7 @@ impl Default for Builder {
             permit_timeout: Duration::from_secs(5),
             wait_for: None,
             credentials: None,
-            required_fsync: Fsync::Always,
+            accepted_risks: AcceptedRisks::default(),
         }
     }
 }
@@ -154,6 +154,16 @@ impl Builder {
         self
     }
 
+    /// Lets [`Inbox::setup`](inbox_core::Inbox::setup), consumers and relays start although the server's settings carry
+    /// this risk. Call this once for each risk. By default, no risk is accepted.
+    ///
+    /// Use it for a development server, or for a hosted service that protects your data in another way. The health
+    /// check then reports the setting as a warning.
+    pub const fn accept_risk(mut self, risk: Risk) -> Self {
+        self.accepted_risks = self.accepted_risks.with(risk);
+        self
+    }
+
     /// Connects to a server. See [`RedisInbox::connect`] for the URL.
     ///
     /// # Errors
@@ -215,7 +225,7 @@ impl Builder {
             setup: Arc::default(),
             running_scans: Arc::default(),
             last_estimates: Arc::default(),
-            required_fsync: self.required_fsync,
+            accepted_risks: self.accepted_risks,
         }
     }
 }

@@ -13,19 +13,6 @@ use crate::builder::Builder;
 use crate::connection::Connection;
 use crate::store::RedisInbox;
 use crate::transaction::RedisTx;
-use crate::upkeep::check::Fsync;
-
-/// How soon Redis must be configured to fsync a commit. The health check reports a server that takes longer.
-#[deprecated(note = "set `appendfsync always`, or filter `Health::findings`")]
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Flushed {
-    /// At any time: a restart may lose everything.
-    Never,
-    /// Within a second (`appendfsync everysec`).
-    EverySecond,
-    /// Before it replies (`appendfsync always`).
-    Always,
-}
 
 impl Builder {
     /// Puts a hash tag before the prefix, which becomes `{TAG}:PREFIX`.
@@ -52,17 +39,6 @@ impl Builder {
     #[deprecated(note = "use `timeout`")]
     pub const fn response_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
-        self
-    }
-
-    /// Sets the weakest fsync policy that passes the health check.
-    #[deprecated(note = "set `appendfsync always`, or filter `Health::findings`")]
-    pub const fn flushed(mut self, flushed: Flushed) -> Self {
-        self.required_fsync = match flushed {
-            Flushed::Never => Fsync::Never,
-            Flushed::EverySecond => Fsync::EverySecond,
-            Flushed::Always => Fsync::Always,
-        };
         self
     }
 }

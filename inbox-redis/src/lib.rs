@@ -58,8 +58,9 @@
 //!
 //! - **A failover can lose the most recent commits**, unless they [wait for the replicas](Builder::wait_for). You may
 //!   have acknowledged their messages already. [Checkpoints](inbox_core::Checkpoint) can recover those messages from a
-//!   log-based broker, but not from a queue. A crash can also lose commits, unless `appendonly` is `yes` and
-//!   `appendfsync` is `always`. [`Upkeep::check`](inbox_core::Upkeep::check) reports unsafe settings.
+//!   log-based broker, but not from a queue.
+//! - The server needs `appendonly yes` and `appendfsync always`, and must not evict the inbox's keys. Other settings,
+//!   including Redis's defaults, [prevent startup](Builder::accept_risk).
 //! - Redis does not roll back. See [`RedisTx`].
 //! - A transaction can claim at most 1,000 messages. `process_batch` splits larger batches automatically.
 //! - On Redis Cluster, all keys of a transaction must map to the same hash slot. Use [`Builder::prefix`] to set a hash
@@ -84,8 +85,6 @@ mod upkeep;
 
 pub use builder::Builder;
 pub use connection::Servers;
-#[allow(deprecated, reason = "old programs use it")]
-pub use deprecated::Flushed;
 /// The database driver, re-exported so that you can use the same version as this crate.
 #[doc(no_inline)]
 pub use redis;

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use inbox_core::store::internal::AcceptedRisks;
 use inbox_core::store::internal::with_single_forms;
 use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
@@ -19,7 +20,8 @@ use crate::connection::Database;
 use crate::pending::{PendingStore, operators};
 use crate::transaction::begin::Permits;
 use crate::transaction::{Guards, RedisTx, WaitFor, commit};
-use crate::upkeep::check::{Fsync, check};
+use crate::upkeep::check::check;
+use crate::upkeep::durability;
 use crate::upkeep::setup::Setup;
 use crate::upkeep::statistics::Statistics;
 use crate::upkeep::{self, retention};
@@ -50,7 +52,7 @@ pub struct RedisInbox {
     pub(crate) setup: Arc<Setup>,
     pub(crate) running_scans: Arc<retention::RunningScans>,
     pub(crate) last_estimates: Arc<Mutex<Statistics>>,
-    pub(crate) required_fsync: Fsync,
+    pub(crate) accepted_risks: AcceptedRisks,
 }
 
 impl RedisInbox {
@@ -106,6 +108,10 @@ impl InboxStore for RedisInbox {
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         claim::find_answer(&self.guards, key).await
+    }
+
+    async fn check_durability(&self, health: &mut Health) -> Result<()> {
+        durability::check(&self.guards, self.accepted_risks, health).await
     }
 
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {
@@ -350,7 +356,7 @@ impl Upkeep for RedisInbox {
     }
 
     async fn check(&self) -> Result<Health> {
-        check(&self.guards, &self.setup, self.required_fsync).await
+        check(&self.guards, &self.setup, self.accepted_risks).await
     }
 
     async fn find(&self, key: &Key) -> Result<Option<Record>> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use inbox_core::for_consumers::{self, Reading, meter};
-use inbox_core::store::internal::try_rollback_with_fingerprint;
+use inbox_core::store::internal::{require_durability, try_rollback_with_fingerprint};
 use inbox_core::store::try_rollback;
 use inbox_core::{Error, ErrorKind, Pending, Result, Transactions};
 use tokio::sync::watch;
@@ -117,6 +117,8 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
 pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], shard_index: usize) -> Result<()> {
     let shard @ Shard { inbox, health, .. } = &parts.shards[shard_index];
     health.retry(|| startup_probe(inbox)).await?;
+    let durability = || with_store_timeout(inbox, require_durability(inbox.store()));
+    health.retry(durability).await?;
     verify_rollback(shard, &parts.options).await?;
     for extension in extensions {
         extension.check_shard(parts, shard_index).await?;

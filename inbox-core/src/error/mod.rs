@@ -62,6 +62,9 @@ pub enum ErrorKind {
     Broker,
     /// The store does not support this operation.
     Unsupported,
+    /// The server's settings can lose or repeat effects, and the application has not accepted that
+    /// [`Risk`](crate::Risk). The message says how to correct them.
+    UnsafeServer,
     /// Any other database or driver error.
     Store,
 }
@@ -107,6 +110,7 @@ impl ErrorKind {
             Self::Poison => "poison",
             Self::Broker => "broker",
             Self::Unsupported => "unsupported",
+            Self::UnsafeServer => "unsafe server",
             Self::Store => "store",
         }
     }

@@ -11,6 +11,7 @@ use super::claim_in::one_by_one;
 use crate::claim::Claim;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{ConsumerGroup, Delivery, Key};
+use crate::store::types::Health;
 #[cfg(doc)]
 use crate::{Transactions, Upkeep};
 
@@ -198,6 +199,21 @@ pub trait InboxStore: Send + Sync + 'static {
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         let _ = key;
         Err(answers_unsupported())
+    }
+
+    /// Adds a [fault](Health::fault) for each server setting that can lose commits or records, or repeat effects.
+    /// [`Inbox::setup`](crate::Inbox::setup), consumers and relays call this once, and do not start if there is a fault.
+    ///
+    /// Report only what the server shows: a setting that you cannot read is not a fault. Name the setting and its
+    /// correct value, and let applications accept each [`Risk`](crate::Risk). Report the same settings from
+    /// [`Upkeep::check`](crate::Upkeep::check). The default implementation adds nothing.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors if the server does not respond.
+    async fn check_durability(&self, health: &mut Health) -> Result<()> {
+        let _ = health;
+        Ok(())
     }
 
     /// Returns `self` if the store also keeps [checkpoints](Checkpoints), which track in the database which broker

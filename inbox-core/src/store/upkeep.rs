@@ -70,8 +70,8 @@ pub trait Upkeep: InboxStore {
     /// Checks that messages can be claimed, and that the database's settings do not break [the exactly-once
     /// guarantee](crate#the-guarantee). Changes nothing.
     ///
-    /// The default implementation only looks up a record. Override it if server settings can break the guarantee. An
-    /// override should:
+    /// The default implementation only looks up a record. Override it if server settings can break the guarantee, and
+    /// call [`InboxStore::check_durability`]. An override should:
     ///
     /// - Say in each finding how to fix the problem. The conformance test suite cannot check this for you.
     /// - Return in well under two seconds, which is the timeout of [`Inbox::check`](crate::Inbox::check).

@@ -5,6 +5,7 @@ use crate::error::Result;
 use crate::inbox::Inbox;
 use crate::message::MessageId;
 use crate::store::Upkeep;
+use crate::store::internal::require_durability;
 use crate::store::types::Record;
 
 /// # For applications: tables and records
@@ -14,9 +15,12 @@ impl<S: Upkeep> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Upkeep::setup`].
+    /// Returns [`ErrorKind::UnsafeServer`](crate::ErrorKind::UnsafeServer) if the server's settings can lose or repeat
+    /// effects, and the errors of [`Upkeep::setup`].
     pub async fn setup(&self) -> Result<()> {
-        self.store.setup().await
+        self.store.setup().await?;
+        // Some risks are properties of the tables, so the tables must exist first.
+        require_durability(self.store()).await
     }
 
     /// Returns this group's record of a message, or `None` if there is no record.

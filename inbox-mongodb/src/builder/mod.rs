@@ -4,7 +4,8 @@ mod connect;
 
 use std::time::Duration;
 
-use inbox_core::{Error, Result, check_name};
+use inbox_core::store::internal::AcceptedRisks;
+use inbox_core::{Error, Result, Risk, check_name};
 use mongodb::Database;
 
 use crate::connection::Connection;
@@ -19,6 +20,7 @@ pub struct Builder {
     collection: String,
     longest_wait: Duration,
     transaction_lifetime: Option<Duration>,
+    accepted_risks: AcceptedRisks,
 }
 
 impl MongoInbox {
@@ -34,6 +36,7 @@ impl MongoInbox {
             collection: DEFAULT_COLLECTION.into(),
             longest_wait: Duration::from_secs(5),
             transaction_lifetime: None,
+            accepted_risks: AcceptedRisks::default(),
         }
     }
 }
@@ -75,6 +78,16 @@ impl Builder {
         self
     }
 
+    /// Lets [`Inbox::setup`](inbox_core::Inbox::setup), consumers and relays start although the server's settings carry
+    /// this risk. Call this once for each risk. By default, no risk is accepted.
+    ///
+    /// Use it for a development server, or for a hosted service that protects your data in another way. The health
+    /// check then reports the setting as a warning.
+    pub const fn accept_risk(mut self, risk: Risk) -> Self {
+        self.accepted_risks = self.accepted_risks.with(risk);
+        self
+    }
+
     /// Creates the store, without connecting to the database.
     ///
     /// # Errors
@@ -93,7 +106,13 @@ impl Builder {
 
     fn into_store(self) -> MongoInbox {
         let lifetime = self.transaction_lifetime;
-        let conn = Connection::new(self.database, &self.collection, self.longest_wait, lifetime);
+        let conn = Connection::new(
+            self.database,
+            &self.collection,
+            self.longest_wait,
+            lifetime,
+            self.accepted_risks,
+        );
         MongoInbox(conn)
     }
 }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::TryStreamExt;
+use inbox_core::store::internal::AcceptedRisks;
 use mongodb::action::Aggregate;
 use mongodb::bson::Document;
 use mongodb::options::{CollectionOptions, ReadConcern, ReadPreference, SelectionCriteria, WriteConcern};
@@ -36,12 +37,19 @@ pub(crate) struct Connection {
     pub(crate) checkpoints: Collection<Document>,
     pub(crate) longest_wait: Duration,
     pub(crate) transaction_lifetime: Option<Duration>,
+    pub(crate) accepted_risks: AcceptedRisks,
     /// When the last schema check succeeded.
     verified_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Connection {
-    pub(crate) fn new(database: Database, name: &str, longest_wait: Duration, lifetime: Option<Duration>) -> Self {
+    pub(crate) fn new(
+        database: Database,
+        name: &str,
+        longest_wait: Duration,
+        lifetime: Option<Duration>,
+        accepted_risks: AcceptedRisks,
+    ) -> Self {
         let mut majority = WriteConcern::majority();
         majority.w_timeout = Some(longest_wait);
         // These options apply only outside transactions. A transaction uses its own.
@@ -58,6 +66,7 @@ impl Connection {
             checkpoints: open(&format!("{prefix}_checkpoints")),
             longest_wait,
             transaction_lifetime: lifetime,
+            accepted_risks,
             verified_at: Arc::default(),
             database,
         }

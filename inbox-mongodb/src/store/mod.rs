@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use inbox_core::store::internal::only;
 use inbox_core::{
-    Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, ErrorKind, InboxStore, Key, Lease, Pending, PendingMessage,
-    Result, Transactions, async_trait,
+    Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, ErrorKind, Health, InboxStore, Key, Lease, Pending,
+    PendingMessage, Result, Transactions, async_trait,
 };
 use mongodb::Database;
 use mongodb::options::ReadConcernLevel;
@@ -75,6 +75,11 @@ impl InboxStore for MongoInbox {
         let record = self.0.records.find_one(record::id_filter(key)).await;
         let record = record.during("read the answer")?;
         Ok(record.and_then(|record| record.get_binary_generic("answer").ok().cloned()))
+    }
+
+    async fn check_durability(&self, health: &mut Health) -> Result<()> {
+        self.check_journal(health).await;
+        Ok(())
     }
 
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {

@@ -1,7 +1,7 @@
 //! Checks the server, the collections, the privileges and the write concern.
 
-use inbox_core::store::internal::{Consequence, require_rolled_back, unless_provided, write_test_message};
-use inbox_core::{Checkpoints, ConsumerGroup, Health, Result};
+use inbox_core::store::internal::{Consequence, require_rolled_back, write_test_message};
+use inbox_core::{Checkpoints, ConsumerGroup, Health, Result, Risk};
 use mongodb::bson::{Bson, Document, doc};
 
 use crate::connection::{Privileges, require_majority};
@@ -76,19 +76,26 @@ impl MongoInbox {
                 "add `w=majority` to the URL",
             );
         }
+        self.check_journal(health).await;
+        health.note("transactions that you begin yourself commit with the write concern `majority`");
+    }
+
+    pub(crate) async fn check_journal(&self, health: &mut Health) {
         let config = doc! { "replSetGetConfig": 1 };
         match self
             .setting(config, "config", "writeConcernMajorityJournalDefault")
             .await
         {
-            Some(Bson::Boolean(false)) => health.fault(
-                "writeConcernMajorityJournalDefault is false, so a power failure can lose acknowledged effects",
-                unless_provided("set it to true with `rs.reconfig`"),
+            Some(Bson::Boolean(false)) => self.0.accepted_risks.report(
+                health,
+                Risk::LossOnCrash,
+                "writeConcernMajorityJournalDefault is false: a crash of a majority of the servers can lose the effects \
+                 of acknowledged messages",
+                "set it to true with `rs.reconfig`",
             ),
             Some(_) => {}
             None => health.note("each replica set has writeConcernMajorityJournalDefault, as by default"),
         }
-        health.note("transactions that you begin yourself commit with the write concern `majority`");
     }
 
     /// Reads a server setting through an admin command. Returns `None` on any failure, for example if the user may not

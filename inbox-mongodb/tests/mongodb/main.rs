@@ -19,6 +19,9 @@ mod rollback;
 mod sending;
 mod sessions;
 mod settings;
+#[path = "../../../tests/support/startup.rs"]
+mod startup;
 mod timers;
 mod transactions;
 mod unfinished;
+mod unsafe_settings;

@@ -1,5 +1,6 @@
 //! The public [`MySqlInbox`] type, which implements the store traits by delegating to the other modules.
 
+pub(crate) mod durability;
 mod pending;
 pub(crate) mod ready;
 
@@ -9,8 +10,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::store::internal::AcceptedRisks;
 use inbox_core::{
-    Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, Enqueued, ErrorKind, InboxStore, Key, Lease, Pending,
+    Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, Enqueued, ErrorKind, Health, InboxStore, Key, Lease, Pending,
     PendingMessage, Result, Transactions, async_trait,
 };
 use sqlx::{MySql, MySqlPool, Transaction};
@@ -56,6 +58,7 @@ pub struct MySqlInbox {
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) claims: Arc<Claims>,
     pub(crate) pending: Arc<PendingMessages>,
+    pub(crate) accepted_risks: AcceptedRisks,
 }
 
 impl MySqlInbox {
@@ -95,6 +98,10 @@ impl InboxStore for MySqlInbox {
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         self.claims.find_answer(key).await
+    }
+
+    async fn check_durability(&self, health: &mut Health) -> Result<()> {
+        durability::check(self, health).await
     }
 
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_core::store::internal::{Consequence, answered, require_rolled_back, unless_provided};
+use inbox_core::store::internal::{Consequence, answered, require_rolled_back};
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, ErrorKind, Health, Result};
 
@@ -11,7 +11,7 @@ use super::server_info::ServerInfo;
 use crate::claim::MAX_BATCH;
 use crate::connection::server::{Features, Variables};
 use crate::error;
-use crate::store::MySqlInbox;
+use crate::store::{MySqlInbox, durability};
 use crate::transaction::{MySqlTx, WitnessList, unfinished};
 
 /// The shortest semi-synchronous timeout that `check` accepts without a warning: one day. After the timeout, the
@@ -62,7 +62,7 @@ fn report_probe(result: Result<()>, consequence: Consequence, health: &mut Healt
 
 fn check_server(health: &mut Health, store: &MySqlInbox, info: &ServerInfo, features: Features) {
     let ServerInfo { settings, status, .. } = info;
-    check_disk(health, settings);
+    durability::report(settings, store.accepted_risks, health);
     check_buffer_pool(health, settings, info.size_of_records);
     if settings.is_on("wsrep_on") {
         check_galera(health, settings, status);
@@ -123,22 +123,6 @@ fn check_early_commits(health: &mut Health, store: &MySqlInbox) {
     );
 }
 
-fn check_disk(health: &mut Health, settings: &Variables) {
-    if settings.number("innodb_flush_log_at_trx_commit") != 1 {
-        health.fault(
-            "innodb_flush_log_at_trx_commit is not 1: a crash of the server can lose the effects of acknowledged \
-             messages",
-            unless_provided("set it to 1"),
-        );
-    }
-    if settings.is_on("log_bin") && settings.number("sync_binlog") != 1 {
-        health.fault(
-            "sync_binlog is not 1: a crash of the server can lose commits that are not in the binary log yet",
-            unless_provided("set it to 1"),
-        );
-    }
-}
-
 /// Warns if the records table does not fit in the InnoDB buffer pool. Ids are random, so claims touch all of the
 /// table's pages evenly.
 fn check_buffer_pool(health: &mut Health, settings: &Variables, size_of_records: u64) {
@@ -157,18 +141,6 @@ fn check_buffer_pool(health: &mut Health, settings: &Variables, size_of_records:
 }
 
 fn check_galera(health: &mut Health, settings: &Variables, status: &Variables) {
-    for option in settings.get("wsrep_provider_options").split(';') {
-        if let Some((name @ ("pc.ignore_sb" | "pc.ignore_quorum"), value)) = option.trim().split_once(" = ")
-            && matches!(value.to_lowercase().as_str(), "true" | "yes" | "on" | "1")
-        {
-            health.fault(
-                format!(
-                    "Galera's option {name} is on: nodes that lose contact with each other can both process a message"
-                ),
-                "turn it off in wsrep_provider_options",
-            );
-        }
-    }
     if !settings.is_on("wsrep_auto_increment_control") {
         health.warning(
             "wsrep_auto_increment_control is off: pending messages on different Galera nodes conflict",

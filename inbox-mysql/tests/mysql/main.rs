@@ -29,7 +29,10 @@ mod released;
 mod settings;
 #[path = "../../../tests/sql-stores/mod.rs"]
 mod sql;
+#[path = "../../../tests/support/startup.rs"]
+mod startup;
 mod transactions;
 mod unfinished;
+mod unsafe_settings;
 mod upkeep;
 mod wrapped_errors;

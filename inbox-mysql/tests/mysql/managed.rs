@@ -11,7 +11,7 @@ async fn unsafe_disk_settings_stop_neither_the_check_nor_the_probe() {
     database.run("SET GLOBAL innodb_flush_log_at_trx_commit = 2").await;
     inbox.pause().await.unwrap();
     let health = inbox.check_without_limit().await.unwrap();
-    for words in ["provider", "is paused"] {
+    for words in ["innodb_flush_log_at_trx_commit", "is paused"] {
         assert!(!health.is_healthy() && health.to_string().contains(words), "{health}");
     }
     inbox.probe().await.unwrap();

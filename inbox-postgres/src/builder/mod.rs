@@ -8,8 +8,8 @@ mod listen_with;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::store::internal::IDLE_MARGIN;
-use inbox_core::{Error, ErrorKind, Result, WaitPolicy};
+use inbox_core::store::internal::{AcceptedRisks, IDLE_MARGIN};
+use inbox_core::{Error, ErrorKind, Result, Risk, WaitPolicy};
 use parking_lot::Mutex;
 #[cfg(feature = "sqlx")]
 use sqlx::PgPool;
@@ -53,6 +53,7 @@ impl<P: Pool> PostgresInbox<P> {
             has_wakeups: true,
             is_optimistic: true,
             has_functions: false,
+            accepted_risks: AcceptedRisks::default(),
         }
     }
 }
@@ -77,6 +78,7 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
     has_wakeups: bool,
     is_optimistic: bool,
     has_functions: bool,
+    accepted_risks: AcceptedRisks,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -235,6 +237,16 @@ impl<P> Builder<P> {
         self
     }
 
+    /// Lets [`Inbox::setup`](inbox_core::Inbox::setup), consumers and relays start although the server's settings carry
+    /// this risk. Call this once for each risk. By default, no risk is accepted.
+    ///
+    /// Use it for a development server, or for a hosted service that protects your data in another way. The health
+    /// check then reports the setting as a warning.
+    pub const fn accept_risk(mut self, risk: Risk) -> Self {
+        self.accepted_risks = self.accepted_risks.with(risk);
+        self
+    }
+
     /// Creates the store, without connecting to the database.
     ///
     /// # Errors
@@ -282,7 +294,7 @@ impl<P> Builder<P> {
                 records: Records::new(&db, in_flight_after, self.is_optimistic),
                 pending: PendingTableState::new(&db.names, &db.spares, self.has_wakeups),
                 checkpoints: CheckpointsState::new(&db.names),
-                upkeep: UpkeepState::new(&db.names, self.partitions, self.has_functions),
+                upkeep: UpkeepState::new(&db.names, self.partitions, self.has_functions, self.accepted_risks),
                 churn: Mutex::default(),
             }),
             db,

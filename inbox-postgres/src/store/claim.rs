@@ -1,6 +1,6 @@
 //! Implements the traits for claims.
 
-use inbox_core::{Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, InboxStore, Key, Result, async_trait};
+use inbox_core::{Checkpoints, Claim, ClaimIn, ConsumerGroup, Delivery, Health, InboxStore, Key, Result, async_trait};
 
 use super::PostgresInbox;
 use crate::claim::{Claimer, Owner};
@@ -46,6 +46,10 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
         tx.note_transfer(|| answer.as_ref().map_or(0, Vec::len));
         tx.rollback().await?;
         Ok(answer)
+    }
+
+    async fn check_durability(&self, health: &mut Health) -> Result<()> {
+        self.upkeep().check_durability(health).await
     }
 
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {

@@ -47,11 +47,11 @@ impl<P: Pool> Upkeep for PostgresInbox<P> {
     /// Claims a test message and rolls the claim back. Also reports:
     ///
     /// - settings with which PostgreSQL or a failover can lose committed data
+    /// - Citus setups in which a handler's writes can be applied twice
     /// - missing privileges, and row security that can hide rows
     /// - a sequence that is behind its table's rows, which lets new messages overtake older ones
     ///
-    /// Warns about writable foreign tables, and about Citus setups in which a handler's writes can be applied twice.
-    /// These warnings leave [`Health::is_healthy`] true.
+    /// Writable foreign tables cause a warning, which leaves [`Health::is_healthy`] true.
     async fn check(&self) -> Result<Health> {
         self.upkeep().check(self).await
     }

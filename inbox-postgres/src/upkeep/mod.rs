@@ -11,6 +11,8 @@ mod sql;
 use std::sync::Once;
 use std::sync::atomic::AtomicBool;
 
+use inbox_core::store::internal::AcceptedRisks;
+
 use self::first_minute::FirstMinutes;
 use crate::checkpoints::CheckpointTable;
 use crate::claim::Records;
@@ -27,6 +29,7 @@ pub(crate) struct UpkeepState {
     pub(crate) positions: sql::positions::PositionsSql,
     pub(crate) purge: sql::purge::PurgeSql,
     pub(crate) lookups: sql::lookups::LookupsSql,
+    accepted_risks: AcceptedRisks,
     first_minutes: FirstMinutes,
     row_security_warning: Once,
     has_seen_connection_limits: AtomicBool,
@@ -34,7 +37,7 @@ pub(crate) struct UpkeepState {
 }
 
 impl UpkeepState {
-    pub(crate) fn new(names: &Names, partitions: u16, has_functions: bool) -> Self {
+    pub(crate) fn new(names: &Names, partitions: u16, has_functions: bool, accepted_risks: AcceptedRisks) -> Self {
         Self {
             setup: sql::setup::SetupSql::new(names, partitions),
             functions: has_functions.then(|| sql::functions::install_functions(names)),
@@ -42,6 +45,7 @@ impl UpkeepState {
             positions: sql::positions::PositionsSql::new(names),
             purge: sql::purge::PurgeSql::new(names),
             lookups: sql::lookups::LookupsSql::new(names),
+            accepted_risks,
             first_minutes: FirstMinutes::default(),
             row_security_warning: Once::new(),
             has_seen_connection_limits: AtomicBool::new(false),

@@ -1,7 +1,7 @@
-//! The Citus warnings. No test runs Citus: they simulate the few catalog tables and functions that the store uses.
+//! The Citus checks. No test runs Citus: they simulate the few catalog tables and functions that the store uses.
 
 use inbox_consumer::Consumer;
-use inbox_core::{Finding, Inbox, NewMessage, Outcome, Severity, Transactions, Upkeep};
+use inbox_core::{Finding, Inbox, NewMessage, Outcome, Risk, Severity, Transactions, Upkeep};
 use inbox_postgres::PostgresInbox;
 use inbox_test_servers::{PgBouncer, with_address};
 use inbox_test_support::Logs;
@@ -9,6 +9,7 @@ use inbox_test_support::Logs;
 use crate::consumer::{broker, finished, run_during};
 use crate::database::{Database, Options, Store, id, pool, process, proxy};
 use crate::requests::statements;
+use crate::startup::{assert_rejected, assert_starts};
 use crate::support::driver::{Driver, Sqlx, for_each_driver};
 use crate::support::fixture::url_of;
 use crate::support::two_phase::recipe;
@@ -56,11 +57,12 @@ impl Simulated {
         self.database.run(&alter).await;
     }
 
-    /// The pool has one connection, so a probe that needed a second connection would hang.
+    /// Accepts the risks, which turns them into warnings. The pool has one connection, so a probe that needed a second
+    /// connection would hang.
     async fn inbox<D: Driver>(&self) -> Inbox<PostgresInbox<D>> {
         let url = url_of(&self.database.schema, &self.url);
         let pool = D::connect(&url, &[self.database.search_path()], 1).await;
-        Inbox::new(PostgresInbox::new(pool.unwrap()), "billing").unwrap()
+        Inbox::new(accept_risks(PostgresInbox::builder(pool.unwrap())), "billing").unwrap()
     }
 
     /// Starts a consumer, and stops it once it has processed a new message.
@@ -73,20 +75,33 @@ impl Simulated {
         assert_eq!(self.database.counts().await, (before + 1, before + 1));
     }
 
-    /// Expects exactly these warnings from `check`, and once each from two consumers on a new store.
+    /// Expects exactly these warnings from `check`. Two consumers on a new store must log the one about `SET` once.
     async fn assert_warns<D: Driver>(&self, inbox: &Inbox<PostgresInbox<D>>, expected: &[&str]) {
         assert_check_warns(inbox, expected).await;
         let (logs, _collecting) = Logs::warnings();
         self.consume(inbox).await;
         self.consume(inbox).await;
-        for (warning, code) in [
-            (NO_TRIGGERS, "code=citus_trigger_missing"),
-            (WORKER, "code=citus_worker_connection"),
-            (PROPAGATED_SET, "code=citus_set_propagation"),
-        ] {
-            assert_eq!(logs.count(code), usize::from(expected.contains(&warning)), "{warning}");
-        }
+        let warnings = usize::from(expected.contains(&PROPAGATED_SET));
+        assert_eq!(logs.count("code=citus_set_propagation"), warnings);
     }
+}
+
+fn accept_risks<P>(builder: inbox_postgres::Builder<P>) -> PostgresInbox<P> {
+    let builder = builder.accept_risk(Risk::NonAtomicCommit).accept_risk(Risk::SplitBrain);
+    builder.build().unwrap()
+}
+
+#[tokio::test]
+async fn simulated_catalog_prevents_startup_without_triggers_and_on_a_worker() {
+    let citus = Simulated::new().await;
+    let store = Store::new(pool(citus.database.options(), 4).await);
+    let error = assert_rejected(store.clone(), NO_TRIGGERS, Risk::NonAtomicCommit).await;
+    let (_, sql) = error.split_once("as an administrator: ").unwrap();
+    citus.database.run(sql).await;
+    assert_starts(store.clone()).await;
+
+    citus.database.run(BECOME_WORKER).await;
+    assert_rejected(store, WORKER, Risk::SplitBrain).await;
 }
 
 /// Expects warnings that begin with the `expected` texts, and no fault, which would change the CLI's exit code.
@@ -156,7 +171,7 @@ async fn simulated_catalog_is_checked_unprepared_through_pgbouncer() {
     let through_bouncer = bouncer.url().parse::<Options>().unwrap();
     let store = Store::builder(pool(through_bouncer.database(options.get_database().unwrap()), 3).await);
     let store = store.schema(&citus.database.schema).prepared_statements(false);
-    let inbox = Inbox::new(store.build().unwrap(), "billing").unwrap();
+    let inbox = Inbox::new(accept_risks(store), "billing").unwrap();
     citus.assert_warns(&inbox, &[NO_TRIGGERS, PROPAGATED_SET]).await;
 }
 
@@ -262,7 +277,7 @@ async fn simulated_catalog_prints_sql_that_runs_with_names_that_need_quoting() {
                 "builder" => store = store.schema(&schema),
                 _ => session.run(&format!("SET search_path = {in_sql}")).await,
             }
-            Inbox::new(store.build().unwrap(), "billing").unwrap()
+            Inbox::new(accept_risks(store), "billing").unwrap()
         };
         inbox_as(&owner).await.setup().await.unwrap();
         let grant = format!(
@@ -304,7 +319,7 @@ async fn requests(database: &Database, url: &str, message: &str) -> Requests {
     let (proxy, _) = proxy(database);
     let url = with_address(url, ([127, 0, 0, 1], proxy.port()).into());
     let pool = <Sqlx as Driver>::connect(&url, &[database.search_path()], 1).await;
-    let inbox = Inbox::new(Store::new(pool.unwrap()), "billing").unwrap();
+    let inbox = Inbox::new(accept_risks(Store::builder(pool.unwrap())), "billing").unwrap();
     // The first message prepares the statements.
     assert!(
         process(&inbox, &format!("before {message}"))
@@ -348,7 +363,7 @@ async fn plain_postgres_gets_no_probe_and_a_simulated_catalog_none_after_startup
 
     database.run(SIMULATE).await;
     let citus = requests(&database, &url, "citus").await;
-    assert_eq!((count_probes(&citus.check), count_probes(&citus.first_ready)), (3, 3));
+    assert_eq!((count_probes(&citus.check), count_probes(&citus.first_ready)), (3, 1));
     assert_eq!(citus.second_ready.len(), plain.second_ready.len());
     assert_eq!(citus.process.len(), 4, "{:?}", citus.process);
 }

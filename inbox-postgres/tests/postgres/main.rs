@@ -46,11 +46,14 @@ mod silence;
 #[path = "../../../tests/sql-stores/mod.rs"]
 mod sql;
 mod stale;
+#[path = "../../../tests/support/startup.rs"]
+mod startup;
 mod strict;
 mod support;
 mod tenants;
 mod transactions;
 mod two_phase;
+mod unsafe_settings;
 mod upkeep;
 mod without_fingerprints;
 mod without_keys;

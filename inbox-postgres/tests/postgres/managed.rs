@@ -1,6 +1,6 @@
 //! Imitates managed services.
 
-use inbox_core::Upkeep;
+use inbox_core::{Risk, Upkeep};
 use inbox_test_servers::ReplicatedPostgres;
 use inbox_test_support::eventually;
 
@@ -22,14 +22,19 @@ async fn storage_of_a_provider_stops_neither_the_trials_nor_the_probe() {
     database.run("SELECT pg_reload_conf()").await;
     let is_off = "SELECT count(*) WHERE current_setting('fsync') = 'off'";
     eventually("fsync is off", async || database.number(is_off).await == 1).await;
-    let inbox = database.inbox().await;
+    let inbox = database
+        .inbox_with(|builder| builder.accept_risk(Risk::LossOnPowerFailure))
+        .await;
     inbox.probe().await.unwrap();
     inbox.pause().await.unwrap();
     let health = inbox.check_without_limit().await.unwrap();
     let [fsync, pause] = health.findings() else {
         panic!("{health}")
     };
-    assert!(!health.is_healthy() && fsync.remedy.contains("provider"), "{health}");
+    assert!(
+        health.is_healthy() && fsync.problem.contains("fsync is off"),
+        "{health}"
+    );
     assert!(pause.problem.contains("is paused"), "{health}");
 
     let (proxy, options) = proxy(&database);

@@ -14,10 +14,9 @@ const POLL_INTERVAL_AT_RISK: Duration = Duration::from_secs(1);
 /// ongoing evictions do not flood the log.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns the server's `maxmemory-policy`, or `None` if the server is known never to evict keys. The string is empty
-/// if `INFO` omits the policy.
+/// Returns the server's `maxmemory-policy`, or `None` if the server never evicts keys or hides its policy.
 pub(crate) fn unsafe_policy(info: &InfoDict) -> Option<String> {
-    let policy: String = info.get("maxmemory_policy").unwrap_or_default();
+    let policy: String = info.get("maxmemory_policy")?;
     (policy != "noeviction" && info.get("maxmemory") != Some(0_u64)).then_some(policy)
 }
 
@@ -53,7 +52,7 @@ impl EvictionMonitor {
         let memory = MemoryInfo {
             run_id: info.get("run_id"),
             evicted_keys: info.get("evicted_keys").unwrap_or(0),
-            unsafe_policy: unsafe_policy(info).filter(|policy| !policy.is_empty()),
+            unsafe_policy: unsafe_policy(info),
         };
         let last = self.last.take().filter(|last| last.run_id == memory.run_id);
         let has_warned = last.as_ref().is_some_and(|last| last.unsafe_policy.is_some());

@@ -99,6 +99,15 @@ impl InboxStore for Shards {
         self.map_shards(|store| store.find_answer(key)).await.map(first_found)
     }
 
+    async fn check_durability(&self, health: &mut Health) -> Result<()> {
+        let shards = self.map_shards(|store| async move {
+            let mut health = Health::new();
+            store.check_durability(&mut health).await.map(|()| health)
+        });
+        merge(&shards.await?, health);
+        Ok(())
+    }
+
     fn checkpoints(&self) -> Option<&dyn Checkpoints> {
         Some(self)
     }
@@ -340,18 +349,7 @@ impl Upkeep for Shards {
 
     async fn check(&self) -> Result<Health> {
         let mut health = Health::new();
-        for finding in self
-            .map_shards(RedisInbox::check)
-            .await?
-            .iter()
-            .flat_map(Health::findings)
-        {
-            match finding.severity {
-                _ if health.findings().contains(finding) => {}
-                Severity::Warning => health.warning(&finding.problem, &finding.remedy),
-                Severity::Fault => health.fault(&finding.problem, &finding.remedy),
-            }
-        }
+        merge(&self.map_shards(RedisInbox::check).await?, &mut health);
         Ok(health)
     }
 
@@ -555,3 +553,14 @@ with_single_forms!(
         }
     }
 );
+
+/// Adds the shards' findings to `health`. Shards on one server have the same findings, which are added only once.
+fn merge(shards: &[Health], health: &mut Health) {
+    for finding in shards.iter().flat_map(Health::findings) {
+        match finding.severity {
+            _ if health.findings().contains(finding) => {}
+            Severity::Warning => health.warning(&finding.problem, &finding.remedy),
+            Severity::Fault => health.fault(&finding.problem, &finding.remedy),
+        }
+    }
+}

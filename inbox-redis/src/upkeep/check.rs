@@ -1,26 +1,19 @@
 //! The health check, which finds permissions, settings and stored data that would make the store fail or lose commits.
 
-use inbox_core::store::internal::{Consequence, unless_provided};
+use inbox_core::store::internal::{AcceptedRisks, Consequence};
 use inbox_core::{ConsumerGroup, Error, ErrorKind, Health, Result};
 use redis::{Cmd, InfoDict, Pipeline, RedisError, cmd};
 
+use super::durability;
 use super::setup::{SAMPLED_KEYS, Setup};
 use crate::checkpoints;
-use crate::connection::{Connection, Database, Purpose, pipeline, unsafe_policy};
+use crate::connection::{Connection, Database, Purpose, pipeline};
 use crate::error::{self, server_error};
 use crate::pending::listen;
 use crate::schema::lua;
 use crate::transaction::{Guards, WaitFor};
 
-/// How often the server fsyncs its append-only file (`appendfsync`), from least to most durable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Fsync {
-    Never,
-    EverySecond,
-    Always,
-}
-
-pub(crate) async fn check(guards: &Guards, setup: &Setup, required: Fsync) -> Result<Health> {
+pub(crate) async fn check(guards: &Guards, setup: &Setup, risks: AcceptedRisks) -> Result<Health> {
     let db = &*guards.db;
     let mut health = Health::new();
     check_commands(db, &mut health).await?;
@@ -38,8 +31,7 @@ pub(crate) async fn check(guards: &Guards, setup: &Setup, required: Fsync) -> Re
     // above.
     match db.run(&cmd("INFO"), "read the server's settings").await {
         Ok(info) => {
-            check_memory(&info, &mut health);
-            check_disk(guards, &info, required, &mut health).await?;
+            durability::report(guards, &info, risks, &mut health).await?;
             check_topology(guards, &info, &mut health);
         }
         Err(error) if error.is_retryable() => return Err(error),
@@ -179,51 +171,6 @@ async fn check_schema(db: &Database, setup: &Setup, health: &mut Health) -> Resu
         );
     }
     setup.require_usable(db).await
-}
-
-fn check_memory(info: &InfoDict, health: &mut Health) {
-    if let Some(policy) = unsafe_policy(info) {
-        let problem = format!("maxmemory-policy is {policy}: Redis deletes records when its memory is full");
-        health.fault(problem, "set it to noeviction");
-    }
-}
-
-async fn check_disk(guards: &Guards, info: &InfoDict, required: Fsync, health: &mut Health) -> Result<()> {
-    if required == Fsync::Never {
-        return Ok(());
-    }
-    if info.get("aof_enabled") == Some(0_u8) {
-        let problem = "appendonly is off: a restart loses records and effects";
-        health.fault(problem, unless_provided("set it to yes"));
-    }
-    let names = ["appendfsync", "no-appendfsync-on-rewrite"];
-    let settings = guards.db.settings(&names).await?;
-    let [fsync, skips_fsync] = names.map(|name| settings.get(name).map(String::as_str));
-    let fsync = match fsync {
-        Some("always") => Fsync::Always,
-        Some("everysec") => Fsync::EverySecond,
-        Some(_) => Fsync::Never,
-        None => {
-            health.warning(
-                "the server rejects CONFIG GET, so appendfsync could not be checked",
-                "make sure that it is always, and that no-appendfsync-on-rewrite is no",
-            );
-            return Ok(());
-        }
-    };
-    // `WAITAOF` blocks until the next fsync, so commits are durable regardless of the fsync interval.
-    if matches!(guards.wait_for, Some(WaitFor::Disk { .. })) && fsync != Fsync::Never {
-        return Ok(());
-    }
-    if fsync < required {
-        let problem = "appendfsync is not always: a power failure loses the effects of the last second";
-        health.fault(problem, unless_provided("set it to always"));
-    }
-    if skips_fsync == Some("yes") {
-        let problem = "no-appendfsync-on-rewrite is yes: a power failure during a rewrite loses records and effects";
-        health.fault(problem, unless_provided("set it to no"));
-    }
-    Ok(())
 }
 
 fn check_topology(guards: &Guards, info: &InfoDict, health: &mut Health) {

@@ -1,6 +1,7 @@
 //! Sets up and checks the store, and finds, counts and deletes records.
 
 pub(crate) mod check;
+pub(crate) mod durability;
 pub(crate) mod retention;
 pub(crate) mod setup;
 pub(crate) mod statistics;

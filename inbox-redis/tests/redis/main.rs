@@ -21,8 +21,11 @@ mod released;
 mod replicas;
 mod schema;
 mod shards;
+#[path = "../../../tests/support/startup.rs"]
+mod startup;
 #[cfg(feature = "tls")]
 mod tls;
+mod unsafe_settings;
 mod upkeep;
 
 use inbox_core::{BoxError, Inbox, MessageId, Outcome, Result};

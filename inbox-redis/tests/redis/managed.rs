@@ -21,7 +21,7 @@ async fn server_without_appendonly_stops_neither_the_trials_nor_the_probe() {
     database.run_words("ACL SETUSER default resetchannels").await;
     database.inbox.pause().await.unwrap();
     let health = database.inbox.check().await.unwrap();
-    for words in ["appendonly is off", "provider", "PUBLISH", "is paused"] {
+    for words in ["appendonly is off", "PUBLISH", "is paused"] {
         assert!(!health.is_healthy() && health.to_string().contains(words), "{health}");
     }
     database.inbox.probe().await.unwrap();

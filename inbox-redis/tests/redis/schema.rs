@@ -273,9 +273,7 @@ async fn newer_version_is_refused() {
 #[allow(deprecated, reason = "this tests the deprecated items")]
 async fn deprecated_items_work_on_old_data() {
     let (server, database) = restore(V1).await;
-    let builder = RedisInbox::builder()
-        .tag("billing")
-        .flushed(inbox_redis::Flushed::EverySecond);
+    let builder = RedisInbox::builder().tag("billing");
     let inbox = Inbox::new(builder.connect(server.url()).await.unwrap(), GROUP).unwrap();
     let store = inbox.store();
     let mut tx = store.begin_on(database.connection.clone()).await.unwrap();
@@ -287,10 +285,5 @@ async fn deprecated_items_work_on_old_data() {
             is_new,
             "{name}"
         );
-    }
-    inbox.setup().await.unwrap();
-    for (fsync, is_healthy) in [("everysec", true), ("no", false)] {
-        server.run(&format!("CONFIG SET appendfsync {fsync}"));
-        assert_eq!(inbox.check().await.unwrap().is_healthy(), is_healthy);
     }
 }

@@ -107,6 +107,18 @@ impl Redis {
         String::from_utf8_lossy(&output.stdout).trim().into()
     }
 
+    /// Adds a line to the configuration file, which the server reads at its next start.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the file cannot be written.
+    pub fn add_to_configuration(&self, line: &str) {
+        let file = self.folder().join("redis.conf");
+        fs::read_to_string(&file)
+            .and_then(|lines| fs::write(&file, format!("{lines}{line}\n")))
+            .unwrap_or_else(|error| panic!("{}: {error}", file.display()));
+    }
+
     pub(crate) fn folder(&self) -> &Path {
         self.shell.folder()
     }

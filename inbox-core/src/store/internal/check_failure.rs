@@ -57,12 +57,6 @@ pub fn answered(result: Result<()>, is_from_server: fn(&Error) -> bool) -> Resul
     }
 }
 
-/// Appends a hint for users of managed databases to `remedy`, a health check's advice to change a durability setting
-/// such as `fsync`. These users may be unable to change the setting.
-pub fn unless_provided(remedy: &str) -> String {
-    format!("{remedy}; on a managed service, ask whether the provider makes commits durable in another way")
-}
-
 impl fmt::Display for Consequence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -87,6 +87,7 @@ forward! {
         try_claim_batch(tx.get: &mut AnyTx, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<Claim>;
         write_answer(tx.get: &mut AnyTx, key: &Key, answer: &[u8]) -> ();
         find_answer(key: &Key) -> Option<Vec<u8>>;
+        check_durability(health: &mut Health) -> ();
     } {
         type Tx = AnyTx;
 

@@ -114,6 +114,7 @@ forward! {
         Plain try_claim_batch(tx: &mut S::Tx, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<Claim>;
         Plain write_answer(tx: &mut S::Tx, key: &Key, answer: &[u8]) -> ();
         Plain find_answer(key: &Key) -> Option<Vec<u8>>;
+        Plain check_durability(health: &mut Health) -> ();
     }
 
     type Tx = S::Tx;

@@ -7,15 +7,17 @@ mod hooked;
 mod idle;
 mod offer;
 mod purge;
+mod risks;
 mod single_forms;
 
 pub use self::any_tx::AnyTx;
-pub use self::check_failure::{Consequence, answered, unless_provided};
+pub use self::check_failure::{Consequence, answered};
 pub use self::erased::{AnyStore, AnyUpkeep, Erased};
 pub use self::hooked::{Call, CallKind, Hook, Hooked};
 pub use self::idle::{IDLE_MARGIN, begin_own, idle_limit};
 pub use self::offer::{NotifyAll, Offer, OfferSlot};
 pub use self::purge::purge_in_steps;
+pub use self::risks::{AcceptedRisks, reject_faults, require_durability};
 pub use self::single_forms::{lease_of, only};
 pub use super::helpers::rollback::{require_rolled_back, try_rollback_with_fingerprint};
 pub use super::helpers::tables::write_test_message;

@@ -7,6 +7,7 @@ mod operators;
 mod pending_message;
 mod purge;
 mod record;
+mod risk;
 mod schema;
 mod unfinished_enqueues;
 
@@ -20,5 +21,6 @@ pub use self::operators::{KeyQueue, PendingChange, Revision, ScanPage, Scanned};
 pub use self::pending_message::{PendingCounts, PendingMessage, PendingState};
 pub use self::purge::{Purge, PurgeCursor, Purged};
 pub use self::record::{Record, RecordAges, RecordCounts};
+pub use self::risk::Risk;
 pub use self::schema::{SchemaVersion, SetupProgress};
 pub use self::unfinished_enqueues::UnfinishedEnqueues;

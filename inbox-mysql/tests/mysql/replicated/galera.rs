@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures_util::future::{join_all, try_join_all};
 use inbox_core::{
-    Acquired, BoxError, Checkpoints, ClaimIn, Delivery, EnqueueIn, Enqueued, Inbox, Outcome, Pending, Result,
-    Transactions, Upkeep,
+    Acquired, BoxError, Checkpoints, ClaimIn, Delivery, EnqueueIn, Enqueued, ErrorKind, Inbox, Outcome, Pending,
+    Result, Risk, Transactions, Upkeep,
 };
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{Galera, Stop};
@@ -225,6 +225,10 @@ async fn node_can_crash_and_check_reports_what_is_unsafe() {
     for expected in ["pc.ignore_sb", "wsrep_auto_increment_control", "at least three nodes"] {
         assert!(health.to_string().contains(expected), "{health}");
     }
+    assert_eq!(nodes[0].setup().await.unwrap_err().kind(), ErrorKind::UnsafeServer);
+    let accepting = MySqlInbox::builder(nodes[0].store().pool().clone()).accept_risk(Risk::SplitBrain);
+    let accepting = Inbox::new(accepting.build().unwrap(), "billing").unwrap();
+    accepting.setup().await.unwrap();
     run(&nodes[1], "SET GLOBAL wsrep_reject_queries = ALL").await;
     assert!(nodes[1].probe().await.unwrap_err().is_retryable());
 }

@@ -15,7 +15,7 @@ use crate::upkeep::Maintenance;
 use crate::upkeep::sql::indexes::unusable_indexes;
 
 columns! { catalog_row {
-    SESSION, VERSION, UNLOGGED, WITH_HIDDEN_ROWS, UNINTENDED_WRITERS, MAY_PURGE,
+    SESSION, VERSION, DURABILITY, WITH_HIDDEN_ROWS, UNINTENDED_WRITERS, MAY_PURGE,
     HAS_CONNECTION_LIMITS, HAS_STANDBYS, LACKS_STANDBYS, LACKS_RUNNING_INDEX, UNUSABLE_INDEXES, SCHEMA_OF_INDEXES,
     HAS_CITUS, HAS_FOREIGN_TABLES,
 } }
@@ -29,7 +29,7 @@ impl<P: Pool> Maintenance<'_, P> {
         let mut columns = vec![
             format!("({COPY_SESSION})"),
             format!("({})", schema_version(&self.db.names)),
-            list_of(&sql.lookups.unlogged),
+            self.durability_column(),
             list_of(&sql.access.with_hidden_rows),
             list_of(&sql.access.unintended_writers),
             whether(&sql.access.may_purge),

@@ -1,8 +1,8 @@
-//! Warns about Citus setups in which a handler's writes can be applied twice, or transactions fail.
+//! Finds Citus setups in which a handler's writes can be applied twice, or transactions fail.
 
 use std::sync::atomic::Ordering;
 
-use inbox_core::{Health, Result};
+use inbox_core::{Health, Result, Risk};
 
 use super::probe::probe;
 use super::two_phase::check_triggers;
@@ -22,37 +22,27 @@ WHERE NOT pg_catalog.citus_is_coordinator() AND EXISTS (SELECT FROM pg_catalog.p
 const PROPAGATES_SET: &str =
     "SELECT 'local'::text WHERE current_setting('citus.propagate_set_commands', true) = 'local'";
 
-enum Node {
-    Coordinator,
-    Worker,
-}
-
 impl<P: Pool> Maintenance<'_, P> {
-    /// Adds warnings about the Citus setup to `health`. Call this only if Citus is installed. `tx` must not have
-    /// written anything yet, because a failed query here rolls it back.
-    pub(super) async fn check_citus(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
-        self.check_citus_node(tx, health).await?;
-        Self::check_citus_settings(tx, health).await
-    }
-
-    /// Adds the warning that applies to the connected node, if any, and returns the node's role.
-    async fn check_citus_node(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<Node> {
+    /// Reports the risk that applies to the connected node, if any. Call this only if Citus is installed. `tx` must not
+    /// have written anything yet, because a failed query here rolls it back.
+    pub(super) async fn check_citus_node(&self, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
+        let risks = self.state.accepted_risks;
         if probe(tx, "the Citus node's role", IS_WORKER).await?.is_empty() {
-            check_triggers(&self.db.names, tx, health).await?;
-            Ok(Node::Coordinator)
-        } else {
-            // This is a worker, so skip `check_triggers`. Its advice to install triggers would not help, and the SQL
-            // that it suggests must not run on a worker.
-            health.warning(
-                "the connection goes to a Citus worker: each node has separate inbox tables, so a message can be \
-                 processed once per node",
-                "connect only to the coordinator, and do not run `setup` on a worker",
-            );
-            Ok(Node::Worker)
+            return check_triggers(&self.db.names, risks, tx, health).await;
         }
+        // This is a worker, so skip `check_triggers`. Its advice to install triggers would not help, and the SQL that
+        // it suggests must not run on a worker.
+        risks.report(
+            health,
+            Risk::SplitBrain,
+            "the connection goes to a Citus worker: each node has separate inbox tables, so a message can be processed \
+             once per node",
+            "connect only to the coordinator, and do not run `setup` on a worker",
+        );
+        Ok(())
     }
 
-    async fn check_citus_settings(tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
+    pub(super) async fn check_citus_settings(tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
         if !probe(tx, "the Citus settings", PROPAGATES_SET).await?.is_empty() {
             health.warning(
                 "citus.propagate_set_commands is local, which breaks chained and strict transactions",
@@ -62,31 +52,11 @@ impl<P: Pool> Maintenance<'_, P> {
         Ok(())
     }
 
-    /// Logs the findings of [`check_citus`](Self::check_citus), once per store. Later calls send no queries, because
-    /// every readiness probe calls this method.
+    /// Logs the finding of [`check_citus_settings`](Self::check_citus_settings), once per store. Later calls send no
+    /// queries, because every readiness probe calls this method.
     pub(super) async fn warn_of_citus(&self, tx: &mut PostgresTx<P>) -> Result<()> {
         if self.state.has_checked_citus.swap(true, Ordering::Relaxed) {
             return Ok(());
-        }
-        let mut health = Health::new();
-        let node = self.check_citus_node(tx, &mut health).await?;
-        if let Some(finding) = health.findings().first() {
-            match node {
-                Node::Worker => tracing::warn!(
-                    code = "citus_worker_connection",
-                    help = "Point the database URL at the Citus coordinator, and do not run `setup` on a worker. If \
-                            consumers have used several nodes, check your data for repeated effects. See \
-                            docs/src/stores/citus.md.",
-                    "connected to a Citus worker; each node has separate inbox tables, so a message can be processed \
-                     once per node"
-                ),
-                Node::Coordinator => tracing::warn!(
-                    code = "citus_trigger_missing",
-                    reason = %finding.problem,
-                    help = format!("To repair it, {}", finding.remedy),
-                    "the trigger that forces Citus to use two-phase commit is missing or broken; effects can repeat"
-                ),
-            }
         }
         let mut health = Health::new();
         Self::check_citus_settings(tx, &mut health).await?;

@@ -4,16 +4,17 @@ mod access;
 mod catalog;
 mod citus;
 mod connection_limits;
+mod durability;
 mod foreign_tables;
 mod indexes;
 mod language;
 mod probe;
 mod two_phase;
 
-use inbox_core::store::internal::{Consequence, answered, require_rolled_back, unless_provided, write_test_message};
-use inbox_core::{Error, ErrorKind, Health, Key, Pending, Result, SchemaVersion, Severity, Transactions};
+use inbox_core::store::internal::{Consequence, answered, require_rolled_back, write_test_message};
+use inbox_core::{Error, ErrorKind, Health, Key, Pending, Result, SchemaVersion, Transactions};
 
-use self::catalog::{catalog_row, take_list};
+use self::catalog::catalog_row;
 use self::citus::HAS_CITUS;
 use self::foreign_tables::check_foreign_tables;
 use self::indexes::report_indexes;
@@ -24,34 +25,20 @@ use crate::error;
 use crate::transaction::replicas::{self, CAN_READ_STANDBY_LSNS, COMMITS_WAIT};
 use crate::transaction::{HAS_STANDBYS, PostgresTx};
 
-/// A configuration problem to report if the SQL `condition` is true.
+/// A configuration problem to warn about if the SQL `condition` is true.
 struct Rule {
     condition: String,
-    severity: Severity,
     problem: &'static str,
-    remedy: String,
+    remedy: &'static str,
 }
 
-fn rules() -> [Rule; 8] {
+fn rules() -> [Rule; 6] {
     [
         Rule {
-            condition: "current_setting('fsync') = 'off'".into(),
-            severity: Severity::Fault,
-            problem: "fsync is off: a crash of the machine can lose or corrupt committed data",
-            remedy: unless_provided("set fsync = on"),
-        },
-        Rule {
-            condition: "current_setting('synchronous_commit') = 'off'".into(),
-            severity: Severity::Fault,
-            problem: "synchronous_commit is off: a crash of the server can lose the effects of acknowledged messages",
-            remedy: "set synchronous_commit = on for this role or database".into(),
-        },
-        Rule {
             condition: "current_setting('server_encoding') NOT IN ('UTF8', 'SQL_ASCII')".into(),
-            severity: Severity::Warning,
             problem: "the database's encoding is not UTF8: a consumer stops if it cannot store the error of a failed \
                  message",
-            remedy: "use a database with the encoding UTF8".into(),
+            remedy: "use a database with the encoding UTF8",
         },
         Rule {
             // Only count WAL senders without a database. The others serve logical replication, not a standby.
@@ -59,31 +46,27 @@ fn rules() -> [Rule; 8] {
                 "NOT {COMMITS_WAIT} AND NOT pg_is_in_recovery() AND (current_setting('synchronous_standby_names') <> ''
                  OR EXISTS (SELECT FROM pg_stat_replication JOIN pg_stat_activity USING (pid) WHERE datid IS NULL))"
             ),
-            severity: Severity::Warning,
             problem: "the server has standbys, but commits do not wait for them: a failover can lose the effects of \
                       acknowledged messages",
-            remedy: "set synchronous_standby_names, and synchronous_commit = on".into(),
+            remedy: "set synchronous_standby_names, and synchronous_commit = on",
         },
         Rule {
             condition: format!("{COMMITS_WAIT} AND current_setting('synchronous_commit') = 'remote_write'"),
-            severity: Severity::Warning,
             problem: "synchronous_commit is remote_write: a standby can lose commits if its machine crashes",
-            remedy: "set synchronous_commit = on".into(),
+            remedy: "set synchronous_commit = on",
         },
         Rule {
             condition: format!("{COMMITS_WAIT} AND NOT {CAN_READ_STANDBY_LSNS}"),
-            severity: Severity::Warning,
             problem: "this role cannot see what the synchronous standbys have received: each commit waits for them \
                       twice, and a failover can lose a message if someone cancels these waits",
-            remedy: "grant pg_read_all_stats to this role".into(),
+            remedy: "grant pg_read_all_stats to this role",
         },
         Rule {
             condition: "EXISTS (SELECT FROM pg_proc WHERE proname IN ('pg_cancel_backend', 'pg_terminate_backend')
                                 AND NOT has_function_privilege(session_user, oid, 'EXECUTE'))"
                 .into(),
-            severity: Severity::Warning,
             problem: "the store cannot stop the statement of a cancelled handler: its messages stay locked meanwhile",
-            remedy: "grant EXECUTE on pg_cancel_backend and pg_terminate_backend to the role that logs in".into(),
+            remedy: "grant EXECUTE on pg_cancel_backend and pg_terminate_backend to the role that logs in",
         },
         Rule {
             // The `LISTEN` connection only sends a keepalive after ten idle seconds, so the timeout must be comfortably
@@ -91,10 +74,9 @@ fn rules() -> [Rule; 8] {
             condition: "EXISTS (SELECT FROM pg_settings WHERE CASE name WHEN 'idle_session_timeout'
                                 THEN setting::bigint BETWEEN 1 AND 14999 END)"
                 .into(),
-            severity: Severity::Warning,
             problem: "idle_session_timeout is below 15 seconds: the server closes the connection that listens for \
                  notifications, so new messages wait for the next poll",
-            remedy: "set idle_session_timeout to 0, or to at least 15s, for this role".into(),
+            remedy: "set idle_session_timeout to 0, or to at least 15s, for this role",
         },
     ]
 }
@@ -160,20 +142,16 @@ impl<P: Pool> Maintenance<'_, P> {
         let mut catalog = self.check_settings(tx, health).await?;
         // Check Citus before the schema version. On a Citus worker, the version check fails and advises calling
         // `setup`. The user must be warned that this would create a second set of tables there.
+        let durability: String = catalog.take(catalog_row::DURABILITY)?;
+        self.report_durability(&durability, tx, health).await?;
         if catalog.take(catalog_row::HAS_CITUS)? {
-            self.check_citus(tx, health).await?;
+            Self::check_citus_settings(tx, health).await?;
         }
         if catalog.take(catalog_row::HAS_FOREIGN_TABLES)? {
             check_foreign_tables(tx, health).await?;
         }
         if catalog.take(catalog_row::HAS_CONNECTION_LIMITS)? {
             self.check_connection_limits(tx, health).await?;
-        }
-        for table in &take_list(&mut catalog, catalog_row::UNLOGGED)? {
-            health.fault(
-                format!("the table {table} is unlogged: a crash of the server or a failover empties it"),
-                format!("run ALTER TABLE {table} SET LOGGED"),
-            );
         }
         if catalog.take::<Option<i64>>(catalog_row::VERSION)? != Some(SchemaVersion::CURRENT.get().into()) {
             // The catalog shows an unexpected version. This call returns an error that explains why.
@@ -205,10 +183,8 @@ impl<P: Pool> Maintenance<'_, P> {
         let conditions = rules.each_ref().map(|rule| rule.condition.as_str());
         let mut catalog = self.read_catalog(tx, &conditions).await?;
         for (rule, column) in rules.into_iter().zip(catalog_row::END..) {
-            match (catalog.take(column)?, rule.severity) {
-                (true, Severity::Fault) => health.fault(rule.problem, rule.remedy),
-                (true, Severity::Warning) => health.warning(rule.problem, rule.remedy),
-                (false, _) => {}
+            if catalog.take(column)? {
+                health.warning(rule.problem, rule.remedy);
             }
         }
         Ok(catalog)

@@ -7,7 +7,8 @@
 //! To prevent this, a trigger on the inbox's tables runs a `DELETE` on an empty helper table. That table is registered
 //! with Citus, so the coordinator counts as a second participant.
 
-use inbox_core::{Health, Result};
+use inbox_core::store::internal::AcceptedRisks;
+use inbox_core::{Health, Result, Risk};
 
 use super::probe::probe;
 use crate::connection::columns;
@@ -21,9 +22,14 @@ const NAME: &str = "two_phase";
 
 columns! { broken_row { SCHEMA, TABLE, HAS_TRIGGER, HAS_HELPER, WRITERS } }
 
-/// Warns if an inbox table lacks the trigger that forces Citus to use two-phase commit. Call this only if Citus is
+/// Reports an inbox table that lacks the trigger that forces Citus to use two-phase commit. Call this only if Citus is
 /// installed. `tx` must not have written anything yet, because a failed query here rolls it back.
-pub(super) async fn check_triggers<P: Pool>(names: &Names, tx: &mut PostgresTx<P>, health: &mut Health) -> Result<()> {
+pub(super) async fn check_triggers<P: Pool>(
+    names: &Names,
+    risks: AcceptedRisks,
+    tx: &mut PostgresTx<P>,
+    health: &mut Health,
+) -> Result<()> {
     let mut rows = probe(tx, "the two-phase triggers", &broken_tables(names)).await?;
     let Some(first) = rows.first_mut() else {
         return Ok(());
@@ -42,13 +48,15 @@ pub(super) async fn check_triggers<P: Pool>(names: &Names, tx: &mut PostgresTx<P
         ));
         tables.push(table);
     }
-    health.warning(
-        format!(
+    risks.report(
+        health,
+        Risk::NonAtomicCommit,
+        &format!(
             "Citus has distributed tables, but the {NAME} trigger is missing, disabled or incomplete on {}: an effect \
              can commit without its message's record, and then repeats",
             tables.join(" and ")
         ),
-        format!(
+        &format!(
             "run this on the coordinator as an administrator: {}",
             statements.join(" ")
         ),

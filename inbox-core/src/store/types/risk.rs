@@ -1,0 +1,26 @@
+//! [`Risk`], a way in which a server's settings can break the guarantee.
+
+/// A way in which a server's settings can break [the exactly-once guarantee](crate#the-guarantee).
+///
+/// [`Inbox::setup`](crate::Inbox::setup), consumers and relays fail with
+/// [`ErrorKind::UnsafeServer`](crate::ErrorKind::UnsafeServer) if the server reports such a setting. To start anyway,
+/// for example on a development server, pass the risk that the error names to `accept_risk` on the store's builder.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum Risk {
+    /// The server confirms a commit that is only in its own memory. A crash of the server process can lose the effects
+    /// of acknowledged messages.
+    LossOnCrash,
+    /// The server confirms a commit without an fsync. A power failure or a kernel crash can lose the effects of
+    /// acknowledged messages.
+    LossOnPowerFailure,
+    /// The server deletes the inbox's keys when its memory is full, so duplicates can repeat their effects.
+    Eviction,
+    /// A crash or a failover empties the inbox's tables, which loses pending messages and lets duplicates repeat their
+    /// effects.
+    UnloggedTables,
+    /// Two nodes can accept writes without seeing each other's records, so both can process a message.
+    SplitBrain,
+    /// An effect on one node can commit without its record on another node, and then repeats.
+    NonAtomicCommit,
+}

@@ -1,0 +1,87 @@
+//! Finds the settings that can lose commits or records, and therefore prevent startup.
+
+use inbox_core::store::internal::AcceptedRisks;
+use inbox_core::{Health, Result, Risk};
+use redis::{InfoDict, cmd};
+
+use crate::connection::{Database, unsafe_policy};
+use crate::transaction::{Guards, WaitFor};
+
+pub(crate) async fn check(guards: &Guards, risks: AcceptedRisks, health: &mut Health) -> Result<()> {
+    match read_info(&guards.db).await? {
+        Some(info) => report(guards, &info, risks, health).await,
+        None => Ok(()),
+    }
+}
+
+/// Returns `None` if the server rejects `INFO`.
+async fn read_info(db: &Database) -> Result<Option<InfoDict>> {
+    match db.run(&cmd("INFO"), "read the server's settings").await {
+        Err(error) if !error.is_retryable() => Ok(None),
+        info => info.map(Some),
+    }
+}
+
+pub(super) async fn report(guards: &Guards, info: &InfoDict, risks: AcceptedRisks, health: &mut Health) -> Result<()> {
+    report_eviction(info, risks, health);
+    if info.get("aof_enabled") == Some(0_u8) {
+        // Both steps are needed. `CONFIG SET` does not outlast a restart, and a server that starts with `appendonly`
+        // but has no append-only file yet ignores its snapshot.
+        risks.report(
+            health,
+            Risk::LossOnCrash,
+            "appendonly is off: a crash of the server loses records and effects",
+            "first run `CONFIG SET appendonly yes appendfsync always`, and wait until the append-only file is written; \
+             then add the lines `appendonly yes` and `appendfsync always` to redis.conf, or the flags \
+             `--appendonly yes --appendfsync always` to the server's command; with only one of these two steps, the \
+             next restart can lose every key",
+        );
+        return Ok(());
+    }
+    report_fsync(guards, risks, health).await
+}
+
+fn report_eviction(info: &InfoDict, risks: AcceptedRisks, health: &mut Health) {
+    if let Some(policy) = unsafe_policy(info) {
+        let problem = format!("maxmemory-policy is {policy}: Redis deletes records when its memory is full");
+        risks.report(health, Risk::Eviction, &problem, &set("maxmemory-policy noeviction"));
+    }
+}
+
+async fn report_fsync(guards: &Guards, risks: AcceptedRisks, health: &mut Health) -> Result<()> {
+    let names = ["appendfsync", "no-appendfsync-on-rewrite"];
+    let settings = guards.db.settings(&names).await?;
+    let [Some(fsync), skips_fsync] = names.map(|name| settings.get(name).map(String::as_str)) else {
+        health.warning(
+            "the server rejects CONFIG GET, so appendfsync could not be checked",
+            "make sure that it is always, and that no-appendfsync-on-rewrite is no",
+        );
+        return Ok(());
+    };
+    // `WAITAOF` blocks until the next fsync, so commits are durable regardless of the fsync interval.
+    if matches!(guards.wait_for, Some(WaitFor::Disk { .. })) && fsync != "no" {
+        return Ok(());
+    }
+    if fsync != "always" {
+        let problem = format!("appendfsync is {fsync}: a power failure loses the most recent records and effects");
+        risks.report(health, Risk::LossOnPowerFailure, &problem, &set("appendfsync always"));
+    }
+    if skips_fsync == Some("yes") {
+        let problem = "no-appendfsync-on-rewrite is yes: a power failure during a rewrite loses records and effects";
+        risks.report(
+            health,
+            Risk::LossOnPowerFailure,
+            problem,
+            &set("no-appendfsync-on-rewrite no"),
+        );
+    }
+    Ok(())
+}
+
+/// Returns advice on changing a setting so that the change outlasts a restart.
+fn set(setting: &str) -> String {
+    format!(
+        "add the line `{setting}` to redis.conf, or the flag `--{setting}` to the server's command, and run \
+         `CONFIG SET {setting}`"
+    )
+}

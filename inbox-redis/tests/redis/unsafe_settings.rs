@@ -1,0 +1,75 @@
+//! Settings that prevent startup.
+
+use inbox_core::{Outcome, Risk};
+use inbox_redis::{Builder, RedisInbox};
+use inbox_test_servers::Redis;
+
+use crate::startup::{assert_rejected, assert_starts};
+use crate::{Database, WAIT};
+
+async fn connect(builder: Builder, server: &Redis) -> RedisInbox {
+    builder.connect(server.url()).await.unwrap()
+}
+
+/// Returns the parts of an error between backticks that start with `start`.
+fn advice<'e>(error: &'e str, start: &'e str) -> impl Iterator<Item = &'e str> {
+    let quoted = error.split('`').skip(1).step_by(2);
+    quoted.filter(move |part| part.starts_with(start))
+}
+
+#[tokio::test]
+async fn each_risk_prevents_startup_unless_it_is_accepted_or_hidden() {
+    let server = Redis::start(&Redis::DURABLE);
+    server.run("CONFIG SET maxmemory 1gb");
+    server.run("ACL SETUSER blind on >secret ~* &* +@all -info -config");
+    let blind = server.url().replace("redis://", "redis://blind:secret@");
+    for (name, value, risk) in [
+        ("appendfsync", "everysec", Risk::LossOnPowerFailure),
+        ("no-appendfsync-on-rewrite", "yes", Risk::LossOnPowerFailure),
+        ("maxmemory-policy", "allkeys-lru", Risk::Eviction),
+        ("appendonly", "no", Risk::LossOnCrash),
+    ] {
+        server.run(&format!("CONFIG SET {name} {value}"));
+        let error = assert_rejected(connect(RedisInbox::builder(), &server).await, name, risk).await;
+        assert_starts(connect(RedisInbox::builder().accept_risk(risk), &server).await).await;
+        assert_starts(RedisInbox::connect(blind.as_str()).await.unwrap()).await;
+
+        assert_eq!(server.run(advice(&error, "CONFIG SET").next().unwrap()), "OK");
+        assert_starts(connect(RedisInbox::builder(), &server).await).await;
+    }
+}
+
+#[tokio::test]
+async fn advice_for_a_stock_server_keeps_old_keys_and_new_records_across_a_crash() {
+    let mut server = Redis::start(&[]);
+    server.run("SET older key");
+    let store = connect(RedisInbox::builder(), &server).await;
+    let error = assert_rejected(store.clone(), "appendonly", Risk::LossOnCrash).await;
+
+    assert_eq!(server.run(advice(&error, "CONFIG SET").next().unwrap()), "OK");
+    WAIT.eventually("the append-only file", async || {
+        let info = server.run("INFO persistence");
+        info.contains("aof_rewrite_in_progress:0") && info.contains("aof_rewrite_scheduled:0")
+    })
+    .await;
+    advice(&error, "append").for_each(|line| server.add_to_configuration(line));
+    assert_starts(store.clone()).await;
+    let database = Database::on(&server.url()).await;
+    assert!(matches!(
+        database.process(&database.inbox, "a").await,
+        Ok(Outcome::Processed(()))
+    ));
+
+    server.kill();
+    server.start_again();
+    assert_starts(connect(RedisInbox::builder(), &server).await).await;
+    assert!(matches!(
+        database.process(&database.inbox, "a").await,
+        Ok(Outcome::Duplicate(_))
+    ));
+    assert_eq!(server.run(&format!("MGET older {}", database.effect("a"))), "key\n1");
+
+    let flags: Vec<&str> = advice(&error, "--").flat_map(|flags| flags.split(' ')).collect();
+    let server = Redis::start(&flags);
+    assert_starts(connect(RedisInbox::builder(), &server).await).await;
+}
