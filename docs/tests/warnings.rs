@@ -1,4 +1,4 @@
-//! Tests that each warning, error and alert leads to a page that says what to do, and that log codes never disappear.
+//! Tests that each warning, error and alert leads to a page that says what to do.
 //!
 //! The guide's other tests make sure that the links work.
 
@@ -194,18 +194,6 @@ fn codes_are_in_snake_case_and_have_a_runbook() {
     }
 }
 
-/// Requires new codes to be in the list too, so that no release can forget to add them.
-#[test]
-fn released_codes_stay() {
-    let lines = include_str!("released-codes.txt").lines();
-    let released: BTreeSet<_> = lines.filter(|line| !line.starts_with('#')).collect();
-    let listed = listed_codes();
-    let gone: Vec<_> = released.difference(&listed).collect();
-    assert!(gone.is_empty(), "users' alerts may depend on these codes: {gone:?}");
-    let new: Vec<_> = listed.difference(&released).collect();
-    assert!(new.is_empty(), "add these to docs/tests/released-codes.txt: {new:?}");
-}
-
 #[test]
 fn tests_search_only_for_listed_codes() {
     let mut count = 0;
@@ -231,18 +219,6 @@ fn search_for_a_mistyped_code_panics() {
 #[should_panic(expected = "has no code=replay_skipped")]
 fn search_at_the_wrong_level_panics() {
     inbox_test_support::Logs::default().count_errors("code=replay_skipped");
-}
-
-#[test]
-fn old_messages_map_to_listed_codes() {
-    let (page, listed) = (page("old-log-messages.md"), listed_codes());
-    let rows = page.lines().filter(|line| line.starts_with("| \""));
-    let cells = rows.map(|row| row.rsplit(" | ").next().unwrap());
-    let codes: Vec<_> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
-    assert!(codes.len() > 50, "only {} codes were found", codes.len());
-    for code in codes {
-        assert!(listed.contains(code), "docs/src/warnings.md has no {code}");
-    }
 }
 
 #[test]

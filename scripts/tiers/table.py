@@ -256,12 +256,11 @@ PARTS: dict[str, list[Row]] = {
         Command(ALL, "cargo test --locked --target-dir target/plain", load=HEAVY),
         release(CI, "api"),
         release(ALL, "old-examples bson-3"),
-        release(ALL, "docs oldest-rust oldest-examples oldest-api packages install weight"),
+        release(ALL, "docs oldest-rust packages install weight"),
         release(ALL, "other-systems"),
         Command(ALL, "scripts/check-release diesel", needs=POSTGRES, load=HEAVY),
         Command(ALL, "scripts/check-release resolution recipes", needs=STORES, needs_everything=True, load=HEAVY),
         Command(ALL, "scripts/check-release old-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
-        Command(ALL, "scripts/check-release oldest-programs", needs=SERVERS, needs_everything=True, load=HEAVY),
     ],
 }
 

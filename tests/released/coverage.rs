@@ -14,16 +14,12 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinSet;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{Deployment, Process, distinct_events, released_has_checkpoints, succeed};
+use crate::deployment::{Deployment, Process, distinct_events, succeed};
 
 const WAIT: Wait = Wait::seconds(120).every_millis(200);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn checkpoints_keep_their_coverage_beside_the_other_version_and_after_a_rollback() {
-    if !released_has_checkpoints() {
-        inbox_test_servers::skip("this release has no checkpoints");
-        return;
-    }
     let stores = Store::one_of_each().into_iter().map(|store| (store, 1));
     #[cfg(feature = "redis")]
     let stores = {

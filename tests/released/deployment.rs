@@ -32,31 +32,6 @@ impl Version {
     }
 }
 
-/// Returns the commit of [`Version::Released`].
-pub(crate) fn released_commit() -> String {
-    variable("INBOX_RELEASED_COMMIT")
-}
-
-/// Returns whether [`Version::Released`] knows checkpoints and pauses.
-pub(crate) fn released_has_checkpoints() -> bool {
-    !["0a1ab31", "09cf252"].contains(&released_commit().as_str())
-}
-
-/// Returns whether [`Version::Released`] knows timers, schedules and rate limits.
-pub(crate) fn released_has_timers() -> bool {
-    released_has_checkpoints() && released_commit() != "6abc485"
-}
-
-/// Returns whether [`Version::Released`] can list holds, and pause timers.
-pub(crate) fn released_has_holds() -> bool {
-    released_has_timers() && released_commit() != "84f0403"
-}
-
-/// Returns whether the example `jobs` of [`Version::Released`] is built from `flaky_orders.rs`.
-pub(crate) fn released_has_flaky_orders() -> bool {
-    released_has_holds() && !["83baed9", "45e2041", "6deadf7", "d99447e"].contains(&released_commit().as_str())
-}
-
 /// Returns the 400 events of the sample. A second copy would be processed again after a purge.
 pub(crate) fn distinct_events() -> Vec<String> {
     let (sample, mut ids) = (std::fs::read_to_string(capture()).unwrap(), HashSet::new());

@@ -5,8 +5,8 @@ use inbox_system_tests::flaky_orders::configure;
 use inbox_system_tests::outcomes::{AnyStore, assert_one_outcome_each, enqueue, idle, routes};
 use inbox_system_tests::program::Store;
 
+use crate::deployment::Process;
 use crate::deployment::Version::Released;
-use crate::deployment::{Process, released_has_flaky_orders};
 
 const ORDERS_PER_ROUND: u32 = 70;
 const MAX_ROUNDS: u32 = 50;
@@ -15,10 +15,6 @@ const MIN_SHARE: u64 = 40;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_message_has_one_of_three_outcomes_beside_a_released_process() {
-    if !released_has_flaky_orders() {
-        inbox_test_servers::skip("this test's program is built only for 5dfd46c8 and later");
-        return;
-    }
     let store = Store::sqlite();
     let url = store.url();
     let sqlite = inbox::sqlite::SqliteInbox::open(&url["sqlite:".len()..]).await.unwrap();

@@ -12,9 +12,7 @@ use inbox_system_tests::program::Store;
 use serde_json::Value;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{
-    Deployment, Process, released_has_checkpoints, released_has_holds, released_has_timers, succeed,
-};
+use crate::deployment::{Deployment, Process, succeed};
 
 /// What a script could rely on, such as `stats .dead: number`.
 type Facts = BTreeSet<String>;
@@ -86,9 +84,7 @@ async fn with_dead_letter(version: Version) -> (Deployment, String) {
     let deployment = Deployment::start(Store::sqlite()).await;
     deployment.billing(version, "--poison 50").output().unwrap();
     let dead: Value = serde_json::from_str(&succeed(deployment.inbox(version, "pending list --json"))).unwrap();
-    if released_has_timers() {
-        set_timer(&deployment.store().url()).await;
-    }
+    set_timer(&deployment.store().url()).await;
     (deployment, dead["id"].as_str().unwrap().into())
 }
 
@@ -105,6 +101,23 @@ async fn set_timer(url: &str) {
 #[tokio::test]
 async fn json_fields_and_exit_codes_stay() {
     const COMMANDS: &[&str] = &[
+        // These run first, while the group still has its checkpoint.
+        "checkpoints",
+        "pause --group billing",
+        "stats --group billing",
+        "resume --group billing",
+        "checkpoints release --yes",
+        "checkpoints reset",
+        "checkpoints reset --yes",
+        "timers",
+        "timers show remind",
+        "timers show unknown",
+        "timers run remind",
+        "timers cancel remind",
+        "holds",
+        "holds end unknown",
+        "timers pause --group billing",
+        "timers resume --group billing",
         "setup",
         "setup --print-sql",
         "check",
@@ -130,37 +143,10 @@ async fn json_fields_and_exit_codes_stay() {
         "purge --older-than 30d",
         "purge",
     ];
-    /// These run first, while the group still has its checkpoint.
-    const SINCE_CHECKPOINTS: &[&str] = &[
-        "checkpoints",
-        "pause --group billing",
-        "stats --group billing",
-        "resume --group billing",
-        "checkpoints release --yes",
-        "checkpoints reset",
-        "checkpoints reset --yes",
-    ];
-    const SINCE_TIMERS: &[&str] = &[
-        "timers",
-        "timers show remind",
-        "timers show unknown",
-        "timers run remind",
-        "timers cancel remind",
-    ];
-    const SINCE_HOLDS: &[&str] = &[
-        "holds",
-        "holds end unknown",
-        "timers pause --group billing",
-        "timers resume --group billing",
-    ];
-    let first = SINCE_CHECKPOINTS.iter().filter(|_| released_has_checkpoints());
-    let second = SINCE_TIMERS.iter().filter(|_| released_has_timers());
-    let third = SINCE_HOLDS.iter().filter(|_| released_has_holds());
-    let commands: Vec<_> = first.chain(second).chain(third).chain(COMMANDS).collect();
     let observe = async |version| {
         let (deployment, id) = with_dead_letter(version).await;
         let mut facts = Facts::new();
-        for command in &commands {
+        for command in COMMANDS {
             let arguments = format!("--json {}", command.replace("DEAD", &id));
             let output = deployment.inbox(version, &arguments).output().unwrap();
             facts.insert(format!("{command}: {}", output.status));
@@ -217,21 +203,14 @@ async fn routes_of_the_page_stay() {
         ("GET /style.css", ""),
         ("GET /script.js", ""),
         ("GET /icon.svg", ""),
-    ];
-    const SINCE_CHECKPOINTS: &[(&str, &str)] = &[("POST /pause", "group=billing"), ("POST /resume", "group=billing")];
-    const SINCE_TIMERS: &[(&str, &str)] = &[
+        ("POST /pause", "group=billing"),
+        ("POST /resume", "group=billing"),
         ("GET /timers?group=billing", ""),
         ("GET /timers?group=billing&name=remind&request=cancel", ""),
         ("POST /request-timer", "group=billing&name=remind&request=cancel"),
-    ];
-    const SINCE_HOLDS: &[(&str, &str)] = &[
         ("POST /pause-timers", "group=billing"),
         ("POST /resume-timers", "group=billing"),
     ];
-    let pauses = SINCE_CHECKPOINTS.iter().filter(|_| released_has_checkpoints());
-    let timers = SINCE_TIMERS.iter().filter(|_| released_has_timers());
-    let holds = SINCE_HOLDS.iter().filter(|_| released_has_holds());
-    let requests: Vec<_> = REQUESTS.iter().chain(pauses).chain(timers).chain(holds).collect();
     let observe = async |version| {
         let (deployment, id) = with_dead_letter(version).await;
         let mut command = deployment.inbox(version, "ui --json --listen 127.0.0.1:0");
@@ -240,7 +219,7 @@ async fn routes_of_the_page_stay() {
         let started: Value = serde_json::from_str(&started.unwrap()).unwrap();
         let address = started["url"].as_str().unwrap().split('/').nth(2).unwrap();
         let mut facts = Facts::new();
-        for (request, form) in &requests {
+        for (request, form) in REQUESTS {
             let response = send(address, &request.replace("DEAD", &id), &form.replace("DEAD", &id));
             let status: u16 = response.split(' ').nth(1).unwrap().parse().unwrap();
             assert!(status < 400, "{version:?}, {request}: {response}");

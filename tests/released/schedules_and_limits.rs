@@ -8,8 +8,8 @@ use inbox::{Inbox, MessageId, NewMessage, Pending, PendingState, Timer, Transact
 use inbox_system_tests::program::Store;
 use inbox_test_support::Wait;
 
+use crate::deployment::Process;
 use crate::deployment::Version::Released;
-use crate::deployment::{Process, released_has_timers};
 use crate::shop;
 
 const WAIT: Wait = Wait::seconds(120).every_millis(50);
@@ -25,10 +25,6 @@ const MESSAGES: usize = 40;
 
 #[tokio::test]
 async fn schedules_and_limits_outlast_an_upgrade_and_a_rollback() {
-    if !released_has_timers() {
-        inbox_test_servers::skip("this release has no timers");
-        return;
-    }
     let store = Store::sqlite();
     let url = store.url();
     let sqlite = inbox::sqlite::SqliteInbox::open(&url["sqlite:".len()..]).await.unwrap();

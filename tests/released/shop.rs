@@ -1,5 +1,5 @@
 //! A process with a schedule and a limited route. `scripts/release/old-programs` also builds it as the example `timers` of each
-//! released commit that has them. Its arguments are the store's URL, the schedule's interval and the limit's, in milliseconds.
+//! last release. Its arguments are the store's URL, the schedule's interval and the limit's, in milliseconds.
 
 use std::time::Duration;
 

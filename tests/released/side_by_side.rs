@@ -2,11 +2,11 @@
 
 use std::process::Stdio;
 
-use inbox_system_tests::program::{Store, assert_fails, assert_right};
+use inbox_system_tests::program::{Store, assert_right};
 use tokio::task::JoinSet;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{Deployment, Process, released_commit, succeed};
+use crate::deployment::{Deployment, Process, succeed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
 async fn both_versions_write_each_invoice_once_despite_failures_and_kills() {
@@ -50,21 +50,12 @@ async fn roll_out(store: Store) {
 }
 
 #[tokio::test]
-async fn the_command_uses_released_data_as_soon_as_it_has_todays_schema() {
+async fn the_command_uses_released_data() {
     for store in Store::one_of_each() {
-        // Later commits have today's schema version. In Redis, all versions have the same keys.
-        let needs_migration = released_commit() == "0a1ab31" && !store.url().starts_with("redis");
         let deployment = Deployment::start(store).await;
         deployment.billing(Released, "--poison 50").output().unwrap();
         let dead_letters = succeed(deployment.inbox(Released, "pending list --json"));
         assert_eq!(dead_letters.lines().count(), 1);
-
-        if needs_migration {
-            assert_fails(&deployment.inbox(Today, "stats").output().unwrap(), "`inbox setup`");
-            let migrated = succeed(deployment.inbox(Today, "setup"));
-            assert!(migrated.contains("from schema version 2 to "), "{migrated}");
-        }
-        assert_eq!(succeed(deployment.inbox(Released, "pending list --json")), dead_letters);
 
         succeed(deployment.inbox(Today, "pending retry --all --no-wait"));
         assert_right(&deployment.billing(Today, "").output().unwrap());

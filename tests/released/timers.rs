@@ -8,14 +8,10 @@ use inbox_system_tests::program::Store;
 use inbox_test_support::Wait;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{Deployment, Process, released_has_checkpoints, released_has_timers, succeed};
+use crate::deployment::{Deployment, Process, succeed};
 
 #[tokio::test]
 async fn timer_fires_once_and_not_early_beside_a_released_process() {
-    if !released_has_checkpoints() {
-        inbox_test_servers::skip("this release has no checkpoints");
-        return;
-    }
     for store in Store::one_of_each() {
         let (url, deployment) = (store.url(), Deployment::start(store).await);
         match url.split_once(':').unwrap() {
@@ -69,18 +65,11 @@ async fn fire(store: impl Transactions + Pending + Upkeep, deployment: &Deployme
         succeed(deployment.inbox(Released, command));
     }
     let [now, later] = ["now", "later"].map(|name| MessageId::new(name).unwrap());
-    // A release that knows timers fires the due one itself, within seconds.
-    let expected = if released_has_timers() {
-        let has_fired = async || inbox.find(now).await.unwrap().is_some();
-        Wait::seconds(120)
-            .every_millis(50)
-            .eventually("the due timer", has_fired)
-            .await;
-        1
-    } else {
-        2
-    };
-    assert_eq!(inbox.timers(9, 9).await.unwrap().len(), expected);
+    // The released process fires the due timer itself, within seconds.
+    let has_fired = async || inbox.find(now).await.unwrap().is_some();
+    let wait = Wait::seconds(120).every_millis(50);
+    wait.eventually("the due timer", has_fired).await;
+    assert_eq!(inbox.timers(9, 9).await.unwrap().len(), 1);
 
     processes.push(start(Today));
     while inbox.find(now).await.unwrap().is_none() || inbox.find_pending(now).await.unwrap().is_some() {

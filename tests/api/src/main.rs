@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::env;
 use std::error::Error;
 
-/// These modules only group items, most of which are also at the root. cargo-semver-checks compares their paths.
+/// These modules only group items, most of which are also at the root.
 const AUDIENCES: [&str; 3] = ["inbox_core::store", "inbox_core::operators", "inbox_consumer::broker"];
 
 fn main() -> Result<(), Box<dyn Error>> {
