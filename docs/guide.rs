@@ -3,9 +3,6 @@
 //! Code blocks that need a server are only compiled. Blocks have no hidden lines, because GitHub would show them.
 //!
 //! A block in the language `rs` is a copy from a file in `examples`. It is compared with that file, and not compiled again.
-//!
-//! A page that has moved leaves a *stub*: a file that begins with "Moved to", for links into the repository. `book.toml`
-//! redirects the links into the built book.
 
 macro_rules! pages {
     ($($name:ident: $file:literal,)*) => {
@@ -73,7 +70,7 @@ mod tests {
     use std::fs;
     use std::path::{Path, PathBuf};
 
-    use inbox_test_support::markdown::{anchors, is_stub, targets};
+    use inbox_test_support::markdown::{anchors, targets};
 
     use super::COMPILED;
 
@@ -95,9 +92,7 @@ mod tests {
     fn summary_lists_all_pages() {
         let listed = pages().into_iter().chain(["SUMMARY.md".into()]);
         let listed: BTreeSet<PathBuf> = listed.map(|page| source().join(page)).collect();
-        let mut found = files(source(), &["md"]);
-        found.retain(|file| !is_stub(file));
-        assert_eq!(listed, found.into_iter().collect());
+        assert_eq!(listed, files(source(), &["md"]).into_iter().collect());
     }
 
     /// Counts as `wc -w` does.
@@ -249,13 +244,13 @@ mod tests {
             page.with_file_name(file)
         };
         // The built guide contains only its own folder.
-        let folder = if page.starts_with(source()) && !is_stub(page) {
+        let folder = if page.starts_with(source()) {
             source()
         } else {
             repository()
         };
         file.canonicalize()
-            .is_ok_and(|file| file.starts_with(folder.canonicalize().unwrap()) && !is_stub(&file))
+            .is_ok_and(|file| file.starts_with(folder.canonicalize().unwrap()))
             && (anchor.is_empty() || anchors(&fs::read_to_string(file).unwrap()).contains(anchor))
     }
 

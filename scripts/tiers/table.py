@@ -227,7 +227,6 @@ PARTS: dict[str, list[Row]] = {
     "guide": [
         Tests(CI, "guide", "lib", needs_everything=True),
         Tests(CI, "guide", "warnings", needs_everything=True),
-        Tests(CI, "guide", "old_links", needs_everything=True),
         Tests(CI, "guide", "stored_phrases", needs_everything=True),
         Command(CI, "scripts/cargo test --no-fail-fast --doc", needs="nats-server", load=COMPUTES),
     ],

@@ -1,13 +1,6 @@
 //! Finds links and headings in Markdown, for tests.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::Path;
-
-/// Returns whether a file is only a redirect to a page that has moved.
-pub fn is_stub(file: &Path) -> bool {
-    fs::read_to_string(file).is_ok_and(|text| text.starts_with("Moved to ["))
-}
 
 /// The lines of a page outside code blocks.
 fn prose(page: &str) -> impl Iterator<Item = &str> {
