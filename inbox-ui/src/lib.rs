@@ -1,27 +1,27 @@
 //! A web UI for operating consumers that use the inbox pattern. Operators can monitor each consumer group, find a
 //! message by id or content, pause a group, and retry, correct, export or discard failed messages.
 //!
-//! The UI exposes payloads and headers, and can change messages. **[`router`] does not authenticate requests**, so
-//! mount it behind your service's authentication. Each change is logged as an `info` event with a `change` field. To
-//! record who made a change, run the request in a span that names the user. Bulk changes keep that span when they
-//! continue in the background.
+//! The UI exposes payloads and headers, and can change messages, so [`router`] takes an [`Access`] that says who can
+//! use it. Each change is logged as an `info` event with a `change` field. With [`Access::authorize`], the event also
+//! names the user.
 //!
 //! ```
-//! use axum::{Router, extract::Request, http::StatusCode, middleware, middleware::Next, response::Response};
+//! use axum::Router;
 //! use inbox_core::{Inbox, MemoryInbox};
-//! use tracing::Instrument;
-//! # fn find_operator(_: &Request) -> Option<String> { None }
+//! use inbox_ui::Access;
 //!
-//! async fn only_operators(request: Request, next: Next) -> Result<Response, StatusCode> {
-//!     let user = find_operator(&request).ok_or(StatusCode::FORBIDDEN)?;
-//!     // At a lower level, a log filter could disable the span but keep the events.
-//!     Ok(next.run(request).instrument(tracing::error_span!("operator", user)).await)
-//! }
+//! /// The user that your login layer puts in the request's extensions.
+//! #[derive(Clone)]
+//! struct User { name: String, is_operator: bool }
 //!
 //! # fn main() -> inbox_core::Result<()> {
 //! let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
-//! let page = inbox_ui::router(inbox).layer(middleware::from_fn(only_operators));
-//! let app: Router = Router::new().nest_service("/inbox", page);
+//! let operators = Access::authorize(|request| {
+//!     let user = request.extensions().get::<User>()?;
+//!     user.is_operator.then(|| user.name.clone())
+//! });
+//! // Add the login layer after this route, so that the layer covers it.
+//! let app: Router = Router::new().nest_service("/inbox", inbox_ui::router(inbox, operators));
 //! # Ok(()) }
 //! ```
 //!
@@ -35,6 +35,7 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+mod access;
 mod app;
 mod blocked;
 mod change;
@@ -70,16 +71,23 @@ use axum::Router;
 use inbox_core::{Inbox, Pending, Upkeep};
 use tokio::net::TcpListener;
 
+pub use crate::access::Access;
 pub use crate::options::Ui;
 /// Exported for the `inbox` CLI.
 #[doc(hidden)]
 pub use crate::payload::PayloadText;
 
-/// Returns the web UI as a router to mount in your own axum service.
+/// Returns the web UI as a router to mount in your own axum service. For options, use [`Ui`].
 ///
-/// **The router does not authenticate anyone.** Add your own authentication as a layer. For options, use [`Ui`].
-pub fn router<S: Upkeep + Pending>(inbox: Inbox<S>) -> Router {
-    Ui::new(inbox).router()
+/// `access` decides who can use the UI. There is no default:
+///
+/// ```compile_fail,E0061
+/// fn page(inbox: inbox_core::Inbox<inbox_core::MemoryInbox>) -> axum::Router {
+///     inbox_ui::router(inbox)
+/// }
+/// ```
+pub fn router<S: Upkeep + Pending>(inbox: Inbox<S>, access: Access) -> Router {
+    Ui::new(inbox).router(access)
 }
 
 /// Serves the web UI until `shutdown` completes.

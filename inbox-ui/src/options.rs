@@ -9,8 +9,8 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
 
+use crate::access::{self, Access};
 use crate::app::App;
-use crate::guard::{self, Access};
 use crate::routes;
 
 /// A builder that configures the web UI. [`router`](crate::router) and [`serve`](crate::serve) use the defaults.
@@ -19,7 +19,9 @@ use crate::routes;
 /// # use inbox_core::{Inbox, MemoryInbox};
 /// # fn main() -> inbox_core::Result<()> {
 /// # let inbox = Inbox::new(MemoryInbox::new(), "billing")?;
-/// let page = inbox_ui::Ui::new(inbox).only_group("billing".parse()?).read_only().router();
+/// # let password = "secret";
+/// let access = inbox_ui::Access::password(password)?;
+/// let page = inbox_ui::Ui::new(inbox).only_group("billing".parse()?).read_only().router(access);
 /// # Ok(()) }
 /// ```
 #[must_use = "the web UI does nothing until it is mounted or served"]
@@ -74,11 +76,10 @@ impl<S: Upkeep + Pending> Ui<S> {
         self
     }
 
-    /// Returns the web UI as a router to mount in your own axum service.
-    ///
-    /// **The router does not authenticate anyone.** Add your own authentication as a layer.
-    pub fn router(self) -> Router {
+    /// Returns the web UI as a router to mount in your own axum service. `access` decides who can use it.
+    pub fn router(self, access: Access) -> Router {
         routes::all(App::new(self.inbox, self.options))
+            .route_layer(middleware::from_fn_with_state(access, access::check))
     }
 
     /// Serves the web UI until `shutdown` completes. See [`serve`](crate::serve) for details.
@@ -94,10 +95,7 @@ impl<S: Upkeep + Pending> Ui<S> {
     ) -> io::Result<()> {
         /// How long shutdown waits for open connections. Browsers keep connections alive, so the wait must be bounded.
         const SHUTDOWN_GRACE: Duration = Duration::from_secs(3);
-        let access = Access::new(password.as_deref(), listener.local_addr()?.ip())?;
-        let pages = self
-            .router()
-            .layer(middleware::from_fn_with_state(access, guard::check));
+        let pages = self.router(Access::for_server(password.as_deref(), listener.local_addr()?.ip())?);
         let (stop, stopped) = oneshot::channel::<()>();
         let shutdown = async move {
             shutdown.await;

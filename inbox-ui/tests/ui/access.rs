@@ -1,12 +1,20 @@
-//! Tests of who can use the pages that `serve` serves.
+//! Tests of who can use the web UI.
 
 use std::net::SocketAddr;
 
+use axum::extract::Request;
+use axum::http::StatusCode;
+use axum::middleware::map_request;
+use axum::{Extension, Router};
+use inbox_core::ErrorKind;
+use inbox_test_support::Logs;
+use inbox_ui::Access;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
+use tracing::Level;
 
-use crate::billing;
+use crate::{billing, dead, get, park, post};
 
 /// Returns the status line and the headers of the answer to a request with these headers.
 async fn ask(address: SocketAddr, headers: &str) -> String {
@@ -82,4 +90,59 @@ async fn public_address_without_a_password_is_refused() {
     let listener = TcpListener::bind("0.0.0.0:0").await.unwrap();
     let refused = inbox_ui::serve(billing(), listener, None, std::future::pending()).await;
     assert!(refused.unwrap_err().to_string().contains("set a password"));
+}
+
+/// Mounts the web UI with one dead letter. Checks that a visitor gets `status` and can neither export nor discard the
+/// dead letter, and that an operator can do both after `log_in`.
+async fn assert_only_operators(access: Access, status: StatusCode, log_in: impl FnOnce(Router) -> Router) {
+    const EXPORT: &str = "/inbox/export?group=billing";
+    let inbox = billing();
+    park(&inbox, &dead(&inbox, "order-1", "no amount")).await;
+    let app = Router::new().nest_service("/inbox", inbox_ui::router(inbox.clone(), access));
+    let discard = async |app: &Router| {
+        post(app, "/inbox/discard", "group=billing&message=order-1")
+            .await
+            .status
+    };
+
+    for path in ["/inbox", "/inbox/groups", EXPORT] {
+        let page = get(&app, path).await;
+        assert!(
+            page.status == status && !page.body.contains("order-1"),
+            "{path}: {}",
+            page.body
+        );
+    }
+    assert_eq!(discard(&app).await, status);
+    assert_eq!(inbox.count_pending().await.unwrap().dead, 1);
+
+    let app = log_in(app);
+    get(&app, EXPORT).await.assert_shows("order-1");
+    discard(&app).await;
+    assert_eq!(inbox.count_pending().await.unwrap().discarded, 1);
+}
+
+#[tokio::test]
+async fn embedded_ui_requires_its_password() {
+    let add_password = async |mut request: Request| {
+        let credentials = "Basic b3BzOnNlY3JldA==".parse().unwrap(); // ops:secret
+        request.headers_mut().insert("authorization", credentials);
+        request
+    };
+    let log_in = |app: Router| app.layer(map_request(add_password));
+    assert_only_operators(Access::password("secret").unwrap(), StatusCode::UNAUTHORIZED, log_in).await;
+    assert_eq!(Access::password("").unwrap_err().kind(), ErrorKind::InvalidInput);
+}
+
+#[tokio::test]
+async fn embedded_ui_that_the_login_layer_does_not_cover_admits_nobody() {
+    #[derive(Clone)]
+    struct Operator(&'static str);
+    let (log, _collecting) = Logs::collect(&[("inbox_core", Level::INFO), ("inbox_ui", Level::INFO)]);
+    let access = Access::authorize(|request| Some(request.extensions().get::<Operator>()?.0.into()));
+    assert_only_operators(access, StatusCode::FORBIDDEN, |app| {
+        app.layer(Extension(Operator("ann")))
+    })
+    .await;
+    assert_eq!(log.count_lines(&["discard", "user=ann"]), 1);
 }

@@ -23,7 +23,7 @@ const LEVELS: &[(&str, Level)] = &[
     ("inbox_ui", Level::INFO),
 ];
 
-/// Adds the middleware from the crate's documentation, with a fixed user.
+/// Adds an application's own middleware, which names a fixed user in its span.
 fn logged_in(ui: &Router, user: &'static str) -> Router {
     async fn authenticate(State(user): State<&'static str>, request: Request, next: Next) -> Response {
         next.run(request)
@@ -50,7 +50,7 @@ async fn each_change_names_its_user() {
     let limits = state.limits().await.unwrap();
     assert!(state.set_limit(&limits, "7", Some(&hold)).await.unwrap());
 
-    let ui = inbox_ui::router(inbox.clone());
+    let ui = crate::router(inbox.clone());
     let assert_logged = |change: &str, user: &str| {
         let text = log.take_text();
         let is_named = text.contains(&format!("change={change:?}")) && text.contains(&format!("user={user}"));
@@ -96,7 +96,7 @@ async fn bulk_changes_keep_their_users_in_the_background() {
     let (log, _collecting) = Logs::collect(LEVELS);
     let (store, hook) = (billing().store().clone(), SlowBatches);
     let inbox = Inbox::new(Hooked { store, hook }, "billing").unwrap();
-    let ui = inbox_ui::router(inbox.clone());
+    let ui = crate::router(inbox.clone());
     let users = [("ann", "billing"), ("bob", "shipping")];
     for (user, group) in users {
         let inbox = inbox.for_group(group).unwrap();

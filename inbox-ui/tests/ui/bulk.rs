@@ -18,7 +18,7 @@ async fn die(inbox: &Inbox<MemoryInbox>, numbers: Range<u32>) {
 }
 
 async fn open(inbox: &Inbox<MemoryInbox>) -> (Router, Answer) {
-    let router = inbox_ui::router(inbox.clone());
+    let router = crate::router(inbox.clone());
     let page = get(&router, "/group?name=billing").await;
     (router, page)
 }
@@ -37,7 +37,7 @@ async fn confirmation_discards_only_what_it_counted() {
         let question = press(&router, &page, "Discard…", &[]).await;
         die(&inbox, 3..29).await;
         if is_restarted {
-            router = inbox_ui::router(inbox.clone());
+            router = crate::router(inbox.clone());
         }
         press(&router, &question, "Discard 3 messages", &[])
             .await
@@ -81,7 +81,7 @@ async fn older_message_that_dies_later_is_never_changed_unseen() {
     press(&router, &page, "Retry 3", &[])
         .await
         .assert_shows("Retry 4 messages?");
-    let other = inbox_ui::router(inbox.clone());
+    let other = crate::router(inbox.clone());
     press(&other, &question, "Discard 3 messages", &[])
         .await
         .assert_shows("Discard 4 messages?");
@@ -144,7 +144,7 @@ async fn slow_change_shows_its_progress_and_continues() {
     for id in ["order-1", "order-2"] {
         park(&inbox, &dead(&inbox, id, "no amount")).await;
     }
-    let router = inbox_ui::router(inbox.clone());
+    let router = crate::router(inbox.clone());
     let lock = inbox.store().begin().await.unwrap();
     let page = format!(
         "/{}",
@@ -168,7 +168,7 @@ async fn undo_works_after_a_restart() {
     let (router, page) = open(&inbox).await;
     let question = press(&router, &page, "Discard…", &[]).await;
     let done = press(&router, &question, "Discard 2 messages", &[]).await;
-    press(&inbox_ui::router(inbox.clone()), &done, "Undo", &[]).await;
+    press(&crate::router(inbox.clone()), &done, "Undo", &[]).await;
     assert_eq!(dead_waiting_discarded(&inbox).await, [2, 0, 1]);
 }
 
@@ -178,7 +178,7 @@ async fn pattern_of_an_earlier_version_selects_the_same_messages() {
     for name in ["ann", "joann"] {
         park(&inbox, &dead(&inbox, name, &format!("{name}@example.com is full"))).await;
     }
-    let (router, error) = (inbox_ui::router(inbox.clone()), "error=ann%40example.com+is+full");
+    let (router, error) = (crate::router(inbox.clone()), "error=ann%40example.com+is+full");
     get(&router, &format!("/group?name=billing&{error}"))
         .await
         .assert_shows("1 matching message");
@@ -213,7 +213,7 @@ async fn undo_lets_waiting_messages_wait_again() {
         question.assert_shows("due immediately");
         let done = press(&router, &question, "Discard 2 messages", &[]).await;
         if is_restarted {
-            router = inbox_ui::router(inbox.clone());
+            router = crate::router(inbox.clone());
         }
         press(&router, &done, "Undo", &[])
             .await

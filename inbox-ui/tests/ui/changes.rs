@@ -24,7 +24,7 @@ async fn with_dead_letters() -> (Inbox<MemoryInbox>, Router) {
     ] {
         park(&inbox, &dead(&inbox, id, error)).await;
     }
-    (inbox.clone(), inbox_ui::router(inbox))
+    (inbox.clone(), crate::router(inbox))
 }
 
 #[tokio::test]
@@ -43,7 +43,7 @@ async fn retry_of_one_message_can_be_repeated() {
         let page = get(&router, &format!("/{}", answer.location())).await.body;
         assert!(page.contains("Retried 1 message: 1 still waiting."), "{page}");
         // Another server of the same page does not remember the retry.
-        let other = inbox_ui::router(inbox.clone());
+        let other = crate::router(inbox.clone());
         let page = get(&other, &format!("/{}", answer.location())).await.body;
         assert!(page.contains("Retried 1 message."), "{page}");
     }

@@ -11,7 +11,7 @@ use crate::{billing, dead, get, park};
 #[tokio::test]
 async fn group_without_records_shows_its_checkpoints() {
     let inbox = billing();
-    let router = inbox_ui::router(inbox.clone());
+    let router = crate::router(inbox.clone());
     let mut table = CheckpointTable::read(inbox.store(), inbox.group()).await.unwrap();
     let time = table.now() - Duration::from_mins(210);
     let mut old = Checkpoint::new("<b>reader", "z<script>\u{202e}", 2_000, time);
@@ -49,7 +49,7 @@ async fn unreadable_checkpoints_leave_the_page_usable() {
     let inbox = billing();
     let (store, group) = (inbox.store(), inbox.group());
     park(&inbox, &dead(&inbox, "order-17", "declined")).await;
-    let router = inbox_ui::router(inbox.clone());
+    let router = crate::router(inbox.clone());
     assert!(!get(&router, "/group?name=billing").await.body.contains("Checkpoints"));
 
     let rows = store.read_checkpoints(group, "").await.unwrap();

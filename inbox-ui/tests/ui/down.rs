@@ -16,7 +16,7 @@ impl Down {
         let (store, id) = (MemoryInbox::new(), MessageId::new("1").unwrap());
         let billing = Inbox::new(store.clone(), "billing").unwrap();
         let _ = billing.process(id, async |_| Ok::<_, Error>(())).await.unwrap();
-        inbox_ui::router(Inbox::new(Hooked { store, hook: self }, "billing").unwrap())
+        crate::router(Inbox::new(Hooked { store, hook: self }, "billing").unwrap())
     }
 }
 

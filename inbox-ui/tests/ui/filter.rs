@@ -29,7 +29,7 @@ async fn list_export_and_changes_use_the_same_filter() {
                 .store()
                 .advance_clock(Duration::from_secs(200 * 365 * 24 * 60 * 60));
         }
-        let router = inbox_ui::router(inbox.clone());
+        let router = crate::router(inbox.clone());
         assert_eq!(get(&router, "/export?group=billing").await.body.lines().count(), 2);
         let all = get(&router, "/group?name=billing").await;
         let page = press(&router, &all, "Filter", &[(name, value)]).await;
@@ -64,7 +64,7 @@ async fn list_export_and_changes_use_the_same_filter() {
 async fn invalid_filter_is_kept_for_correction_and_selects_nothing() {
     let inbox = billing();
     park(&inbox, &dead(&inbox, "order-1", "")).await;
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     for (name, value) in [("since", "soon"), ("text", &"a".repeat(input::MAX_TEXT + 1))] {
         let page = get(&router, &format!("/group?name=billing&{name}={value}")).await;
         page.assert_shows("Correct the filter");
@@ -82,7 +82,7 @@ async fn errors_that_are_left_out_are_mentioned() {
     for letter in 'a'..='z' {
         park(&inbox, &dead(&inbox, &letter.to_string(), &format!("error {letter}"))).await;
     }
-    let page = get(&inbox_ui::router(inbox), "/group?name=billing").await;
+    let page = get(&crate::router(inbox), "/group?name=billing").await;
     page.assert_shows("Not shown here: 6 messages");
     page.assert_shows("Retry 26");
 }
@@ -95,7 +95,7 @@ async fn blocked_key_names_its_first_message() {
         (message.state, message.ordering_key) = (PendingState::Waiting, Some("c-1".into()));
         park(&inbox, &message).await;
     }
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     for page in ["/group?name=billing", "/message?group=billing&id=order-3"] {
         get(&router, page)
             .await

@@ -18,7 +18,7 @@ async fn invisible_characters_are_escaped_in_every_field() {
     message.message.payload = format!("[\"{TEXT}\"]").into();
     park(&inbox, &message).await;
 
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let [text, shown] = [TEXT, SHOWN].map(|text| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>());
     for (path, expected) in [
         ("/groups".to_owned(), SHOWN),
@@ -50,7 +50,7 @@ async fn invisible_characters_are_escaped_in_every_field() {
 async fn refusals_are_short_pages() {
     let inbox = billing();
     park(&inbox, &dead(&inbox, "order-1", "no amount")).await;
-    let (router, long) = (inbox_ui::router(inbox), "x".repeat(50_000));
+    let (router, long) = (crate::router(inbox), "x".repeat(50_000));
     let mut pages = Vec::new();
     for path in [
         "/",
@@ -88,7 +88,7 @@ async fn refusals_are_short_pages() {
 async fn correction_in_another_encoding_is_refused() {
     let inbox = billing();
     park(&inbox, &dead(&inbox, "order-1", "no name")).await;
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let path = "/repair?group=billing&id=order-1";
     let form = get(&router, path).await;
     let shown = form
@@ -119,7 +119,7 @@ async fn cloud_event_is_found_by_what_its_producer_knows() {
         message.message.id = id(source, "pay-18");
         park(&inbox, &message).await;
     }
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let found = get(&router, "/search?id=/shop+pay-17").await;
     get(&router, &format!("/{}", found.location()))
         .await

@@ -25,8 +25,9 @@ use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Request, StatusCode, header};
 use inbox_core::{
-    Inbox, InboxStore, MemoryInbox, Message, MessageId, Pending, PendingMessage, PendingState, Transactions,
+    Inbox, InboxStore, MemoryInbox, Message, MessageId, Pending, PendingMessage, PendingState, Transactions, Upkeep,
 };
+use inbox_ui::Access;
 use tower::ServiceExt;
 
 struct Answer {
@@ -45,6 +46,11 @@ impl Answer {
         assert_eq!(self.status, StatusCode::SEE_OTHER, "{}", self.body);
         self.headers[header::LOCATION].to_str().unwrap()
     }
+}
+
+/// Returns the web UI, open to every request.
+fn router(inbox: Inbox<impl Upkeep + Pending>) -> Router {
+    inbox_ui::router(inbox, Access::protected_by_application())
 }
 
 async fn send(router: &Router, request: Request<Body>) -> Answer {

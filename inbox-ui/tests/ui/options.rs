@@ -4,7 +4,7 @@ use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::middleware::{self, Next};
 use inbox_core::{Inbox, MemoryInbox, PendingState};
-use inbox_ui::Ui;
+use inbox_ui::{Access, Ui};
 
 use crate::{billing, dead, get, park, post};
 
@@ -46,7 +46,9 @@ async fn read_only_page_has_no_buttons_and_refuses_changes() {
         (message.state, message.ordering_key) = (state, Some("c".into()));
         park(&inbox, &message).await;
     }
-    let router = Ui::new(inbox.clone()).read_only().router();
+    let router = Ui::new(inbox.clone())
+        .read_only()
+        .router(Access::protected_by_application());
     for path in [
         "group?name=billing",
         "group?name=billing&state=waiting",
@@ -67,7 +69,9 @@ async fn page_behind_a_login_neither_shows_nor_changes_anything() {
     let inbox = billing();
     park(&inbox, &dead(&inbox, "order-1", "no amount")).await;
     let login = middleware::from_fn(async |_: Request, _: Next| StatusCode::UNAUTHORIZED);
-    let router = Ui::new(inbox.clone()).router().layer(login);
+    let router = Ui::new(inbox.clone())
+        .router(Access::protected_by_application())
+        .layer(login);
     for path in ["/", "/group?name=billing", "/message?group=billing&id=order-1"] {
         assert_eq!(get(&router, path).await.status, StatusCode::UNAUTHORIZED, "{path}");
     }
@@ -82,7 +86,9 @@ async fn page_of_one_group_neither_shows_nor_changes_others() {
     };
     park(&inbox, &dead(&inbox, "order-2", "no amount")).await;
     park(&other, &dead(&other, "order-1", "no address")).await;
-    let router = Ui::new(other.clone()).only_group(inbox.group().clone()).router();
+    let router = Ui::new(other.clone())
+        .only_group(inbox.group().clone())
+        .router(Access::protected_by_application());
     for path in ["/groups", "/search?id=order-1"] {
         let page = get(&router, path).await;
         assert!(

@@ -23,7 +23,7 @@ async fn markup_is_escaped_in_every_field() {
     message.message.payload = MARKUP.into();
     park(&inbox, &message).await;
 
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let text = "%3Cscript%3Ealert(%22x%22)%3C/script%3E'%26";
     for (page, fields) in [
         ("/groups".to_owned(), 2),
@@ -53,7 +53,7 @@ async fn long_ids_and_errors_are_cut() {
     let inbox = billing();
     let long = "ü".repeat(100_000);
     park(&inbox, &dead(&inbox, &long, &format!("{long}\n{long}: no amount"))).await;
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let body = get(&router, "/group?name=billing").await.body;
     assert!(body.len() < 20_000, "{} bytes", body.len());
     let id = MessageId::new(&long).unwrap();
@@ -73,13 +73,13 @@ async fn long_ids_and_errors_are_cut() {
 #[tokio::test]
 async fn first_page_shows_all_groups() {
     let inbox = billing();
-    let router = inbox_ui::router(inbox.clone());
+    let router = crate::router(inbox.clone());
     assert!(get(&router, "/groups").await.body.contains("No messages yet"));
 
     let inbox = billing();
     process(&inbox, "order-1").await;
     process(&inbox.for_group("email").unwrap(), "order-1").await;
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let body = get(&router, "/groups").await.body;
     assert!(
         body.contains("No dead letters") && body.contains(">billing<") && body.contains(">email<"),
@@ -90,7 +90,7 @@ async fn first_page_shows_all_groups() {
     for (id, error) in [("order-2", "HTTP 503 for c-22"), ("order-3", "HTTP 503 for c-23")] {
         park(&inbox, &dead(&inbox, id, error)).await;
     }
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let body = get(&router, "/groups").await.body;
     assert!(
         body.contains("2 dead letters") && body.contains("HTTP 503 for *"),
@@ -105,7 +105,7 @@ async fn pages_of_messages_contain_each_message_once() {
         let error = if number % 2 == 0 { "even" } else { "odd" };
         park(&inbox, &dead(&inbox, &format!("order-{number}"), error)).await;
     }
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     for (start, expected, pages) in [
         ("/group?name=billing", 120, 3),
         ("/group?name=billing&error=odd", 60, 2),
@@ -141,7 +141,7 @@ async fn message_page_explains_the_state() {
     message.state = PendingState::Waiting;
     park(&inbox, &message).await;
 
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let page = async |id: &str| get(&router, &format!("/message?group=billing&id={id}")).await;
     let dead = page("dead").await.body;
     for text in [
@@ -168,7 +168,7 @@ async fn retry_is_not_suggested_if_it_cannot_help() {
         &dead(&inbox, "order-1", &format!("{:#}", Error::poison("no amount"))),
     )
     .await;
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     for page in ["/group?name=billing", "/message?group=billing&id=order-1"] {
         let body = get(&router, page).await.body;
         assert!(body.contains("after you fix the consumer"), "{body}");
@@ -178,7 +178,7 @@ async fn retry_is_not_suggested_if_it_cannot_help() {
 
 #[tokio::test]
 async fn wrong_addresses_lead_to_the_groups() {
-    let router = inbox_ui::router(billing());
+    let router = crate::router(billing());
     for (page, status) in [
         ("/grup?name=billing", StatusCode::NOT_FOUND),
         ("/group", StatusCode::BAD_REQUEST),
@@ -201,7 +201,7 @@ async fn payloads_are_files_and_never_pages() {
     let mut message = dead(&inbox, "order-1", "");
     message.message.payload = b"<h1>\x01".to_vec();
     park(&inbox, &message).await;
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let file = get(&router, "/payload?group=billing&id=order-1").await;
     assert_eq!((file.status, file.body.as_str()), (StatusCode::OK, "<h1>\x01"));
     assert_eq!(file.headers[header::CONTENT_TYPE], "application/octet-stream");
@@ -227,7 +227,7 @@ async fn search_accepts_every_form_of_an_id() {
     process(&inbox, "E519B160-7C2D-400E-B105-586B05B70328").await;
     process(&inbox, "order-2").await;
     process(&inbox.for_group("email").unwrap(), "order-2").await;
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
 
     let uuid = MessageId::new("order-1").unwrap().to_string();
     for id in [
@@ -306,7 +306,7 @@ async fn search_does_not_count() {
 async fn links_work_below_another_path() {
     let inbox = billing();
     park(&inbox, &dead(&inbox, "order-1", "failed")).await;
-    let router = Router::new().nest("/tools/inbox", inbox_ui::router(inbox));
+    let router = Router::new().nest("/tools/inbox", crate::router(inbox));
     assert_eq!(get(&router, "/tools/inbox").await.location(), "./inbox/groups");
     for page in [
         "groups",
@@ -326,7 +326,7 @@ async fn links_work_below_another_path() {
 
 #[tokio::test]
 async fn address_can_end_with_a_slash() {
-    let router = Router::new().nest_service("/inbox", inbox_ui::router(billing()));
+    let router = Router::new().nest_service("/inbox", crate::router(billing()));
     assert_eq!(get(&router, "/inbox").await.location(), "./inbox/groups");
     assert_eq!(get(&router, "/inbox/").await.location(), "groups");
     get(&router, "/inbox/groups").await.assert_shows("No messages yet");
@@ -338,7 +338,7 @@ async fn failures_are_not_shown_as_work_done() {
     for number in 0..10 {
         park(&inbox, &dead(&inbox, &format!("order-{number}"), "no amount")).await;
     }
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     for path in ["/groups", "/group?name=billing"] {
         let page = get(&router, path).await;
         for text in ["0 messages done, 10 failed", "0 done", ">2 failed<"] {

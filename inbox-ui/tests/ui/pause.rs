@@ -3,7 +3,7 @@
 use axum::body::Body;
 use axum::http::{Request, StatusCode, header};
 use inbox_core::PendingState;
-use inbox_ui::Ui;
+use inbox_ui::{Access, Ui};
 
 use crate::forms::press;
 use crate::{billing, dead, get, park, post, process, send};
@@ -12,7 +12,7 @@ use crate::{billing, dead, get, park, post, process, send};
 async fn buttons_pause_and_resume_a_group() {
     let inbox = billing();
     process(&inbox, "order-1").await;
-    let router = inbox_ui::router(inbox.clone());
+    let router = crate::router(inbox.clone());
     let foreign = Request::post("/pause")
         .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
         .header("sec-fetch-site", "cross-site");
@@ -32,7 +32,13 @@ async fn buttons_pause_and_resume_a_group() {
     let page = press(&router, &page, "Pause the group", &[]).await;
     assert!(inbox.paused_since().await.unwrap().is_some());
     get(&router, "/groups").await.assert_shows("1 paused group");
-    let read_only = get(&Ui::new(inbox.clone()).read_only().router(), "/group?name=billing").await;
+    let read_only = get(
+        &Ui::new(inbox.clone())
+            .read_only()
+            .router(Access::protected_by_application()),
+        "/group?name=billing",
+    )
+    .await;
     read_only.assert_shows("<h2>Paused</h2>");
     assert!(!read_only.body.contains(r#"method="post""#));
 
@@ -55,7 +61,7 @@ async fn dead_letter_that_blocks_its_key_is_marked() {
         (message.state, message.ordering_key, message.blocks_key) = (state, Some(key.into()), blocks_key);
         park(&inbox, &message).await;
     }
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     for path in [
         "/group?name=billing&state=dead",
         "/group?name=billing&state=waiting",

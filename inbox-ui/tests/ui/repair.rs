@@ -11,7 +11,7 @@ async fn open(payload: &[u8]) -> (Router, Answer) {
     let mut message = dead(&inbox, "order-1", "no amount");
     message.message.payload = payload.into();
     park(&inbox, &message).await;
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let form = get(&router, "/repair?group=billing&id=order-1").await;
     (router, form)
 }

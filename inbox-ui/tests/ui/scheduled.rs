@@ -33,7 +33,7 @@ pub(crate) async fn scheduled(inbox: &Inbox<MemoryInbox>) -> u64 {
 #[tokio::test]
 async fn only_an_explicit_choice_runs_a_scheduled_message_early() {
     let inbox = failure_and_reminders(3).await;
-    let router = inbox_ui::router(inbox.clone());
+    let router = crate::router(inbox.clone());
     let overview = get(&router, "/groups").await;
     // As a script asks.
     post(&router, "/retry", "group=billing&all=1&state=waiting").await;
@@ -56,7 +56,7 @@ async fn only_an_explicit_choice_runs_a_scheduled_message_early() {
 #[tokio::test]
 async fn large_backlog_is_not_counted_but_still_kept_apart() {
     let inbox = failure_and_reminders(10_000).await;
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     let page = get(&router, "/group?name=billing").await;
     assert!(!page.body.contains("reminder"));
     page.assert_shows("At most 10,002 messages");

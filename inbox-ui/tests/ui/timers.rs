@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use inbox_core::for_consumers::timers::{Content, Recurrence, Slot};
 use inbox_core::operators::TimerRequest;
 use inbox_core::{Checkpoints, Pending, Timer, Transactions};
-use inbox_ui::Ui;
+use inbox_ui::{Access, Ui};
 
 use crate::forms::press;
 use crate::{billing, dead, get, park, post};
@@ -21,7 +21,7 @@ async fn timer_is_found_by_its_name_and_needs_two_clicks() {
         inbox.set_timer(&mut tx, timer).await.unwrap();
     }
     inbox.store().commit(tx).await.unwrap();
-    let router = inbox_ui::router(inbox.clone());
+    let router = crate::router(inbox.clone());
     assert!(!get(&router, "/groups").await.body.contains("inbox-timers"));
     let group = get(&router, "/group?name=billing").await;
     group.assert_shows(r#"href="timers?group=billing""#);
@@ -43,7 +43,7 @@ async fn timer_is_found_by_its_name_and_needs_two_clicks() {
 
     let unknown = post(&router, "/request-timer", "group=billing&name=other&request=run").await;
     assert_eq!(unknown.status, StatusCode::NOT_FOUND);
-    let read_only = Ui::new(inbox).read_only().router();
+    let read_only = Ui::new(inbox).read_only().router(Access::protected_by_application());
     assert!(!get(&read_only, "/timers?group=billing").await.body.contains("Run now…"));
     let refused = post(&read_only, "/request-timer", "group=billing&name=later&request=run").await;
     assert_eq!(refused.status, StatusCode::FORBIDDEN);
@@ -59,7 +59,7 @@ async fn timers_are_counted_paged_and_found_by_a_part_of_their_name() {
         inbox.set_timer(&mut tx, timer).await.unwrap();
     }
     inbox.store().commit(tx).await.unwrap();
-    let router = inbox_ui::router(inbox);
+    let router = crate::router(inbox);
     for (query, rows, count, next) in [
         ("", 50, "1 to 50 of 123", Some("skip=50")),
         ("&skip=100", 23, "101 to 123 of 123", None),
@@ -112,7 +112,7 @@ async fn schedule_shows_that_its_runs_fail() {
         run.ordering_key = Some(Slot::runs_key("report"));
         park(&inbox, &run).await;
     }
-    let page = get(&inbox_ui::router(inbox), "/timers?group=billing").await;
+    let page = get(&crate::router(inbox), "/timers?group=billing").await;
     page.assert_shows("subject=report\">4 dead letters</a>");
     page.assert_shows("the printer is broken");
 }
@@ -131,8 +131,10 @@ async fn timers_are_paused_and_a_hold_is_ended() {
         .await
         .unwrap();
     let (router, read_only) = (
-        inbox_ui::router(inbox.clone()),
-        Ui::new(inbox.clone()).read_only().router(),
+        crate::router(inbox.clone()),
+        Ui::new(inbox.clone())
+            .read_only()
+            .router(Access::protected_by_application()),
     );
 
     let timers = get(&router, "/timers?group=billing").await;
