@@ -97,7 +97,7 @@ fn send_many_keys(runtime: &Runtime) {
         inbox
     });
     let app = Router::new().route("/orders", post((StatusCode::CREATED, "created")));
-    let app = app.layer(IdempotencyLayer::new(inbox)).with_state(());
+    let app = app.layer(IdempotencyLayer::single_caller(inbox)).with_state(());
     let mut ids = Ids::default();
     for sent in 0..=1_000_000 {
         if sent % 100_000 == 0 {
@@ -199,7 +199,7 @@ fn sqlite(runtime: &Runtime) {
         || other.execute_batch("PRAGMA wal_checkpoint(RESTART)").unwrap(),
         &Router::new()
             .route("/orders", post(ours))
-            .layer(IdempotencyLayer::new(inbox))
+            .layer(IdempotencyLayer::single_caller(inbox))
             .with_state(()),
         &Router::new()
             .route("/orders", post(by_hand))
@@ -262,7 +262,7 @@ fn postgres(runtime: &Runtime) {
         || (),
         &Router::new()
             .route("/orders", post(ours))
-            .layer(IdempotencyLayer::new(inbox))
+            .layer(IdempotencyLayer::single_caller(inbox))
             .with_state(()),
         &Router::new().route("/orders", post(by_hand)).with_state(pool),
     );

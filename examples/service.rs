@@ -117,7 +117,7 @@ async fn main() -> Result<(), BoxError> {
     let is_ready = |_: &str, status: Status| status.is_ready() || status == Status::BrokerUnavailable;
     let api = Router::new()
         .route("/orders", post(place).with_state(outbox.clone()))
-        .route_layer(IdempotencyLayer::new(requests.clone()))
+        .route_layer(IdempotencyLayer::single_caller(requests.clone()))
         .route("/ready", get(service.probes().ready_if(is_ready).readiness()));
     let service = service
         .consumer(consumer.retention(WEEK), routes(Shop { outbox, nats }))

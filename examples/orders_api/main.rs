@@ -120,10 +120,11 @@ async fn serve<S: Orders>(orders: S, address: SocketAddr) -> Result<(), BoxError
     orders.create_table().await?;
     // Clients may repeat a request for a month.
     tokio::spawn(inbox.purge_every(DAY, Purge::older_than(30 * DAY))?);
-    let webhook = post(receive_payment::<S>).layer(IdempotencyLayer::new(inbox.clone()).key(event_id));
+    let webhook = post(receive_payment::<S>).layer(IdempotencyLayer::webhook(inbox.clone(), event_id));
+    // This API has no users. With users, call `per_caller`, so that they cannot get each other's responses.
     let app = Router::new()
         .route("/orders", get(list_orders::<S>).post(create_order::<S>))
-        .route_layer(IdempotencyLayer::new(inbox))
+        .route_layer(IdempotencyLayer::single_caller(inbox))
         .route("/webhooks/payments", webhook)
         .with_state(orders);
     let listener = tokio::net::TcpListener::bind(address).await?;

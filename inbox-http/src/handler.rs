@@ -7,7 +7,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http;
 use axum::response::Response;
-use inbox_core::{BoxError, Error, InFlight};
+use inbox_core::{BoxError, Delivery, Error, InFlight};
 use tower_service::Service;
 
 use crate::problem;
@@ -44,6 +44,9 @@ pub(crate) enum EarlyExit<E> {
     Respond(Response),
     /// Another request with the same key is running.
     InFlight(InFlight),
+    /// An earlier run left an expired [reservation](crate::reservation::Reservation). Claiming this delivery takes the
+    /// key over.
+    Abandoned(Delivery),
     /// The inner service returned an error instead of a response.
     Fail(E),
 }

@@ -51,7 +51,7 @@ impl Identity {
         // A body without a canonical form is identified by its raw bytes. Those bytes could equal the canonical form of
         // a different body, so hash them twice to keep the two cases apart.
         let canonical_body = canonical_body.map_or_else(|| combine(body, body), Fingerprint::of);
-        let recorded = if options.compares_bodies || key::is_client_generated(request.headers(), options) {
+        let recorded = if options.compares_bodies {
             combine(Fingerprint::of(query), body)
         } else {
             canonical_query // ignore the body: webhook providers may modify an event when they redeliver it

@@ -21,13 +21,13 @@ pub(crate) fn find(request: &Request<Bytes>, options: &Options) -> Result<String
     }
 }
 
-/// Returns whether the key is a client-generated idempotency key, as opposed to a webhook's event id.
+/// Returns a function that reads an event id from a header, for
+/// [`IdempotencyLayer::webhook`](crate::IdempotencyLayer::webhook).
 ///
-/// If a custom function extracts the key, we have to guess. We assume a client-generated key if the request has any
-/// header with `idempotency` in its name. That header's value need not equal the key, because the function may have
-/// added a tenant or changed the case.
-pub(crate) fn is_client_generated(headers: &HeaderMap, options: &Options) -> bool {
-    matches!(options.key, KeySource::Header(_)) || headers.keys().any(|name| name.as_str().contains("idempotency"))
+/// Double quotes around the id are stripped. The function returns `None` if the header is missing, malformed or
+/// repeated.
+pub fn id_in_header(name: HeaderName) -> impl Fn(&Request<Bytes>) -> Option<String> + Send + Sync + 'static {
+    move |request| header_key(request.headers(), &name).ok()?
 }
 
 /// Parses the idempotency key header. Returns a 400 response if the header is malformed or appears more than once.

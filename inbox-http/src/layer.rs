@@ -14,27 +14,44 @@ use crate::options::{KeySource, Options};
 /// A tower layer that applies a handler's changes once per idempotency key, and replays the first response to retries.
 /// See the [crate documentation](crate).
 ///
-/// This example has one layer for an API, and one for a provider's webhook:
+/// The constructor says whose keys the layer sees: [each caller's own](Self::per_caller), [a single
+/// caller's](Self::single_caller), or [a webhook provider's](Self::webhook). This example has one layer for an API, and
+/// one for a webhook:
 ///
 /// ```
-/// use axum::{Router, http::Request, body::Bytes, routing::post};
+/// use axum::{Router, http::HeaderName, routing::post};
 /// use inbox_core::{Inbox, MemoryInbox};
-/// use inbox_http::{Failure, IdempotencyLayer, Tx};
+/// use inbox_http::{Failure, IdempotencyLayer, Tx, id_in_header};
 ///
+/// # #[derive(Clone)] struct UserId(String);
 /// # async fn create_order(_tx: Tx<MemoryInbox>) -> Result<(), Failure> { Ok(()) }
 /// # async fn receive_event(_tx: Tx<MemoryInbox>) -> Result<(), Failure> { Ok(()) }
 /// # fn main() -> inbox_core::Result<()> {
 /// let inbox = Inbox::new(MemoryInbox::new(), "shop-api")?;
-/// let delivery = |request: &Request<Bytes>| {
-///     let id = request.headers().get("x-github-delivery")?;
-///     Some(id.to_str().ok()?.to_owned())
-/// };
+/// let api = IdempotencyLayer::per_caller(inbox.clone(), |request| {
+///     Some(request.extensions().get::<UserId>()?.0.clone())
+/// });
+/// let github = IdempotencyLayer::webhook(inbox, id_in_header(HeaderName::from_static("x-github-delivery")));
 /// let app: Router = Router::new()
 ///     .route("/orders", post(create_order))
-///     .route_layer(IdempotencyLayer::new(inbox.clone()))
-///     .route("/webhooks/github", post(receive_event).layer(IdempotencyLayer::new(inbox).key(delivery)));
+///     .route_layer(api)
+///     .route("/webhooks/github", post(receive_event).layer(github));
 /// # Ok(()) }
 /// ```
+///
+/// No choice is safe for every application, so there is no default:
+///
+/// ```compile_fail,E0599
+/// fn layer(inbox: inbox_core::Inbox<inbox_core::MemoryInbox>) {
+///     let _ = inbox_http::IdempotencyLayer::new(inbox);
+/// }
+/// ```
+///
+/// # Transactions
+///
+/// The layer opens a transaction for each request, which handlers access through the [`Tx`](crate::Tx) extractor. After
+/// a transaction conflict, such as a deadlock, the layer reruns the handler according to the inbox's [retry
+/// policy](Inbox::with_retry). The inbox's timeout does not apply; use [`time_limit`](Self::time_limit) instead.
 ///
 /// # Closed connections
 ///
@@ -47,17 +64,50 @@ pub struct IdempotencyLayer<S> {
 }
 
 impl<S: InboxStore> IdempotencyLayer<S> {
-    /// Creates a layer that opens a transaction for each request. Handlers access the transaction through the
-    /// [`Tx`](crate::Tx) extractor.
+    /// Creates a layer for an API with several users, in which each caller has their own idempotency keys.
     ///
-    /// After a transaction conflict, such as a deadlock, the layer reruns the handler according to the inbox's [retry
-    /// policy](Inbox::with_retry). The inbox's timeout does not apply; use [`time_limit`](Self::time_limit) instead.
-    pub fn new(inbox: Inbox<S>) -> Self {
+    /// `caller` returns who sent the request, such as the user id that your authentication layer put in the request's
+    /// extensions. That layer must run first, so add it to the router after the `IdempotencyLayer`. The result is part
+    /// of the request's id, so **it must stay the same across retries**. An access token does not: after a refresh, a
+    /// retry would run the handler again.
+    ///
+    /// If `caller` returns `None`, the layer responds with 401 and logs an error. To allow anonymous callers, return a
+    /// fixed string such as `"anonymous"`; those callers then share their keys.
+    pub fn per_caller(
+        inbox: Inbox<S>,
+        caller: impl Fn(&Request<Bytes>) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        Self::single_caller(inbox).caller(caller)
+    }
+
+    /// Creates a layer for an API with only one caller, such as another of your services.
+    ///
+    /// All requests share one set of idempotency keys, so **anyone who repeats a request with its key gets the stored
+    /// response**. Switching to [`per_caller`](Self::per_caller) later changes the id of every request, so a retry of
+    /// an earlier request then runs the handler again.
+    pub fn single_caller(inbox: Inbox<S>) -> Self {
         let options = Options::default();
         Self {
             inbox: inbox.with_time_limit(options.time_limit),
             options,
         }
+    }
+
+    /// Creates a layer for a provider's webhook. Verify the provider's signature before this layer runs.
+    ///
+    /// `event_id` returns the event's id, from the body or [from a header](crate::id_in_header). If it returns `None`,
+    /// the layer responds with 400.
+    ///
+    /// The layer stores no error responses, so a redelivery runs the handler again until the handler succeeds. After
+    /// that, a redelivery gets the first response **even if its body differs**, because some providers modify an event
+    /// when they redeliver it. A different query returns 422.
+    pub fn webhook(
+        inbox: Inbox<S>,
+        event_id: impl Fn(&Request<Bytes>) -> Option<String> + Send + Sync + 'static,
+    ) -> Self {
+        let mut layer = Self::single_caller(inbox).key(event_id).store_errors(|_| false);
+        layer.options.compares_bodies = false;
+        layer
     }
 
     /// Runs handlers under a [lease](Inbox::process_leased) instead of in a transaction. Use this for handlers that
@@ -70,6 +120,8 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     ///
     /// The layer renews the lease while the handler runs. After a crash, a retry can run the handler again once the
     /// `lease` duration has elapsed.
+    ///
+    /// `PUT` and `DELETE` requests get a lease if they have a key, and otherwise pass through.
     pub fn leased(mut self, lease: Duration) -> Self {
         self.options.lease = Some(lease);
         self
@@ -78,7 +130,7 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// Sets the header that contains the key, such as `HeaderName::from_static("x-request-id")`. The default is
     /// `Idempotency-Key`.
     ///
-    /// Double quotes around the key are stripped. A request that reuses a key must match the original query and body.
+    /// Double quotes around the key are stripped.
     pub fn key_header(mut self, name: HeaderName) -> Self {
         self.options.key = KeySource::Header(name);
         self
@@ -86,22 +138,14 @@ impl<S: InboxStore> IdempotencyLayer<S> {
 
     /// Extracts the key with a function instead of reading it from a [header](Self::key_header).
     ///
-    /// Use this for webhooks, whose providers send the event id in a custom header or in the body. If `key` returns
-    /// `None`, the request has no key.
-    ///
-    /// Reusing a key with a different query returns 422. Reusing it with **a different body returns the first
-    /// response** and logs a warning, because some providers modify an event when they redeliver it. A different body
-    /// returns 422 instead if you call [`compare_bodies`](Self::compare_bodies), or if the request has a header with
-    /// `idempotency` in its name.
+    /// If `key` returns `None`, the request has no key. For a provider's events, use [`webhook`](Self::webhook).
     pub fn key(mut self, key: impl Fn(&Request<Bytes>) -> Option<String> + Send + Sync + 'static) -> Self {
         self.options.key = KeySource::Function(Arc::new(key));
         self
     }
 
-    /// Rejects a request that reuses a key with a different body (status 422).
-    ///
-    /// This is already the default for keys from a [header](Self::key_header), so you only need it with a [key
-    /// function](Self::key).
+    /// Makes a [webhook](Self::webhook) reject a known event id with a different body (status 422), as the other layers
+    /// always do.
     pub fn compare_bodies(mut self) -> Self {
         self.options.compares_bodies = true;
         self
@@ -121,34 +165,26 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// Makes the layer deduplicate all requests with this HTTP method, as it does for `POST` and `PATCH`. For `PUT` and
     /// `DELETE`, the idempotency key is optional.
     ///
-    /// By default, the layer deduplicates `PUT` and `DELETE` only if the handler uses the [`Tx`](crate::Tx) extractor.
-    /// To find that out, the layer first forwards the request without a transaction. If the request reaches a `Tx`
-    /// extractor, the layer starts it over with a transaction. Middleware and extractors between the layer and `Tx`
-    /// therefore start twice.
+    /// By default, a layer without a lease deduplicates `PUT` and `DELETE` only if the handler uses the
+    /// [`Tx`](crate::Tx) extractor. To find that out, the layer first forwards the request without a transaction. If
+    /// the request reaches a `Tx` extractor, the layer starts it over with a transaction. Middleware and extractors
+    /// between the layer and `Tx` therefore start twice.
     ///
     /// Call this method for `PUT` or `DELETE` in these cases:
     ///
     /// - Middleware or an extractor between the layer and `Tx` reads the body.
-    /// - You use a [lease](Self::leased).
+    /// - You use a [lease](Self::leased), and the handler needs one even if the request has no key.
     /// - You get the transaction with [`Tx::take`](crate::Tx::take) instead of the extractor.
     pub fn method(mut self, method: Method) -> Self {
         self.options.methods.push(method);
         self
     }
 
-    /// Scopes idempotency keys to the caller that this function returns, such as the user id that your authentication
-    /// layer put in the request's extensions.
+    /// Scopes a [webhook's](Self::webhook) event ids to the shop or account that this function returns, if the ids are
+    /// unique only within it. The function works as in [`per_caller`](Self::per_caller).
     ///
-    /// By default, all callers share one key namespace, so anyone who guesses another caller's key and request gets
-    /// that caller's response. The layer therefore warns once if a request has an `Authorization` or `Cookie` header,
-    /// unless the key is a webhook's event id.
-    ///
-    /// **Adding this to a running service changes the id of every request.** A retry of an earlier request then looks
-    /// new, and runs the handler again.
-    ///
-    /// If `caller` returns `None`, the layer responds with 401 and logs an error. Your authentication layer must run
-    /// first, so add it to the router after the `IdempotencyLayer`. To allow anonymous callers, return a fixed string
-    /// such as `"anonymous"`; those callers then share one key namespace.
+    /// **Adding this to a running service changes the id of every request.** A redelivery of an earlier event then
+    /// looks new, and runs the handler again.
     pub fn caller(mut self, caller: impl Fn(&Request<Bytes>) -> Option<String> + Send + Sync + 'static) -> Self {
         self.options.caller = Some(Arc::new(caller));
         self
@@ -162,7 +198,7 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     }
 
     /// Sets which error responses (status 400 and above) are stored. By default, 4xx responses are stored unless they
-    /// are [retryable](crate#responses), and 5xx responses are not.
+    /// are [retryable](crate#responses), and 5xx responses are not. A [webhook](Self::webhook) stores none.
     ///
     /// A retry gets the stored response. If the response was not stored, a retry runs the handler again.
     pub fn store_errors(mut self, stores: fn(StatusCode) -> bool) -> Self {
@@ -183,6 +219,11 @@ impl<S: InboxStore> IdempotencyLayer<S> {
 
     /// Sets the timeout for a request's transaction, including the handler, waiting for a connection, and retries. The
     /// default is 10 seconds. On timeout, the transaction is rolled back and the client gets a 503 response.
+    ///
+    /// A handler that has not taken [`Tx`](crate::Tx) is not canceled, because a rollback would undo none of its
+    /// effects. On timeout, the layer marks the request as running in the database and frees the connection. Retries
+    /// get 409 until the handler's response is stored. If the process crashes, a retry can run the handler again after
+    /// at most a minute. The clocks of your instances must agree to within 30 seconds.
     ///
     /// Under a [lease](Self::leased), the handler has no timeout. The timeout then applies to acquiring the lease and
     /// to storing the response.
@@ -216,8 +257,8 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// - The same applies to a streaming response that does not end in time. The layer waits for one second or a tenth
     ///   of the [timeout](Self::time_limit), whichever is less. It does not wait for server-sent events.
     ///
-    /// Under a [lease](Self::leased), oversized responses are always sent, because the handler's effects cannot be
-    /// undone.
+    /// The oversized response of a handler without [`Tx`](crate::Tx) is always sent, because the handler's effects
+    /// cannot be undone.
     pub fn pass_large_bodies(mut self) -> Self {
         self.options.passes_large_bodies = true;
         self

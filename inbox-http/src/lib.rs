@@ -9,6 +9,10 @@
 //! use inbox_http::{Failure, IdempotencyLayer, Tx};
 //! use inbox_sqlite::SqliteInbox;
 //!
+//! /// The user that your authentication layer puts in the request's extensions.
+//! #[derive(Clone)]
+//! struct UserId(String);
+//!
 //! async fn create_order(tx: Tx<SqliteInbox>, item: String) -> Result<(StatusCode, String), Failure> {
 //!     tx.execute("INSERT INTO orders (item) VALUES (?1)", [item])?;
 //!     Ok((StatusCode::CREATED, format!("order {}", tx.last_insert_rowid())))
@@ -17,7 +21,8 @@
 //! # #[tokio::main] async fn main() -> inbox_core::Result<()> {
 //! let inbox = Inbox::new(SqliteInbox::open(":memory:").await?, "orders-api")?;
 //! inbox.setup().await?;
-//! let app: Router = Router::new().route("/orders", post(create_order)).route_layer(IdempotencyLayer::new(inbox));
+//! let layer = IdempotencyLayer::per_caller(inbox, |request| Some(request.extensions().get::<UserId>()?.0.clone()));
+//! let app: Router = Router::new().route("/orders", post(create_order)).route_layer(layer);
 //! # Ok(()) }
 //! ```
 //!
@@ -35,19 +40,20 @@
 //!
 //! # Which requests are the same
 //!
-//! The layer handles `POST` and `PATCH` requests, and `PUT` and `DELETE` requests whose handlers use [`Tx`]. Others
-//! pass through; see [`IdempotencyLayer::method`].
+//! The layer handles `POST` and `PATCH` requests, and `PUT` and `DELETE` requests whose handlers use [`Tx`]. Under a
+//! lease, it handles `PUT` and `DELETE` requests that have a key. Others pass through; see
+//! [`IdempotencyLayer::method`].
 //!
 //! The client sends a unique key in the [`Idempotency-Key`] header, such as `"8e03978e-40d5-43e8-bc93-6894a57f9324"`,
 //! with or without the quotes. A request is a retry of another if both have the same key, method, path and
-//! [caller](IdempotencyLayer::caller). Webhook providers send their own ids; see [`IdempotencyLayer::key`].
+//! [caller](IdempotencyLayer::per_caller). Webhook providers send their own ids; see [`IdempotencyLayer::webhook`].
 //!
 //! A retry with a different query or body is rejected. The comparison ignores multipart boundaries, field order in a
 //! query or form of up to 1,000 fields, and field order, whitespace and escaping in JSON nested up to 32 levels deep.
 //! Everything else is compared byte for byte, including numbers and uploaded files.
 //!
-//! **Authenticate the caller before this layer runs** (add your authentication layer to the router after it), and tell
-//! this layer [who the caller is](IdempotencyLayer::caller). Otherwise, callers can read each other's responses.
+//! **Authenticate the caller before this layer runs** (add your authentication layer to the router after it), because a
+//! retry gets the stored response without reaching the handler.
 //!
 //! # Responses
 //!
@@ -59,7 +65,7 @@
 //!
 //! A response is retryable if the same request can succeed later (408, 421, 423, 425, 429, or any status with a
 //! `Retry-After` header), with different credentials (401, 403, 407), or with different headers (406, 411, 412, 415,
-//! 417, 426, 428, 431).
+//! 417, 426, 428, 431). For a [webhook](IdempotencyLayer::webhook), every error is retryable.
 //!
 //! The layer stores a response's status, headers and body, except for `Date`, `Set-Cookie` and hop-by-hop headers. A
 //! replayed response also has an `Idempotent-Replayed: true` header. Responses are deleted with their records, so
@@ -74,7 +80,7 @@
 //! | <span id="missing-key">400</span> | The request has no key. |
 //! | <span id="invalid-key">400</span> | The key is blank, the header appears more than once, or a quote is missing. |
 //! | <span id="unreadable-body">400</span> | The request body ended prematurely. |
-//! | <span id="unknown-caller">401</span> | The application could not identify the [caller](IdempotencyLayer::caller). |
+//! | <span id="unknown-caller">401</span> | The application could not identify the [caller](IdempotencyLayer::per_caller). |
 //! | <span id="in-progress">409</span> | The first request is still running. `Retry-After` says when to retry. See [`IdempotencyLayer::wait`]. |
 //! | <span id="no-response">409</span> | The first request was processed, but its response was not stored. |
 //! | <span id="too-large">413</span> | The request body is too large. See [`IdempotencyLayer::max_request_body`]. |
@@ -88,6 +94,7 @@
 //! [`Inbox::purge`]: inbox_core::Inbox::purge
 
 mod body;
+mod call;
 mod content;
 mod failure;
 mod handler;
@@ -98,15 +105,16 @@ mod movable;
 mod on_demand;
 mod once;
 mod options;
+mod overrun;
 mod problem;
 mod replay;
 mod reply;
 mod request;
+mod reservation;
 mod response;
 mod running;
 mod service;
 mod shared;
-mod shared_keys;
 mod tx;
 mod uri;
 
@@ -117,5 +125,6 @@ use inbox_core::Inbox;
 #[doc(no_inline)]
 pub use axum;
 pub use failure::Failure;
+pub use key::id_in_header;
 pub use layer::{IdempotencyLayer, Idempotent};
 pub use tx::Tx;

@@ -1,5 +1,5 @@
-//! Detects whether the handler of a `PUT` or `DELETE` request uses the `Tx` extractor, and so needs a transaction from
-//! the layer.
+//! Decides whether the layer handles a `PUT` or `DELETE` request: under a lease if the request has a key, and otherwise
+//! if its handler uses the `Tx` extractor.
 //!
 //! The layer cannot simply open a transaction for every such request. A handler without `Tx` may open its own
 //! transaction, and would then wait for a lock or connection that the layer is holding.
@@ -14,9 +14,32 @@ use axum::response::Response;
 use http_body::{Frame, SizeHint};
 use tokio::sync::Notify;
 
+use crate::body::{self, ReadOutcome};
 use crate::handler::Handler;
+use crate::options::{KeySource, Options};
 use crate::problem;
 use crate::shared::TakeCell;
+
+/// Returns the request, and whether it carries an idempotency key. Rejects nothing, because a request without a key
+/// must reach its handler unchanged.
+pub(crate) async fn look_for_key(request: Request, options: &Options) -> (Request, bool) {
+    let key = match &options.key {
+        KeySource::Header(name) => {
+            let has_key = request.headers().contains_key(name);
+            return (request, has_key);
+        }
+        KeySource::Function(key) => key,
+    };
+    let (parts, body) = request.into_parts();
+    let (prefix, body) = match body::read(body, options.max_request_body, None).await {
+        ReadOutcome::Complete(body) => (body.clone(), body.into()),
+        ReadOutcome::Partial { prefix, full_body } => (prefix, full_body),
+        ReadOutcome::Failed { full_body, .. } => (Bytes::new(), full_body),
+    };
+    let request = Request::from_parts(parts, prefix);
+    let has_key = key(&request).is_some_and(|key| !key.trim().is_empty());
+    (request.map(|_| body), has_key)
+}
 
 /// A request extension through which the [`Tx`](crate::Tx) extractor tells the layer that it needs a transaction.
 #[derive(Clone, Default)]

@@ -5,17 +5,20 @@ use std::time::{Duration, Instant};
 
 use axum::extract::Request;
 use axum::response::Response;
-use inbox_core::{BoxError, Error, ErrorKind, InFlight, Lease, Outcome, RetryPolicy, Transactions};
+use inbox_core::for_consumers::meter;
+use inbox_core::{BoxError, Delivery, Error, ErrorKind, InFlight, Lease, Outcome, RetryPolicy, Transactions};
+use tokio::sync::Mutex;
 
+use crate::call::Call;
 use crate::handler::{EarlyExit, Handler};
 use crate::identity::Identity;
 use crate::layer::IdempotencyLayer;
 use crate::movable::MovableStore;
+use crate::problem;
 use crate::reply::{Reply, Undone};
 use crate::request::BufferedRequest;
 use crate::running::{DetachOnDrop, RunGuard, Stage};
 use crate::tx::TxSlot;
-use crate::{problem, shared_keys};
 
 /// Marks a request that has already passed through an [`IdempotencyLayer`], so that we can detect nested layers.
 #[derive(Clone)]
@@ -32,7 +35,6 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if request.extensions_mut().insert(LayerMarker).is_some() {
             return Err(problem::two_layers().into());
         }
-        shared_keys::warn_once(request.headers(), &self.options, self.inbox.group());
         let request = Arc::new(BufferedRequest::read(request, handler, &self.options).await?);
         let (start, mut backoff) = (Instant::now(), Duration::from_millis(10));
         loop {
@@ -55,11 +57,20 @@ impl<S: Transactions> IdempotencyLayer<S> {
         request: Arc<BufferedRequest<H>>,
         run: RunGuard,
     ) -> Result<Response, EarlyExit<H::Failure>> {
-        let response = match self.options.lease {
-            None => self.in_transaction(&request, &run).await,
-            // Box this large future. Otherwise every request would allocate and copy space for it, even without a
-            // lease.
-            Some(lease) => Box::pin(self.under_lease(&request, lease, &run)).await,
+        let (mut delivery, mut may_take_over) = (request.identity.delivery, true);
+        let response = loop {
+            let response = match self.options.lease {
+                None => self.in_transaction(&request, delivery, &run).await,
+                // Box this large future. Otherwise every request would allocate and copy space for it, even without a
+                // lease.
+                Some(lease) => Box::pin(self.under_lease(&request, delivery, lease, &run)).await,
+            };
+            match response {
+                Err(EarlyExit::Abandoned(successor)) if may_take_over && !request.is_body_consumed() => {
+                    (delivery, may_take_over) = (successor, false);
+                }
+                response => break response,
+            }
         };
         if response
             .as_ref()
@@ -73,8 +84,9 @@ impl<S: Transactions> IdempotencyLayer<S> {
     /// Runs the handler in a transaction, and commits its changes, the record of the request, and the response
     /// together.
     async fn in_transaction<H: Handler>(
-        &self,
-        request: &BufferedRequest<H>,
+        self: &Arc<Self>,
+        request: &Arc<BufferedRequest<H>>,
+        delivery: Delivery,
         run: &RunGuard,
     ) -> Result<Response, EarlyExit<H::Failure>> {
         let identity = &request.identity;
@@ -82,40 +94,100 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if request.is_large {
             inbox = inbox.with_retry(RetryPolicy::never()); // the body can be sent only once
         }
-        // Box the handler's future, because each timeout wrapped around a future doubles its size.
-        let run_handler = async |tx: &mut Option<S::Tx>| Box::pin(self.run_handler(tx, request, run)).await;
-        let outcome = inbox.process_uncounted(identity.delivery, run_handler).await;
+        // The call lives outside the closure, so that the inbox does not drop it on a timeout.
+        let call = Mutex::new(None);
+        let run_handler = async |tx: &mut Option<S::Tx>| {
+            run.set_stage(Stage::Handling);
+            self.run_handler(tx, request, &mut *call.lock().await).await
+        };
+        let outcome = inbox.process_uncounted(delivery, run_handler).await;
+        match (&outcome, call.into_inner()) {
+            (Ok(Outcome::Processed(())), Some(call)) => {
+                meter::message(self.inbox.group(), outcome.as_ref());
+                return Ok(call.finish().await.map_err(EarlyExit::Fail)?.response);
+            }
+            (Err(_), Some(call)) => {
+                // Withdraw the transaction before the check, so that the handler cannot take it afterward.
+                let tx = call.slot.take();
+                if !call.slot.is_used() {
+                    return Box::pin(self.after_transaction(call, tx, identity)).await;
+                }
+            }
+            _ => {}
+        }
         match self.resolve_outcome(outcome, identity).await {
-            Ok(Outcome::Processed(response)) => Ok(response),
-            Ok(Outcome::Duplicate(_)) => self.stored_response(identity).await,
             Ok(Outcome::InFlight(in_flight)) => Err(EarlyExit::InFlight(in_flight)),
-            Err(error) => Box::pin(self.after_rollback(error, identity)).await,
+            Ok(_) => self.stored_response(identity).await,
+            Err(error) => Box::pin(self.after_rollback(error, identity, delivery)).await,
         }
     }
 
     /// Runs the handler with the transaction and stores a successful response in that transaction. An error response is
     /// returned as an [`Undone`] error, which triggers a rollback.
+    ///
+    /// `latest` holds the call of the previous attempt, if that attempt failed to commit.
     async fn run_handler<H: Handler>(
-        &self,
+        self: &Arc<Self>,
         tx: &mut Option<S::Tx>,
-        request: &BufferedRequest<H>,
-        run: &RunGuard,
-    ) -> Result<Response, BoxError> {
-        run.set_stage(Stage::Handling);
-        let slot = TxSlot::<S>::new(tx.take());
-        let response = request.send(slot.clone()).await;
-        let reply = self.read_reply(response, request.identity.content).await;
+        request: &Arc<BufferedRequest<H>>,
+        latest: &mut Option<Call<S, H::Failure>>,
+    ) -> Result<(), BoxError> {
+        latest.take_if(|call| call.slot.is_used());
+        let call = latest.get_or_insert_with(|| self.new_call(request));
+        let slot = call.slot.clone();
+        slot.put(tx.take());
+        let success = call.run().await;
         *tx = slot.take();
-        match reply {
-            Ok(reply) if !reply.is_error() => {
-                // `tx` is `None` if the handler did not give the transaction back, for example because it moved `Tx`
-                // into a task. We need no error here, because committing a `None` transaction fails.
-                if let (Some(tx), Some(answer)) = (tx, &reply.answer) {
-                    self.inbox.write_answer(tx, request.identity.id(), answer).await?;
-                }
-                Ok(reply.response)
+        if let Some(Reply { answer, .. }) = success {
+            // `tx` is `None` if the handler did not give the transaction back, for example because it moved `Tx` into a
+            // task. We need no error here, because committing a `None` transaction fails.
+            if let (Some(tx), Some(answer)) = (tx, answer) {
+                self.inbox.write_answer(tx, request.identity.id(), answer).await?;
             }
-            reply => Err(Undone::boxed(reply)),
+        } else if let Some(failed) = latest.take() {
+            return Err(Undone::boxed(failed.finish().await));
+        }
+        Ok(())
+    }
+
+    fn new_call<H: Handler>(self: &Arc<Self>, request: &Arc<BufferedRequest<H>>) -> Call<S, H::Failure> {
+        let (layer, request, slot) = (Arc::clone(self), Arc::clone(request), TxSlot::<S>::new());
+        Call::new(
+            slot.clone(),
+            Box::pin(async move {
+                let response = request.send(slot.clone()).await;
+                layer
+                    .read_reply(response, request.identity.content, slot.is_used())
+                    .await
+            }),
+        )
+    }
+
+    /// Builds the response of a handler that has not taken `Tx`, after the transaction has timed out or failed.
+    async fn after_transaction<E: Send + 'static>(
+        &self,
+        call: Call<S, E>,
+        tx: Option<S::Tx>,
+        identity: &Identity,
+    ) -> Result<Response, EarlyExit<E>> {
+        match self.finish_without_tx(call, tx, identity).await {
+            (
+                Ok(Reply {
+                    response,
+                    answer: Some(_),
+                }),
+                outcome,
+            ) => {
+                meter::message(self.inbox.group(), outcome.as_ref());
+                self.log_if_not_stored(outcome, identity);
+                Ok(response)
+            }
+            // If we failed to release the reservation, it expires.
+            (reply, _) => {
+                let error = self.inbox.handler_error(Undone::boxed(reply));
+                meter::message::<()>(self.inbox.group(), Err(&error));
+                self.after_rollback(error, identity, identity.delivery).await
+            }
         }
     }
 
@@ -124,6 +196,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
     async fn under_lease<H: Handler>(
         &self,
         request: &BufferedRequest<H>,
+        delivery: Delivery,
         lease: Duration,
         run: &RunGuard,
     ) -> Result<Response, EarlyExit<H::Failure>> {
@@ -131,7 +204,10 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let mut response = None;
         let work = async |lease: Lease| {
             run.set_stage(Stage::Handling);
-            match self.read_reply(request.send(lease).await, identity.content).await {
+            match self
+                .read_reply(request.send(lease).await, identity.content, false)
+                .await
+            {
                 Ok(Reply {
                     response: first,
                     answer: Some(answer),
@@ -143,39 +219,41 @@ impl<S: Transactions> IdempotencyLayer<S> {
             }
         };
         let store = async |tx: &mut S::Tx, answer: &Vec<u8>| self.inbox.write_answer(tx, identity.id(), answer).await;
-        let outcome = self
-            .inbox
-            .process_leased_uncounted(identity.delivery, lease, work, store)
-            .await;
+        let outcome = self.inbox.process_leased_uncounted(delivery, lease, work, store).await;
         let outcome = self.resolve_outcome(outcome, identity).await;
         if let Some(response) = response {
-            // The handler has run, so return its response even if we failed to store it. An error would make the client
-            // retry, which would run the handler again.
-            let (group, message_id) = (self.inbox.group(), identity.id());
-            match outcome {
-                Err(error) => tracing::error!(
-                    code = "http_response_not_stored",
-                    %group, %message_id, error = error.details(),
-                    help = "The client got its response. Fix the cause in `error`, and check for duplicate calls to \
-                            other services.",
-                    "the handler ran, but its response could not be stored; a client retry could run the handler again"
-                ),
-                Ok(Outcome::InFlight(_)) => tracing::error!(
-                    code = "http_lease_lost",
-                    %group, %message_id,
-                    help = "The client got its response. Look for a frozen process or a database outage, and check for \
-                            duplicate calls to other services.",
-                    "the request's exclusive claim on its idempotency key expired, so its response was not stored; the \
-                     handler could run again"
-                ),
-                Ok(Outcome::Processed(()) | Outcome::Duplicate(_)) => {}
-            }
+            self.log_if_not_stored(outcome, identity);
             return Ok(response);
         }
         match outcome {
             Ok(Outcome::InFlight(in_flight)) => Err(EarlyExit::InFlight(in_flight)),
             Ok(_) => self.stored_response(identity).await,
-            Err(error) => Box::pin(self.after_rollback(error, identity)).await,
+            Err(error) => Box::pin(self.after_rollback(error, identity, delivery)).await,
+        }
+    }
+
+    /// Logs a failure to store the response of a handler whose effects cannot be undone.
+    ///
+    /// The client gets that response anyway. An error would make the client retry, which would run the handler again.
+    fn log_if_not_stored(&self, outcome: Result<Outcome<()>, Error>, identity: &Identity) {
+        let (group, message_id) = (self.inbox.group(), identity.id());
+        match outcome {
+            Err(error) => tracing::error!(
+                code = "http_response_not_stored",
+                %group, %message_id, error = error.details(),
+                help = "The client got its response. Fix the cause in `error`, and check for duplicate calls to \
+                        other services.",
+                "the handler ran, but its response could not be stored; a client retry could run the handler again"
+            ),
+            Ok(Outcome::InFlight(_)) => tracing::error!(
+                code = "http_lease_lost",
+                %group, %message_id,
+                help = "The client got its response. Look for a frozen process or a database outage, and check for \
+                        duplicate calls to other services.",
+                "the request's exclusive claim on its idempotency key expired, so its response was not stored; the \
+                 handler could run again"
+            ),
+            Ok(Outcome::Processed(()) | Outcome::Duplicate(_)) => {}
         }
     }
 
@@ -187,6 +265,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         &self,
         error: Error,
         identity: &Identity,
+        delivery: Delivery,
     ) -> Result<Response, EarlyExit<E>> {
         let reply = match error.downcast_ref::<Undone<E>>() {
             Some(undone) if !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded => {
@@ -213,7 +292,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         };
         let store =
             async |tx: &mut S::Tx| Ok::<_, BoxError>(self.inbox.write_answer(tx, identity.id(), &answer).await?);
-        let outcome = self.inbox.process_uncounted(identity.delivery, store).await;
+        let outcome = self.inbox.process_uncounted(delivery, store).await;
         match self.resolve_outcome(outcome, identity).await? {
             Outcome::Processed(()) => Ok(response),
             // Between our rollback and this transaction, another request with the same key committed. Return that

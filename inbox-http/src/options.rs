@@ -1,6 +1,6 @@
 //! [`Options`], the settings of a layer.
 
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::Bytes;
@@ -8,6 +8,7 @@ use axum::http::header::RETRY_AFTER;
 use axum::http::{HeaderName, Method, Request, StatusCode};
 use axum::response::Response;
 
+use crate::problem::Temporary;
 use crate::running::RunningRequests;
 
 /// The 4xx statuses that are not stored by default, because a retry with the same query and body can succeed later, or
@@ -32,9 +33,6 @@ pub(crate) struct Options {
     pub(crate) max_request_body: usize,
     pub(crate) passes_large_bodies: bool,
     pub(crate) running: Arc<RunningRequests>,
-    /// Ensures that we warn only once that the application has not configured `caller`, the function that identifies
-    /// the user. Behind an `Arc` because axum clones the layer for each route.
-    pub(crate) missing_caller_warning: Arc<Once>,
 }
 
 #[derive(Clone)]
@@ -54,7 +52,7 @@ impl Default for Options {
             key: KeySource::Header(HeaderName::from_static("idempotency-key")),
             caller: None,
             requires_key: true,
-            compares_bodies: false,
+            compares_bodies: true,
             ignores_query: false,
             stores_error: None,
             wait: Duration::ZERO,
@@ -62,7 +60,6 @@ impl Default for Options {
             max_request_body: 1 << 20,
             passes_large_bodies: false,
             running: Arc::default(),
-            missing_caller_warning: Arc::new(Once::new()),
         }
     }
 }
@@ -75,7 +72,7 @@ impl Options {
             return true;
         }
         if let Some(stores) = self.stores_error {
-            return stores(status);
+            return stores(status) && response.extensions().get::<Temporary>().is_none();
         }
         let is_retryable =
             RETRYABLE_CLIENT_ERRORS.contains(&status.as_u16()) || response.headers().contains_key(RETRY_AFTER);

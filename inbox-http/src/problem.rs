@@ -59,7 +59,7 @@ pub(crate) fn unknown_caller() -> Response {
         code = "http_caller_unknown",
         help = "The authentication layer must run first, so add it after the IdempotencyLayer. If you allow anonymous \
                 callers, return `Some(\"anonymous\")` for them.",
-        "rejected a request with status 401, because the `IdempotencyLayer::caller` function returned `None`; the \
+        "rejected a request with status 401, because the IdempotencyLayer's `caller` function returned `None`; the \
          handler did not run"
     );
     problem(
@@ -120,6 +120,18 @@ pub(crate) fn no_transaction(request: &Parts) -> Response {
          running the handler"
     );
     internal()
+}
+
+/// Marks a response that the handler returns on the layer's behalf, and that `store_errors` must not store.
+#[derive(Clone)]
+pub(crate) struct Temporary;
+
+/// Returns a 503 response when the request reaches the [`Tx`](crate::Tx) extractor only after the timeout.
+pub(crate) fn transaction_timed_out() -> Response {
+    let message = "middleware or an extractor used up the request's time limit before `Tx` was extracted";
+    let mut response = from_error(&Error::new(ErrorKind::TimedOut, message));
+    response.extensions_mut().insert(Temporary);
+    response
 }
 
 pub(crate) fn body_was_read(request: &Parts) -> Response {

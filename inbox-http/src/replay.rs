@@ -2,11 +2,12 @@
 
 use axum::response::Response;
 use inbox_core::for_consumers::meter;
-use inbox_core::{Error, ErrorKind, Outcome, Processed, Result, Transactions};
+use inbox_core::{Error, ErrorKind, InFlight, Outcome, Processed, Result, Transactions};
 
 use crate::handler::EarlyExit;
 use crate::identity::Identity;
 use crate::layer::IdempotencyLayer;
+use crate::reservation::Reservation;
 use crate::{problem, response};
 
 impl<S: Transactions> IdempotencyLayer<S> {
@@ -42,16 +43,24 @@ impl<S: Transactions> IdempotencyLayer<S> {
     /// Loads the response that was stored for the original request. Fails with a 409 response if none was stored.
     pub(crate) async fn stored_response<E>(&self, identity: &Identity) -> Result<Response, EarlyExit<E>> {
         let answer = self.inbox.find_answer(identity.id()).await?.unwrap_or_default();
-        if response::content_fingerprint(&answer).is_some_and(|first| first != identity.content) {
+        match Reservation::decode(&answer) {
+            Some(reservation) if reservation.has_expired() => {
+                return Err(EarlyExit::Abandoned(reservation.successor()?));
+            }
+            Some(_) => return Err(EarlyExit::InFlight(InFlight::new())),
+            None => {}
+        }
+        let response = response::decode(answer).ok_or_else(problem::response_not_stored)?;
+        // Do not run the handler instead. An operator may have applied the request by hand since it failed.
+        if !self.options.should_store(&response) {
             tracing::warn!(
-                code = "http_key_reused",
-                group = %self.inbox.group(), message_id = %identity.id(),
-                help = "This is expected if a webhook sender changes the body between retries. To reject such \
-                        requests, call `IdempotencyLayer::compare_bodies`.",
-                "a request reused an idempotency key with a different body; it was not processed, and gets the earlier \
-                 response"
+                code = "http_stored_error_replayed",
+                group = %self.inbox.group(), message_id = %identity.id(), status = response.status().as_u16(),
+                help = "An earlier version or setting stored this error. Unless someone has applied the request by \
+                        hand, run `inbox forget` with `message_id`, and have the sender repeat the request.",
+                "a repeated request got a stored error response; its handler does not run until the record is deleted"
             );
         }
-        response::decode(answer).ok_or_else(|| problem::response_not_stored().into())
+        Ok(response)
     }
 }

@@ -55,8 +55,13 @@ impl<S: Transactions> IdempotencyLayer<S> {
     /// Buffers and serializes the handler's response if it should be stored.
     ///
     /// `content` is a hash of the request's normalized query and body. It is stored with the response, so that we can
-    /// check whether a retry has the same content.
-    pub(crate) async fn read_reply<E>(&self, response: Result<Response, E>, content: Fingerprint) -> Result<Reply, E> {
+    /// check whether a retry has the same content. `used_tx` says whether the handler has taken the transaction.
+    pub(crate) async fn read_reply<E>(
+        &self,
+        response: Result<Response, E>,
+        content: Fingerprint,
+        used_tx: bool,
+    ) -> Result<Reply, E> {
         let response = response?;
         if !self.options.should_store(&response) {
             return Ok(Reply::unstored(response));
@@ -65,10 +70,10 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let (parts, body) = response.into_parts();
         let mut answer = response::encode_head(&parts, content);
         let limit = Inbox::<S>::MAX_ANSWER_BYTES.saturating_sub(answer.len());
-        // Decide whether to send a response that we cannot store, instead of replacing it with a 500. With a lease, the
-        // handler runs outside a transaction, so its effects cannot be rolled back. The request must then count as
-        // processed, and we always send the response.
-        let must_pass = self.options.passes_large_bodies || self.options.lease.is_some();
+        // Decide whether to send a response that we cannot store, instead of replacing it with a 500. The effects of a
+        // handler without `Tx` cannot be rolled back. The request must then count as processed, and we always send the
+        // response.
+        let must_pass = self.options.passes_large_bodies || !used_tx;
         match body::read(body, limit, deadline).await {
             ReadOutcome::Complete(body) => {
                 answer.extend_from_slice(&body);

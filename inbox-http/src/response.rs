@@ -14,7 +14,7 @@ use axum::http::{StatusCode, header};
 use axum::response::Response;
 use inbox_core::Fingerprint;
 
-const FINGERPRINT_PREFIX: &str = "; request=";
+pub(crate) const FINGERPRINT_PREFIX: &str = "; request=";
 
 /// Headers that are not stored: hop-by-hop headers, headers that the server sets on every response, and cookies, which
 /// may contain secrets.

@@ -7,7 +7,7 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use axum::http::{self, Method};
 use axum::response::Response;
-use inbox_core::{BoxError, Transactions};
+use inbox_core::{BoxError, InFlight, Transactions};
 use tower_service::Service;
 use tracing::Instrument;
 
@@ -42,13 +42,21 @@ where
         let mut request = request.map(Body::new);
         Box::pin(async move {
             if !layer.options.methods.contains(request.method()) {
-                if !matches!(*request.method(), Method::PUT | Method::DELETE) || layer.options.lease.is_some() {
+                if !matches!(*request.method(), Method::PUT | Method::DELETE) {
                     return service.send(request).await;
                 }
-                request = match Box::pin(on_demand::probe(request, &service)).await? {
-                    ProbeOutcome::Responded(response) => return Ok(response),
-                    ProbeOutcome::WantsTransaction(request) => request,
-                };
+                if layer.options.lease.is_some() {
+                    let has_key;
+                    (request, has_key) = Box::pin(on_demand::look_for_key(request, &layer.options)).await;
+                    if !has_key {
+                        return service.send(request).await;
+                    }
+                } else {
+                    request = match Box::pin(on_demand::probe(request, &service)).await? {
+                        ProbeOutcome::Responded(response) => return Ok(response),
+                        ProbeOutcome::WantsTransaction(request) => request,
+                    };
+                }
             }
             let path = path(request.extensions(), request.uri());
             // The span attaches the method and path to every log event for this request.
@@ -56,6 +64,7 @@ where
             match layer.respond(request, service).instrument(span).await {
                 Ok(response) | Err(EarlyExit::Respond(response)) => Ok(response),
                 Err(EarlyExit::InFlight(in_flight)) => Ok(problem::in_progress(in_flight)),
+                Err(EarlyExit::Abandoned(_)) => Ok(problem::in_progress(InFlight::new())),
                 Err(EarlyExit::Fail(error)) => Err(error),
             }
         })

@@ -9,10 +9,6 @@ impl<T> TakeCell<T> {
         Self(Mutex::new(value))
     }
 
-    pub(crate) fn put(&self, value: Option<T>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = value;
-    }
-
     pub(crate) fn take(&self) -> Option<T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
     }

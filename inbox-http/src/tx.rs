@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::extract::FromRequestParts;
 use axum::http::Extensions;
@@ -12,7 +12,6 @@ use inbox_core::{InboxStore, Result};
 
 use crate::on_demand::TxSignal;
 use crate::problem;
-use crate::shared::TakeCell;
 
 /// An axum extractor for the request's open transaction.
 ///
@@ -35,11 +34,11 @@ impl<S: InboxStore> Tx<S> {
     /// Takes the transaction out of the extensions of a request, for services that do not use axum's extractors. When
     /// you drop the returned value, the layer gets the transaction back.
     ///
-    /// Returns `None` if there is no transaction, or if it was already taken.
+    /// Returns `None` if there is no transaction, if it was already taken, or if it has timed out.
     pub fn take(extensions: &Extensions) -> Option<Self> {
         let slot = extensions.get::<TxSlot<S>>()?.clone();
         Some(Self {
-            tx: Some(slot.take()?),
+            tx: Some(slot.lend()?),
             slot,
         })
     }
@@ -52,6 +51,9 @@ impl<S: InboxStore, State: Sync> FromRequestParts<State> for Tx<S> {
         if let Some(tx) = Self::take(&parts.extensions) {
             return Ok(tx);
         }
+        if parts.extensions.get::<TxSlot<S>>().is_some_and(|slot| !slot.is_used()) {
+            return Err(problem::transaction_timed_out());
+        }
         match parts.extensions.get::<TxSignal>() {
             Some(signal) => signal.request_tx().await,
             None => Err(problem::no_transaction(parts)),
@@ -61,7 +63,7 @@ impl<S: InboxStore, State: Sync> FromRequestParts<State> for Tx<S> {
 
 impl<S: InboxStore> Drop for Tx<S> {
     fn drop(&mut self) {
-        self.slot.0.put(self.tx.take());
+        self.slot.put(self.tx.take());
     }
 }
 
@@ -93,15 +95,44 @@ impl<S: InboxStore> fmt::Debug for Tx<S> {
 
 /// Passes a transaction from the layer to the handler and back. If the handler is cancelled, dropping the last clone of
 /// the slot drops the transaction, which rolls it back.
-pub(crate) struct TxSlot<S: InboxStore>(Arc<TakeCell<S::Tx>>);
+pub(crate) struct TxSlot<S: InboxStore>(Arc<Mutex<Slot<S::Tx>>>);
+
+struct Slot<T> {
+    tx: Option<T>,
+    is_used: bool,
+}
 
 impl<S: InboxStore> TxSlot<S> {
-    pub(crate) fn new(tx: Option<S::Tx>) -> Self {
-        Self(Arc::new(TakeCell::new(tx)))
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(Mutex::new(Slot {
+            tx: None,
+            is_used: false,
+        })))
     }
 
+    pub(crate) fn put(&self, tx: Option<S::Tx>) {
+        self.lock().tx = tx;
+    }
+
+    /// Takes the transaction out for the layer.
     pub(crate) fn take(&self) -> Option<S::Tx> {
-        self.0.take()
+        self.lock().tx.take()
+    }
+
+    /// Takes the transaction out for the handler.
+    fn lend(&self) -> Option<S::Tx> {
+        let mut slot = self.lock();
+        slot.is_used |= slot.tx.is_some();
+        slot.tx.take()
+    }
+
+    /// Returns whether the handler has ever had the transaction.
+    pub(crate) fn is_used(&self) -> bool {
+        self.lock().is_used
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Slot<S::Tx>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -122,7 +122,7 @@ async fn request_in_another_spelling_counts_as_a_duplicate() {
 
     let recorder = PrometheusBuilder::new().build_recorder();
     let _recording = metrics::set_default_local_recorder(&recorder);
-    let layer = inbox::http::IdempotencyLayer::new(Inbox::new(MemoryInbox::new(), "api").unwrap());
+    let layer = inbox::http::IdempotencyLayer::single_caller(Inbox::new(MemoryInbox::new(), "api").unwrap());
     let mut app: axum::Router = axum::Router::new()
         .route("/", axum::routing::post("created"))
         .layer(layer);

@@ -25,7 +25,7 @@ pub(crate) fn streamed(parts: Vec<&'static str>) -> Body {
 #[tokio::test]
 async fn request_above_the_limit_is_refused() {
     let inbox = inbox();
-    let app = counting(IdempotencyLayer::new(inbox.clone()).max_request_body(3));
+    let app = counting(IdempotencyLayer::single_caller(inbox.clone()).max_request_body(3));
     assert_eq!(send(&app, request("a", streamed(vec!["12", "3"]))).await.status, 201);
     assert_eq!(send(&app, request("b", streamed(vec!["12", "34"]))).await.status, 413);
     assert_eq!(send(&app, request("b", "1234")).await.status, 413);
@@ -35,7 +35,7 @@ async fn request_above_the_limit_is_refused() {
 #[tokio::test]
 async fn request_above_the_limit_can_pass() {
     let inbox = inbox();
-    let layer = IdempotencyLayer::new(inbox.clone())
+    let layer = IdempotencyLayer::single_caller(inbox.clone())
         .max_request_body(3)
         .pass_large_bodies();
     let app = counting(layer);
@@ -55,7 +55,7 @@ async fn response_above_the_limit_undoes_the_changes() {
         tx.apply(|changes| changes.push("undone".into()));
         vec![b'a'; MIB]
     };
-    let app = app(IdempotencyLayer::new(inbox.clone()), post(handler));
+    let app = app(IdempotencyLayer::single_caller(inbox.clone()), post(handler));
     assert_eq!(send(&app, request("a", "")).await.status, 500);
     assert!(changes(&inbox).is_empty());
 }
@@ -73,7 +73,7 @@ async fn response_above_the_limit_can_pass() {
             Ok::<_, std::convert::Infallible>(Bytes::from("tick "))
         }))
     };
-    let layer = IdempotencyLayer::new(inbox.clone()).pass_large_bodies();
+    let layer = IdempotencyLayer::single_caller(inbox.clone()).pass_large_bodies();
     let app = app(layer, post(large).patch(endless));
     assert_eq!(send(&app, request("a", "")).await.body.len(), MIB);
     let again = send(&app, request("a", "")).await;
@@ -104,7 +104,7 @@ async fn handler_never_gets_only_the_beginning_of_a_large_body() {
             body
         }
     };
-    let layer = IdempotencyLayer::new(inbox)
+    let layer = IdempotencyLayer::single_caller(inbox)
         .leased(Duration::from_millis(30))
         .wait(Duration::from_secs(30))
         .max_request_body(3)
@@ -123,7 +123,10 @@ async fn small_stream_is_stored_unless_it_is_slow() {
                 Ok::<_, std::convert::Infallible>(vec![byte])
             }))
         };
-        let app = app(IdempotencyLayer::new(inbox()).pass_large_bodies(), post(handler));
+        let app = app(
+            IdempotencyLayer::single_caller(inbox()).pass_large_bodies(),
+            post(handler),
+        );
         assert_eq!(send(&app, request("a", "[1]")).await.body, "abc");
         let again = send(&app, request("a", "[ 1 ]")).await;
         assert_eq!((again.status, again.is_replayed()), (status, status == 200));
@@ -134,7 +137,7 @@ async fn small_stream_is_stored_unless_it_is_slow() {
 async fn broken_response_does_not_repeat_the_effect_of_a_lease() {
     let handler = async || Body::from_stream(stream::iter([Ok("paid"), Err("broken")]));
     let mut app = app(
-        IdempotencyLayer::new(inbox()).leased(Duration::from_secs(60)),
+        IdempotencyLayer::single_caller(inbox()).leased(Duration::from_secs(60)),
         post(handler),
     );
     let response = tower_service::Service::call(&mut app, request("a", "")).await.unwrap();

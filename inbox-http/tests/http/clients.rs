@@ -50,7 +50,7 @@ async fn repeat_requests(client: Client) {
     let (inbox, folder) = (inbox(), tempfile::tempdir().unwrap());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/orders", listener.local_addr().unwrap());
-    tokio::spawn(axum::serve(listener, counting(IdempotencyLayer::new(inbox.clone()))).into_future());
+    tokio::spawn(axum::serve(listener, counting(IdempotencyLayer::single_caller(inbox.clone()))).into_future());
     let lines = "a line\r\n".repeat(10_000);
     let [file, changed] = ["1", "2"].map(|byte| format!("{lines}{byte}{lines}"));
     for (format, body, expected) in [

@@ -2,12 +2,11 @@
 
 use std::time::Duration;
 
-use axum::body::Bytes;
 use axum::http::{HeaderName, Request};
 use axum::routing::post;
 use inbox_http::IdempotencyLayer;
 
-use crate::{app, changes, counting, inbox, request, send, with_header};
+use crate::{app, changes, counting, header, inbox, request, send, with_header};
 
 const JSON: &str = "application/json";
 const FORM: &str = "application/x-www-form-urlencoded";
@@ -15,8 +14,8 @@ const FORM: &str = "application/x-www-form-urlencoded";
 /// Sends two bodies with their types and one key. Checks that the second one is replayed or refused, as expected.
 async fn assert_same(bodies: [(&str, &str); 2], is_same: bool) {
     for layer in [
-        IdempotencyLayer::new(inbox()),
-        IdempotencyLayer::new(inbox()).leased(Duration::from_secs(60)),
+        IdempotencyLayer::single_caller(inbox()),
+        IdempotencyLayer::single_caller(inbox()).leased(Duration::from_secs(60)),
     ] {
         let app = app(layer, post("created"));
         let [first, second] =
@@ -117,13 +116,9 @@ async fn first_part_of_an_upload_counts_whatever_precedes_it() {
     }
 }
 
-fn header(name: &'static str) -> impl Fn(&Request<Bytes>) -> Option<String> {
-    move |request| Some(request.headers().get(name)?.to_str().ok()?.to_owned())
-}
-
 #[tokio::test]
 async fn event_with_another_query_is_refused() {
-    let app = counting(IdempotencyLayer::new(inbox()).key(header("event")));
+    let app = counting(IdempotencyLayer::webhook(inbox(), header("event")));
     for (query, expected) in [
         ("shop=a&v=1", (201, false)),
         ("shop=b&v=1", (422, false)),
@@ -138,14 +133,18 @@ async fn event_with_another_query_is_refused() {
 #[tokio::test]
 async fn key_in_another_header_keeps_the_comparison() {
     let inbox = inbox();
-    let layer = || IdempotencyLayer::new(inbox.clone());
+    let layer = || IdempotencyLayer::single_caller(inbox.clone());
     for (name, layer) in [
         (
             "x-request-id",
             layer().key_header(HeaderName::from_static("x-request-id")),
         ),
         ("x-idempotency-key", layer().key(header("x-idempotency-key"))),
-        ("event", layer().key(header("event")).compare_bodies()),
+        ("x-order", layer().key(header("x-order"))),
+        (
+            "event",
+            IdempotencyLayer::webhook(inbox.clone(), header("event")).compare_bodies(),
+        ),
     ] {
         let app = counting(layer);
         for (body, status) in [("pay 10", 201), ("pay 9000", 422), ("pay 10", 201)] {
@@ -153,13 +152,14 @@ async fn key_in_another_header_keeps_the_comparison() {
             assert_eq!(send(&app, request.unwrap()).await.status, status, "{name}");
         }
     }
-    assert_eq!(changes(&inbox), ["pay 10"; 3]);
+    assert_eq!(changes(&inbox), ["pay 10"; 4]);
 }
 
 #[tokio::test]
 async fn key_that_is_derived_from_an_idempotency_header_keeps_the_comparison() {
     let key = header("idempotency-key");
-    let app = counting(IdempotencyLayer::new(inbox()).key(move |request| Some(format!("shop/{}", key(request)?))));
+    let app =
+        counting(IdempotencyLayer::single_caller(inbox()).key(move |request| Some(format!("shop/{}", key(request)?))));
     for (body, status) in [("pay 10", 201), ("pay 9000", 422), ("pay 10", 201)] {
         assert_eq!(send(&app, request("a", body)).await.status, status, "{body}");
     }
@@ -168,7 +168,7 @@ async fn key_that_is_derived_from_an_idempotency_header_keeps_the_comparison() {
 #[tokio::test]
 async fn signature_in_the_query_can_be_ignored() {
     let inbox = inbox();
-    let layer = IdempotencyLayer::new(inbox.clone()).key(header("event"));
+    let layer = IdempotencyLayer::webhook(inbox.clone(), header("event"));
     let app = counting(layer.ignore_query().compare_bodies());
     for (signature, body, status) in [("a", "paid", 201), ("b", "paid", 201), ("c", "refunded", 422)] {
         let event = Request::post(format!("/orders?signature={signature}")).header("event", "1");
@@ -181,7 +181,7 @@ async fn signature_in_the_query_can_be_ignored() {
 async fn boundary_counts_if_an_upload_is_too_large_to_compare() {
     let inbox = inbox();
     let app = counting(
-        IdempotencyLayer::new(inbox.clone())
+        IdempotencyLayer::single_caller(inbox.clone())
             .max_request_body(16)
             .pass_large_bodies(),
     );

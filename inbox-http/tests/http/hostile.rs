@@ -45,7 +45,7 @@ impl Server {
                 Ok::<_, Failure>("created")
             }
         };
-        let layer = IdempotencyLayer::new(inbox.clone()).wait(Duration::from_secs(30));
+        let layer = IdempotencyLayer::single_caller(inbox.clone()).wait(Duration::from_secs(30));
         let app = Router::new().route("/orders", post(handler)).layer(layer);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();

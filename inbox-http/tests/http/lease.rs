@@ -27,7 +27,7 @@ async fn response_is_stored_unless_it_is_a_server_error() {
         };
         (status, format!("{body} paid at attempt {}", lease.attempt))
     };
-    let app = app(IdempotencyLayer::new(inbox()).leased(LEASE), post(pay));
+    let app = app(IdempotencyLayer::single_caller(inbox()).leased(LEASE), post(pay));
     assert_eq!(send(&app, request("a", "1 EUR")).await.status, 502);
     let paid = send(&app, request("a", "1 EUR")).await;
     assert_eq!((paid.status, paid.body.as_str()), (201, "1 EUR paid at attempt 2"));
@@ -48,7 +48,7 @@ async fn work_continues_if_the_client_closes_the_connection() {
     };
     // Each layer is like a process of its own.
     let inbox = inbox();
-    let layer = || IdempotencyLayer::new(inbox.clone()).leased(LEASE);
+    let layer = || IdempotencyLayer::single_caller(inbox.clone()).leased(LEASE);
     let (here, elsewhere) = (app(layer().wait(LEASE), post(pay)), app(layer(), post(pay)));
     let first = tokio::spawn({
         let here = here.clone();
@@ -69,7 +69,7 @@ async fn work_continues_if_the_client_closes_the_connection() {
 #[tokio::test]
 async fn small_response_of_unknown_length_is_stored() {
     let pay = async || streamed(vec!["pa", "id"]);
-    let app = app(IdempotencyLayer::new(inbox()).leased(LEASE), post(pay));
+    let app = app(IdempotencyLayer::single_caller(inbox()).leased(LEASE), post(pay));
     for is_replayed in [false, true] {
         let reply = send(&app, request("a", "")).await;
         assert_eq!((reply.body.as_str(), reply.is_replayed()), ("paid", is_replayed));
@@ -79,7 +79,10 @@ async fn small_response_of_unknown_length_is_stored() {
 #[tokio::test]
 async fn request_without_a_key_gets_a_lease_with_its_own_id() {
     let pay = async |Extension(lease): Extension<Lease>| lease.id.to_string();
-    let app = app(IdempotencyLayer::new(inbox()).leased(LEASE).optional_key(), post(pay));
+    let app = app(
+        IdempotencyLayer::single_caller(inbox()).leased(LEASE).optional_key(),
+        post(pay),
+    );
     let request = || Request::post("/orders").body("".into()).unwrap();
     let (first, second) = (send(&app, request()).await, send(&app, request()).await);
     assert_eq!((first.status, second.status), (200, 200));
@@ -88,7 +91,10 @@ async fn request_without_a_key_gets_a_lease_with_its_own_id() {
 
 #[tokio::test]
 async fn large_response_is_passed_on_because_its_effect_cannot_be_undone() {
-    let app = app(IdempotencyLayer::new(inbox()).leased(LEASE), post(vec![b'a'; 1 << 20]));
+    let app = app(
+        IdempotencyLayer::single_caller(inbox()).leased(LEASE),
+        post(vec![b'a'; 1 << 20]),
+    );
     assert_eq!(send(&app, request("a", "")).await.status, 200);
     assert_eq!(send(&app, request("a", "")).await.status, 409);
 }

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use axum::Extension;
-use axum::http::{HeaderName, Method, Request};
+use axum::http::Method;
 use axum::routing::post;
 use inbox_core::{Error, Inbox, Lease, Pending};
 use inbox_http::{Failure, IdempotencyLayer};
@@ -13,7 +13,7 @@ use inbox_test_support::Logs;
 use sqlx::PgPool;
 use tracing::Level;
 
-use crate::{Tx, app, inbox, request, send, with_header};
+use crate::{Tx, app, inbox, request, send};
 
 const LEVELS: &[(&str, Level)] = &[("", Level::INFO)];
 
@@ -30,10 +30,10 @@ async fn wrong_setup_is_explained_in_the_log_but_not_to_clients() {
     let (log, _collecting) = Logs::collect(LEVELS);
     let with_tx = async |_: Tx| "unreachable";
     let route = || post(with_tx).get(with_tx);
-    let layer = IdempotencyLayer::new(inbox());
+    let layer = IdempotencyLayer::single_caller(inbox());
     let without_layer = axum::Router::new().route("/orders", route());
     let leased = layer.clone().leased(Duration::from_secs(30));
-    let without_caller = layer.clone().caller(|_| None);
+    let without_caller = IdempotencyLayer::per_caller(inbox(), |_| None);
     let no_transaction = "code=http_transaction_missing";
     for (app, method, status, code, advice) in [
         (
@@ -87,7 +87,7 @@ async fn request_fails_soon_if_the_database_is_down() {
     // Nothing listens on this port.
     let pool = PgPool::connect_lazy("postgres://nobody@127.0.0.1:1/nothing").unwrap();
     let inbox = Inbox::new(PostgresInbox::new(pool), "api").unwrap();
-    let layer = IdempotencyLayer::new(inbox).time_limit(Duration::from_millis(100));
+    let layer = IdempotencyLayer::single_caller(inbox).time_limit(Duration::from_millis(100));
     let app = axum::Router::new().route("/orders", post("unreachable")).layer(layer);
     let reply = send(&app, request("a", "")).await;
     assert_eq!((reply.status, reply.header("retry-after")), (503, Some("1")));
@@ -105,7 +105,7 @@ async fn request_fails_soon_if_the_database_is_down() {
 async fn lost_lease_is_logged() {
     let (log, _collecting) = Logs::collect(LEVELS);
     let inbox = inbox();
-    let layer = IdempotencyLayer::new(inbox.clone()).leased(Duration::from_secs(30));
+    let layer = IdempotencyLayer::single_caller(inbox.clone()).leased(Duration::from_secs(30));
     let pay = async move |Extension(lease): Extension<Lease>| {
         let key = inbox.key(lease.id);
         assert!(inbox.store().release(&key, lease.token).await.unwrap());
@@ -125,65 +125,7 @@ async fn time_limit_is_logged_with_the_previous_error() {
         }
         Err::<(), _>(Failure::from(Error::transient("a deadlock")))
     };
-    let layer = IdempotencyLayer::new(inbox()).time_limit(Duration::from_millis(200));
+    let layer = IdempotencyLayer::single_caller(inbox()).time_limit(Duration::from_millis(200));
     assert_eq!(send(&app(layer, post(handler)), request("a", "")).await.status, 503);
     assert_contains(&log, &["POST", "/orders", "a deadlock"]);
-}
-
-#[tokio::test]
-async fn changed_event_is_logged() {
-    let (log, _collecting) = Logs::collect(LEVELS);
-    let app = app(
-        IdempotencyLayer::new(inbox()).key(|_| Some("event-1".into())),
-        post("received"),
-    );
-    let event = |body: &'static str| Request::post("/orders").body(body.into()).unwrap();
-    send(&app, event("attempt 1")).await;
-    assert!(send(&app, event("attempt 2")).await.is_replayed());
-    assert_contains(&log, &["WARN", "/orders", "code=http_key_reused", "compare_bodies"]);
-}
-
-const NO_CALLER: &str = "code=http_keys_shared";
-
-#[tokio::test]
-async fn credentials_without_a_caller_warn_once() {
-    let (log, _collecting) = Logs::collect(LEVELS);
-    let layer = || IdempotencyLayer::new(inbox());
-    for (layer, header) in [
-        (layer(), "authorization"),
-        (layer(), "cookie"),
-        (layer().key_header(HeaderName::from_static("x-request-id")), "cookie"),
-        (layer().key(|_| Some("a".into())), "authorization"),
-    ] {
-        let routes = [app(layer.clone(), post("created")), app(layer, post("created"))];
-        let request = || with_header(request("a", ""), "x-request-id", "a");
-        send(&routes[0], request()).await;
-        assert_eq!(log.count(NO_CALLER), 0);
-        for app in &routes {
-            assert!(send(app, with_header(request(), header, "secret")).await.is_replayed());
-        }
-        assert_eq!(log.count(NO_CALLER), 1, "{header}");
-        let text = log.take_text();
-        assert!(text.contains("/orders") && !text.contains("secret"), "{text}");
-    }
-}
-
-#[tokio::test]
-async fn webhooks_and_layers_with_a_caller_do_not_warn_about_credentials() {
-    let (log, _collecting) = Logs::collect(LEVELS);
-    let layer = || IdempotencyLayer::new(inbox());
-    for (layer, key_header) in [
-        (layer().caller(|_| Some("ann".into())), "idempotency-key"),
-        (layer().key(|_| Some("event-1".into())), "x-signature"),
-        (
-            layer().key_header(HeaderName::from_static("x-github-delivery")),
-            "x-github-delivery",
-        ),
-    ] {
-        let request = Request::post("/orders")
-            .header(key_header, "a")
-            .header("authorization", "secret");
-        let reply = send(&app(layer, post("received")), request.body("".into()).unwrap()).await;
-        assert_eq!((reply.status, log.count(NO_CALLER)), (200, 0), "{key_header}");
-    }
 }

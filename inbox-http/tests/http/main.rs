@@ -4,11 +4,13 @@
 
 mod bodies;
 mod clients;
+mod constructors;
 mod content;
 mod hostile;
 mod lease;
 mod logs;
 mod methods;
+mod overrun;
 mod released;
 mod requests;
 mod responses;
@@ -19,7 +21,7 @@ mod webhook;
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::Request;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
@@ -93,6 +95,10 @@ impl Reply {
     fn is_replayed(&self) -> bool {
         self.header("idempotent-replayed") == Some("true")
     }
+}
+
+fn header(name: &'static str) -> impl Fn(&Request<Bytes>) -> Option<String> {
+    move |request| Some(request.headers().get(name)?.to_str().ok()?.to_owned())
 }
 
 async fn send(app: &Router, request: Request) -> Reply {

@@ -1,5 +1,9 @@
 //! `PUT` and `DELETE` requests.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
+
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::Method;
@@ -7,7 +11,7 @@ use axum::middleware::map_request;
 use axum::routing::put;
 use inbox_http::IdempotencyLayer;
 
-use crate::{Tx, app, changes, inbox, send, with_header};
+use crate::{Tx, app, changes, header, inbox, send, with_header};
 
 fn without_key(method: &str) -> Request {
     Request::builder()
@@ -29,7 +33,7 @@ async fn write(mut tx: Tx, body: String) {
 async fn put_and_delete_get_a_transaction_with_or_without_a_key() {
     for method in ["PUT", "DELETE"] {
         let inbox = inbox();
-        let app = app(IdempotencyLayer::new(inbox.clone()), put(write).delete(write));
+        let app = app(IdempotencyLayer::single_caller(inbox.clone()), put(write).delete(write));
         for is_replayed in [false, true] {
             assert_eq!(send(&app, without_key(method)).await.status, 200);
             let reply = send(&app, with_key(method)).await;
@@ -42,7 +46,7 @@ async fn put_and_delete_get_a_transaction_with_or_without_a_key() {
 #[tokio::test]
 async fn handler_without_a_transaction_is_left_alone() {
     let app = app(
-        IdempotencyLayer::new(inbox()).max_request_body(1),
+        IdempotencyLayer::single_caller(inbox()).max_request_body(1),
         put(async |body: String| body),
     );
     for _ in 0..2 {
@@ -58,10 +62,38 @@ async fn method_must_be_named_if_an_inner_layer_reads_the_body() {
         Request::from_parts(parts, Body::from(to_bytes(body, 100).await.unwrap()))
     };
     let inbox = inbox();
-    let layer = IdempotencyLayer::new(inbox.clone());
+    let layer = IdempotencyLayer::single_caller(inbox.clone());
     for (layer, status) in [(layer.clone(), 500), (layer.method(Method::PUT), 200)] {
         let app = app(layer, put(write).layer(map_request(read)));
         assert_eq!(send(&app, with_key("PUT")).await.status, status);
     }
     assert_eq!(changes(&inbox), ["body"]);
+}
+
+#[tokio::test]
+async fn lease_honors_the_key_of_put_and_delete() {
+    let leased = || IdempotencyLayer::single_caller(inbox()).leased(Duration::from_secs(30));
+    for method in ["PUT", "DELETE"] {
+        for layer in [leased(), leased().key(header("idempotency-key"))] {
+            let refunds = Arc::new(AtomicU32::new(0));
+            let refund = async move |body: String| format!("{body} {}", refunds.fetch_add(1, Ordering::Relaxed) + 1);
+            let app = app(layer, put(refund.clone()).delete(refund));
+            for _ in 0..3 {
+                assert_eq!(send(&app, with_key(method)).await.body, "body 1");
+            }
+            for expected in ["body 2", "body 3"] {
+                assert_eq!(send(&app, without_key(method)).await.body, expected);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn lease_rejects_no_put_without_a_key() {
+    let layer = IdempotencyLayer::per_caller(inbox(), |_| None);
+    let layer = layer.leased(Duration::from_secs(30)).max_request_body(1);
+    for layer in [layer.clone(), layer.key(header("idempotency-key"))] {
+        let app = app(layer, put(async |body: String| body));
+        assert_eq!(send(&app, without_key("PUT")).await.body, "body");
+    }
 }

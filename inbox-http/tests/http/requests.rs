@@ -13,7 +13,7 @@ use crate::{Tx, app, changes, counting, inbox, request, send};
 #[tokio::test]
 async fn repeated_request_gets_the_first_response() {
     let inbox = inbox();
-    let app = counting(IdempotencyLayer::new(inbox.clone()));
+    let app = counting(IdempotencyLayer::single_caller(inbox.clone()));
     let first = send(&app, request("a", "1")).await;
     assert_eq!((first.status, first.body.as_str()), (201, "run 1"));
     assert!(!first.is_replayed());
@@ -28,7 +28,7 @@ async fn repeated_request_gets_the_first_response() {
 
 #[tokio::test]
 async fn request_without_a_valid_key_is_refused() {
-    let app = counting(IdempotencyLayer::new(inbox()));
+    let app = counting(IdempotencyLayer::single_caller(inbox()));
     let missing = send(&app, Request::post("/orders").body("1".into()).unwrap()).await;
     assert_eq!(missing.status, 400);
     assert_eq!(missing.header("content-type"), Some("application/problem+json"));
@@ -50,7 +50,7 @@ async fn request_without_a_valid_key_is_refused() {
 #[tokio::test]
 async fn key_can_be_optional() {
     let inbox = inbox();
-    let app = counting(IdempotencyLayer::new(inbox.clone()).optional_key());
+    let app = counting(IdempotencyLayer::single_caller(inbox.clone()).optional_key());
     for run in ["run 1", "run 2"] {
         let request = Request::post("/orders").body("1".into()).unwrap();
         assert_eq!(send(&app, request).await.body, run);
@@ -60,7 +60,7 @@ async fn key_can_be_optional() {
 
 #[tokio::test]
 async fn key_of_another_request_is_refused() {
-    let app = counting(IdempotencyLayer::new(inbox()));
+    let app = counting(IdempotencyLayer::single_caller(inbox()));
     assert_eq!(send(&app, request("a", "1")).await.status, 201);
     let mut other_query = request("a", "1");
     *other_query.uri_mut() = "/orders?express=true".parse().unwrap();
@@ -72,7 +72,7 @@ async fn key_of_another_request_is_refused() {
 #[tokio::test]
 async fn each_caller_path_and_method_has_its_own_keys() {
     let caller = |request: &Request<_>| Some(request.headers().get("user")?.to_str().ok()?.to_owned());
-    let layer = IdempotencyLayer::new(inbox()).caller(caller);
+    let layer = IdempotencyLayer::per_caller(inbox(), caller);
     // The inner routers see the same path.
     let app = Router::new()
         .nest("/v1", counting(layer.clone()))
@@ -102,7 +102,7 @@ async fn webhook_can_send_its_key_in_the_body() {
         let event = std::str::from_utf8(request.body()).ok()?;
         Some(event.split_once(' ')?.0.to_owned())
     };
-    let app = counting(IdempotencyLayer::new(inbox.clone()).key(id));
+    let app = counting(IdempotencyLayer::webhook(inbox.clone(), id));
     let event = |body: &'static str| Request::post("/orders").body(body.into()).unwrap();
     assert_eq!(send(&app, event("event-1 attempt=1")).await.status, 201);
     assert!(send(&app, event("event-1 attempt=2")).await.is_replayed());
@@ -126,7 +126,7 @@ async fn request_during_the_first_one_is_told_to_come_later_or_waits() {
         may_end.acquire().await.unwrap().forget();
         "created"
     };
-    let layer = IdempotencyLayer::new(inbox());
+    let layer = IdempotencyLayer::single_caller(inbox());
     let patient = app(layer.clone().wait(Duration::from_secs(30)), post(handler));
     let app = app(layer, post(handler));
     let first = tokio::spawn({
@@ -145,7 +145,7 @@ async fn request_during_the_first_one_is_told_to_come_later_or_waits() {
 
 #[tokio::test]
 async fn other_methods_pass_through() {
-    let app = app(IdempotencyLayer::new(inbox()), post("created").get("list"));
+    let app = app(IdempotencyLayer::single_caller(inbox()), post("created").get("list"));
     let request = Request::get("/orders").body("".into()).unwrap();
     assert_eq!(send(&app, request).await.body, "list");
 }

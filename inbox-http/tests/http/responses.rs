@@ -29,7 +29,7 @@ async fn answer(mut tx: Tx, status: String) -> (StatusCode, String) {
 #[tokio::test]
 async fn client_errors_are_stored_without_the_changes() {
     let inbox = inbox();
-    let app = app(IdempotencyLayer::new(inbox.clone()), post(answer));
+    let app = app(IdempotencyLayer::single_caller(inbox.clone()), post(answer));
     let first = send(&app, request("a", "404")).await;
     let second = send(&app, request("a", "404")).await;
     assert_eq!((first.status, second.status), (404, 404));
@@ -39,7 +39,7 @@ async fn client_errors_are_stored_without_the_changes() {
 
 #[tokio::test]
 async fn errors_that_ask_for_another_try_run_again() {
-    let app = app(IdempotencyLayer::new(inbox()), post(answer));
+    let app = app(IdempotencyLayer::single_caller(inbox()), post(answer));
     for status in ["401", "403", "406", "412", "415", "408", "425", "429"] {
         for _ in 0..2 {
             let reply = send(&app, request(status, status)).await;
@@ -55,7 +55,7 @@ async fn request_succeeds_after_its_headers_are_corrected() {
         b"busy" => Err((StatusCode::CONFLICT, [("retry-after", "1")])),
         _ => Ok(StatusCode::CREATED),
     };
-    let app = app(IdempotencyLayer::new(inbox()), post(handler));
+    let app = app(IdempotencyLayer::single_caller(inbox()), post(handler));
     for (format, token, status) in [
         ("text/plain", "fresh", 415),
         ("application/json", "expired", 401),
@@ -73,7 +73,7 @@ async fn request_succeeds_after_its_headers_are_corrected() {
 #[tokio::test]
 async fn server_errors_run_again_unless_they_are_stored() {
     let inbox = inbox();
-    let layer = IdempotencyLayer::new(inbox.clone());
+    let layer = IdempotencyLayer::single_caller(inbox.clone());
     for (layer, is_stored) in [(layer.clone(), false), (layer.store_errors(|_| true), true)] {
         let app = app(layer, post(answer));
         let first = send(&app, request("a", "503")).await;
@@ -98,7 +98,7 @@ async fn handler_runs_again_after_a_temporary_failure() {
             run => Ok(format!("run {run}")),
         }
     };
-    let app = app(IdempotencyLayer::new(inbox.clone()), post(handler));
+    let app = app(IdempotencyLayer::single_caller(inbox.clone()), post(handler));
     assert_eq!(send(&app, request("a", "1")).await.body, "run 1");
     assert_eq!(changes(&inbox), ["1"]);
 }
@@ -128,14 +128,14 @@ async fn temporary_failure_behind_a_transparent_wrapper_is_no_status_500() {
             run => Ok(format!("run {run}")),
         }
     };
-    let app = app(IdempotencyLayer::new(inbox()), post(handler));
+    let app = app(IdempotencyLayer::single_caller(inbox()), post(handler));
     assert_eq!(send(&app, request("a", "")).await.body, "run 1");
 }
 
 #[tokio::test]
 async fn failure_hides_its_cause_from_the_client() {
     let handler = async |_: Tx| Err::<(), _>(Failure::from("the password is 1234"));
-    let app = app(IdempotencyLayer::new(inbox()), post(handler));
+    let app = app(IdempotencyLayer::single_caller(inbox()), post(handler));
     let failed = send(&app, request("a", "")).await;
     assert_eq!(failed.status, 500);
     assert!(!failed.body.contains("1234"), "{failed:?}");
@@ -155,7 +155,7 @@ async fn handler_that_keeps_the_transaction_changes_nothing() {
         });
         "created"
     };
-    let layer = IdempotencyLayer::new(inbox.clone());
+    let layer = IdempotencyLayer::single_caller(inbox.clone());
     assert_eq!(
         send(&app(layer.clone(), post(handler)), request("a", "")).await.status,
         500
@@ -178,7 +178,7 @@ async fn handler_finishes_without_its_client() {
     };
     let inbox = Inbox::new(SqliteInbox::open(":memory:").await.unwrap(), "api").unwrap();
     inbox.setup().await.unwrap();
-    let layer = IdempotencyLayer::new(inbox).wait(Duration::from_secs(30));
+    let layer = IdempotencyLayer::single_caller(inbox).wait(Duration::from_secs(30));
     let app = Router::new().route("/orders", post(handler)).layer(layer);
     let start = |key| {
         let app = app.clone();
@@ -259,7 +259,7 @@ async fn changes_are_committed_once_although_the_connection_breaks_during_the_co
     for key in [Some("a"), None] {
         let changes = Store::with_state(Vec::new());
         let inbox = Inbox::new(Unlucky(changes.clone(), AtomicU32::new(0)), "api").unwrap();
-        let layer = IdempotencyLayer::new(inbox).optional_key();
+        let layer = IdempotencyLayer::single_caller(inbox).optional_key();
         let app = Router::new().route("/orders", post(handler)).layer(layer);
         let mut request = request("a", "1");
         if key.is_none() {

@@ -18,6 +18,7 @@ use inbox_test_servers::{mysql_url, postgres_url, redis_url, unique_name};
 use sqlx::mysql::MySqlPoolOptions;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 
+use crate::overrun::assert_slow_handlers_finish;
 use crate::{Reply, request, send};
 
 /// Repeats a request until it gets a success, as clients do.
@@ -44,7 +45,7 @@ async fn send_at_once<S: Transactions + Upkeep>(store: S) -> u32 {
             runs.fetch_add(1, Ordering::Relaxed).to_string()
         };
         // With a layer of its own, a process does not know the requests of the other one.
-        let layer = IdempotencyLayer::new(inbox.clone());
+        let layer = IdempotencyLayer::single_caller(inbox.clone());
         Router::new().route("/orders", post(handler)).layer(layer)
     };
     let processes = [process(), process()];
@@ -77,7 +78,7 @@ async fn repeat_at_once<S: Transactions + Upkeep>(store: S) {
     const LONG: Duration = Duration::from_secs(30);
     let inbox = Inbox::new(store, "api").unwrap();
     inbox.setup().await.unwrap();
-    let layer = IdempotencyLayer::new(inbox);
+    let layer = IdempotencyLayer::single_caller(inbox);
     for layer in [layer.clone(), layer.leased(LONG)] {
         let runs = Arc::new(AtomicU32::new(0));
         let handler = {
@@ -166,7 +167,7 @@ async fn response_to_a_failed_statement_is_stored_on_postgres() {
         Ok(_) => StatusCode::OK,
         Err(_) => StatusCode::BAD_REQUEST,
     };
-    let layer = IdempotencyLayer::new(inbox);
+    let layer = IdempotencyLayer::single_caller(inbox);
     let app = Router::new().route("/orders", post(handler)).layer(layer);
     for is_replayed in [false, true] {
         let reply = send(&app, request("a", "")).await;
@@ -209,7 +210,7 @@ async fn request_survives_a_migration_on_postgres() {
     };
     let app = Router::new()
         .route("/orders", post(handler))
-        .layer(IdempotencyLayer::new(inbox));
+        .layer(IdempotencyLayer::single_caller(inbox));
     for (migration, orders) in [
         ("CREATE TABLE orders (a int)", "1"),
         ("ALTER TABLE orders ADD b int", "2"),
@@ -218,4 +219,30 @@ async fn request_survives_a_migration_on_postgres() {
         let reply = send(&app, request(orders, "")).await;
         assert_eq!((reply.status, reply.body.as_str()), (200, orders));
     }
+}
+
+#[tokio::test]
+async fn slow_handler_without_tx_finishes_on_sqlite() {
+    let folder = tempfile::tempdir().unwrap();
+    assert_slow_handlers_finish(SqliteInbox::open(folder.path().join("test.db")).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn slow_handler_without_tx_finishes_on_postgres() {
+    let pool = PgPoolOptions::new().max_connections(1);
+    let store = PostgresInbox::builder(pool.connect(&postgres_url()).await.unwrap()).schema(unique_name());
+    assert_slow_handlers_finish(store.build().unwrap()).await;
+}
+
+#[tokio::test]
+async fn slow_handler_without_tx_finishes_on_mysql() {
+    let pool = MySqlPoolOptions::new().max_connections(1);
+    let store = MySqlInbox::builder(pool.connect(&mysql_url()).await.unwrap()).table(unique_name());
+    assert_slow_handlers_finish(store.build().unwrap()).await;
+}
+
+#[tokio::test]
+async fn slow_handler_without_tx_finishes_on_redis() {
+    let store = RedisInbox::builder().prefix(unique_name()).connect(redis_url());
+    assert_slow_handlers_finish(store.await.unwrap()).await;
 }

@@ -8,7 +8,7 @@ use crate::released::requests::send_all;
 
 const RELEASED: &str = include_str!("../fixtures/0a1ab31.sql");
 
-async fn open(dump: &'static str) -> Inbox<SqliteInbox> {
+pub(crate) async fn open(dump: &'static str) -> Inbox<SqliteInbox> {
     let store = SqliteInbox::builder().on_connect(|connection| connection.execute_batch(dump));
     let inbox = Inbox::new(store.open(":memory:").await.unwrap(), "api").unwrap();
     inbox.setup().await.unwrap();
@@ -16,7 +16,7 @@ async fn open(dump: &'static str) -> Inbox<SqliteInbox> {
 }
 
 /// Returns the id, fingerprint and answer of each record.
-async fn records(inbox: &Inbox<SqliteInbox>) -> Vec<(String, String, String)> {
+pub(crate) async fn records(inbox: &Inbox<SqliteInbox>) -> Vec<(String, String, String)> {
     let tx = inbox.store().begin().await.unwrap();
     let select = "SELECT hex(event_id), hex(fingerprint), CAST(answer AS TEXT) FROM inbox_events ORDER BY 1";
     let mut select = tx.prepare(select).unwrap();

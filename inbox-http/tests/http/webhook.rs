@@ -65,7 +65,7 @@ async fn webhook_answers_before_the_work_and_the_work_is_done_once() {
     let events = inbox.for_group("events").unwrap();
     let app = Router::new()
         .route("/orders", post(receive))
-        .layer(IdempotencyLayer::new(inbox))
+        .layer(IdempotencyLayer::single_caller(inbox))
         .with_state(events.clone());
     for (new_key, waiting) in [("before the work", 1), ("after the work", 0)] {
         for (key, event, status) in [
@@ -108,7 +108,7 @@ async fn messages_are_sent_and_enqueued_with_the_extractor_itself() {
     };
     let app = Router::new()
         .route("/orders", post(handler))
-        .layer(IdempotencyLayer::new(inbox));
+        .layer(IdempotencyLayer::single_caller(inbox));
     for (order, status) in [("paid", 201), ("refused", 400)] {
         assert_eq!(send(&app, request(order, order)).await.status, status);
     }

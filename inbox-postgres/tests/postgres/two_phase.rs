@@ -116,7 +116,7 @@ async fn http_requests_fire_a_trigger() {
     let handler = async |mut tx: Tx<Store>| write_effect(&mut tx, "order").await.unwrap();
     let mut app = axum::Router::new()
         .route("/orders", post(handler))
-        .layer(IdempotencyLayer::new(inbox));
+        .layer(IdempotencyLayer::single_caller(inbox));
     for key in ["first", "second", "first"] {
         let request = Request::post("/orders").header("idempotency-key", key);
         let response = app.call(request.body(Body::empty()).unwrap()).await.unwrap();

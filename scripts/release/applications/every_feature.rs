@@ -105,7 +105,7 @@ pub async fn mongodb(url: &str, id: MessageId) -> Result<Outcome<()>, BoxError> 
 pub fn http(inbox: Inbox<SqliteInbox>) -> axum::Router {
     let handler = async |tx: Tx<SqliteInbox>| format!("invoice {}", tx.last_insert_rowid());
     let app = axum::Router::new().route("/invoices", axum::routing::post(handler));
-    app.route_layer(IdempotencyLayer::new(inbox))
+    app.route_layer(IdempotencyLayer::single_caller(inbox))
 }
 
 /// Consumes messages from JetStream.
@@ -142,8 +142,8 @@ pub fn sqs(
 }
 
 /// Mounts the page for operators in the application's own service.
-pub fn page(inbox: Inbox<SqliteInbox>) -> axum::Router {
-    axum::Router::new().nest("/inbox", inbox::ui::router(inbox))
+pub fn page(inbox: Inbox<SqliteInbox>, access: inbox::ui::Access) -> axum::Router {
+    axum::Router::new().nest("/inbox", inbox::ui::router(inbox, access))
 }
 
 #[tokio::main(flavor = "current_thread")]

@@ -71,8 +71,9 @@ impl<S: Transactions + Upkeep + Pending> Shop<S> {
         let consumer = Consumer::from_store(inbox.clone()).run_parallel(routes);
         tokio::spawn(async { consumer.await.unwrap() });
 
-        let layer = IdempotencyLayer::new(inbox.for_group("api").unwrap())
-            .caller(|request| Some(request.headers().get("from")?.to_str().ok()?.into()));
+        let layer = IdempotencyLayer::per_caller(inbox.for_group("api").unwrap(), |request| {
+            Some(request.headers().get("from")?.to_str().ok()?.into())
+        });
         let order = post(async |person: String| format!("{person}/response/"));
         let app = Router::new().route("/orders", order).route_layer(layer);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

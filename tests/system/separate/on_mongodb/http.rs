@@ -29,7 +29,7 @@ async fn create_order(mut tx: Tx<MongoInbox>, item: String) -> Result<(StatusCod
 /// Sends a request to a new layer, which knows only what is in the store. Returns the status, whether the response is a
 /// stored one, and the body.
 async fn send(inbox: &Inbox<MongoInbox>, key: &str, item: &'static str) -> (u16, bool, Vec<u8>) {
-    let layer = IdempotencyLayer::new(inbox.clone());
+    let layer = IdempotencyLayer::single_caller(inbox.clone());
     let mut app: Router = Router::new().route("/orders", post(create_order)).route_layer(layer);
     let request = Request::post("/orders").header("idempotency-key", key);
     let (head, body) = app
