@@ -175,7 +175,7 @@ pub trait InboxStore: Send + Sync + 'static {
     }
 
     /// Stores an answer (a handler's result, which is returned for duplicates) in the record of a message that the
-    /// caller has claimed in `tx`. Replaces any earlier answer.
+    /// caller has claimed, in `tx` or in a transaction that has committed. Replaces any earlier answer.
     ///
     /// The answer is part of the record, and is committed and deleted with it. An empty answer is not the same as no
     /// answer. An answer can contain arbitrary bytes, and the store must accept at least 1 MiB.
