@@ -85,7 +85,7 @@ pub(crate) struct Args {
     #[arg(long, requires = "broker")]
     pub(crate) follow: bool,
 
-    /// With a broker: deletes records that are older than this, such as `7d`. Redis keeps them for at least 7 days
+    /// With a broker: deletes records that are older than this, such as `7d`
     #[arg(long, value_name = "AGE", requires = "broker", value_parser = humantime::parse_duration)]
     pub(crate) retention: Option<Duration>,
 

@@ -47,8 +47,8 @@ impl Claim {
     /// - [`ErrorKind::PayloadMismatch`] if the record and `delivery` have different fingerprints of the same kind. One
     ///   kind hashes only the payload, and the other, for enqueued messages, also hashes the subject and headers. A
     ///   mixed pair passes, because the two kinds differ even for one message.
-    /// - [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished): a handler committed
-    ///   it early and was then interrupted.
+    /// - [`ErrorKind::TransactionEnded`] if the record is [unfinished](Processed::is_unfinished): an earlier attempt
+    ///   was committed only in part.
     pub fn verified(self, delivery: &Delivery) -> Result<Self> {
         let Self::Duplicate(processed) = &self else {
             return Ok(self);
@@ -64,8 +64,9 @@ impl Claim {
             )),
             _ if processed.is_unfinished => {
                 let message = format!(
-                    "a handler has committed the record of message {id} too early, and was then interrupted, so all, \
-                     some or none of its effects are stored; remove the handler's COMMIT"
+                    "an earlier attempt of message {id} is unfinished, so all, some or none of its effects are stored; \
+                     its handler ran its own COMMIT, or queued a Redis command that failed; fix the handler, and check \
+                     the effects before you retry or forget the message"
                 );
                 let error = Error::new(ErrorKind::TransactionEnded, message);
                 Err(error.with_early_end(EarlyEnd::PartlyCommitted).with_possible_effects())
@@ -85,7 +86,7 @@ pub struct Processed {
     /// A hash of the payload, if the claim that wrote this record supplied one.
     pub fingerprint: Option<Fingerprint>,
     /// Whether a handler committed this record early with its own `COMMIT`, and was then interrupted, for example by a
-    /// crash. The handler's effects may be incomplete.
+    /// crash. On Redis, whether a command of the commit failed. The handler's effects may be incomplete.
     ///
     /// A store that can detect this case reports `true` until one of two things happens: the message is [saved as a
     /// pending message](crate::Pending::park), or its record is deleted with `forget`.

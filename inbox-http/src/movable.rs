@@ -137,8 +137,8 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().ready().await
     }
 
-    fn retention(&self) -> Option<Duration> {
-        self.0.store().retention()
+    fn retention(&self, group: &ConsumerGroup) -> Option<Duration> {
+        self.0.store().retention(group)
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {

@@ -18,7 +18,7 @@ use crate::schema::{Keys, split_at_tag};
 use crate::store::RedisInbox;
 use crate::transaction::begin::Permits;
 use crate::transaction::{Guards, WaitFor};
-use crate::upkeep::retention::MAX_RETENTION;
+use crate::upkeep::retention::{MAX_RETENTION, MIN_RETENTION};
 
 impl RedisInbox {
     /// Connects to a URL of the form `redis://[user:password@]host[:port][/database]`.
@@ -48,7 +48,7 @@ pub struct Builder {
     prefix: String,
     /// A hash tag to prepend to the prefix. Only the deprecated `Builder::tag` sets it.
     pub(crate) tag: Option<String>,
-    retention: Duration,
+    retention: Option<Duration>,
     max_transactions: NonZeroUsize,
     pub(crate) timeout: Duration,
     pub(crate) permit_timeout: Duration,
@@ -62,7 +62,7 @@ impl Default for Builder {
         Self {
             prefix: "inbox".into(),
             tag: None,
-            retention: Duration::from_secs(7 * 24 * 60 * 60),
+            retention: None,
             max_transactions: const { NonZeroUsize::new(16).unwrap() },
             timeout: Duration::from_secs(5),
             permit_timeout: Duration::from_secs(5),
@@ -83,7 +83,10 @@ impl Builder {
         self
     }
 
-    /// Sets how long Redis keeps the record that marks a message as processed. The default is 7 days.
+    /// Makes the record that marks a message as processed expire after `retention`. By default, records do not expire.
+    ///
+    /// This applies to every group whose messages the store processes. A background scan also gives the existing
+    /// records of such a group their TTL.
     ///
     /// For a [pending message](inbox_core::Pending), such as a retry or a dead letter, this period starts only when the
     /// message is processed or discarded. A consumer configured with a longer retention overrides this setting for its
@@ -92,7 +95,7 @@ impl Builder {
     /// **Keep records for longer than the broker can redeliver a message**, including replays and dead letters. If a
     /// message's record is deleted, the next delivery is processed again.
     pub const fn retention(mut self, retention: Duration) -> Self {
-        self.retention = retention;
+        self.retention = Some(retention);
         self
     }
 
@@ -193,9 +196,10 @@ impl Builder {
         if servers.is_cluster() && split_at_tag(&prefix).is_none() {
             return Err(no_hash_tag(&prefix));
         }
-        if self.retention < Duration::from_millis(1) || self.retention > MAX_RETENTION {
+        let is_invalid = |retention: &Duration| !(MIN_RETENTION..=MAX_RETENTION).contains(retention);
+        if let Some(retention) = self.retention.filter(is_invalid) {
             let why = "it must be between 1 millisecond and 100 years";
-            return Err(Error::invalid("retention", &format!("{:?}", self.retention), why));
+            return Err(Error::invalid("retention", &format!("{retention:?}"), why));
         }
         let store = self.build(servers, prefix);
         store.db.connection().await?;
@@ -223,7 +227,7 @@ impl Builder {
             guards,
             permits: Permits::new(self.max_transactions, self.permit_timeout),
             setup: Arc::default(),
-            running_scans: Arc::default(),
+            ttl_scans: Arc::default(),
             last_estimates: Arc::default(),
             accepted_risks: self.accepted_risks,
         }

@@ -89,7 +89,7 @@ async fn watch_records(
 
 pub(crate) fn write_answer(db: &Database, tx: &mut RedisTx, key: &Key, answer: &[u8]) {
     let mut set = Cmd::set(db.keys.answer(key), answer);
-    set.arg("PX").arg(db.retention_millis(key.group()));
+    set.arg(db.retention_millis(key.group()).map(|millis| ("PX", millis)));
     tx.change(set, Vec::new());
 }
 

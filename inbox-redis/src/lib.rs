@@ -25,7 +25,7 @@
 //! WATCH inbox:ID:billing             MULTI
 //! MGET inbox:ID:billing              RPUSH invoices order-17
 //! TIME                               INCRBY revenue 250
-//!                                    SET inbox:ID:billing 2026-12-01T04:00:00.123456Z NX PX 604800000
+//!                                    SET inbox:ID:billing 2026-12-01T04:00:00.123456Z NX
 //!                                    EXEC
 //! ```
 //!
@@ -34,7 +34,8 @@
 //! finds the record. Two consumers can therefore run the handler for the same message at the same time, but only one of
 //! them commits.
 //!
-//! Redis deletes each record after the [retention](Builder::retention), so you do not need to purge old records.
+//! Records stay until you set a retention period, which becomes their TTL. Set it [in the builder](Builder::retention),
+//! on a consumer or relay, or with [`purge_every`](inbox_core::Inbox::purge_every).
 //!
 //! # Pending messages
 //!

@@ -22,9 +22,10 @@ use crate::transaction::begin::Permits;
 use crate::transaction::{Guards, RedisTx, WaitFor, commit};
 use crate::upkeep::check::check;
 use crate::upkeep::durability;
+use crate::upkeep::retention::TtlScans;
 use crate::upkeep::setup::Setup;
 use crate::upkeep::statistics::Statistics;
-use crate::upkeep::{self, retention};
+use crate::upkeep::{self, purge};
 use crate::{checkpoints, claim, error};
 
 /// A store that keeps its records in Redis.
@@ -50,7 +51,7 @@ pub struct RedisInbox {
     pub(crate) permits: Permits,
     pub(crate) pending: Arc<PendingStore>,
     pub(crate) setup: Arc<Setup>,
-    pub(crate) running_scans: Arc<retention::RunningScans>,
+    pub(crate) ttl_scans: Arc<TtlScans>,
     pub(crate) last_estimates: Arc<Mutex<Statistics>>,
     pub(crate) accepted_risks: AcceptedRisks,
 }
@@ -89,6 +90,7 @@ impl InboxStore for RedisInbox {
     type Tx = RedisTx;
 
     async fn try_claim(&self, tx: &mut RedisTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
+        self.ttl_scans.start_if_due(&self.db, group);
         Ok(claim::claim(&self.guards, tx, group, &[delivery]).await?.swap_remove(0))
     }
 
@@ -98,6 +100,7 @@ impl InboxStore for RedisInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
+        self.ttl_scans.start_if_due(&self.db, group);
         claim::claim(&self.guards, tx, group, deliveries).await
     }
 
@@ -145,10 +148,14 @@ impl Transactions for RedisInbox {
         tx.rollback().await
     }
 
+    async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
+        self.pending.mark_processed(group, deliveries).await
+    }
+
     /// Deletes finished pending messages. Works even if the server is out of memory.
     ///
-    /// Each message's deduplication record is kept, with its timestamp unchanged. The record had no TTL while the
-    /// message was pending, and now expires after a full retention period.
+    /// Each message's deduplication record is kept, with its timestamp unchanged. If the group has a retention
+    /// period, the record expires a full period from now.
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
         self.pending.finish(group, leases).await
     }
@@ -167,8 +174,8 @@ impl Transactions for RedisInbox {
         timeout.saturating_add(for_replicas)
     }
 
-    fn retention(&self) -> Option<Duration> {
-        Some(self.db.retention)
+    fn retention(&self, group: &ConsumerGroup) -> Option<Duration> {
+        self.db.retention_of(group)
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = RedisTx>> {
@@ -203,6 +210,7 @@ with_single_forms!(
 
         /// Dequeues at most 1,000 messages per call, because a larger batch would block the server.
         async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+            self.ttl_scans.start_if_due(&self.db, group);
             self.pending.take(group, take).await
         }
 
@@ -345,14 +353,14 @@ impl Upkeep for RedisInbox {
         self.setup.version(&self.db).await
     }
 
-    /// Raises the group's retention, which is the TTL of its records. Never lowers the retention below the
-    /// [builder's](crate::Builder::retention).
+    /// Sets the group's retention, which is the TTL of its records, for this store and its clones. Never lowers a
+    /// retention that an earlier call or the [builder](crate::Builder::retention) has set.
     ///
-    /// New records get the longer TTL immediately. To extend the existing records, this call incrementally scans all
-    /// keys in the database. If this store is already running that scan for the same group and retention, the call
-    /// returns after one `SCAN` page, without waiting for the running scan.
+    /// New records get the TTL immediately. To update the existing records, this call incrementally scans all keys in
+    /// the database. If this store is already running that scan for the same group and retention, the call returns
+    /// after one `SCAN` page, without waiting for the running scan.
     async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
-        retention::raise(&self.db, &self.running_scans, group, retention).await
+        self.ttl_scans.raise(&self.db, group, retention).await
     }
 
     async fn check(&self) -> Result<Health> {
@@ -367,14 +375,16 @@ impl Upkeep for RedisInbox {
         upkeep::forget(&self.pending, key).await
     }
 
-    /// Does nothing, because Redis deletes each record after the [retention](crate::Builder::retention).
-    async fn purge(&self, _purge: &Purge) -> Result<Purged> {
-        Ok(Purged::default())
+    /// Deletes old records, whatever their TTL. A whole purge incrementally scans all keys in the database.
+    ///
+    /// A [background purge](Purge::is_periodic) deletes nothing, because it has given the records a TTL.
+    async fn purge(&self, purge: &Purge) -> Result<Purged> {
+        purge::step(&self.db, self, purge).await
     }
 
-    /// Returns 0, because Redis expires records itself and `purge` deletes nothing.
-    async fn count_old(&self, _group: &ConsumerGroup, _older_than: Duration) -> Result<u64> {
-        Ok(0)
+    /// Counts old records by incrementally scanning all keys in the database.
+    async fn count_old(&self, group: &ConsumerGroup, older_than: Duration) -> Result<u64> {
+        purge::count_old(&self.db, group, older_than).await
     }
 
     /// Lists the consumer groups, reading at most 50,000 keys. In a larger database, the result may omit groups that

@@ -339,7 +339,7 @@ keep them for longer than the broker might redeliver a message, including manual
 
 Records of pending messages are kept, unless they were discarded longer ago than --older-than. If a
 group has an open checkpoint, the age is measured from that checkpoint instead of from now. It is
-safe to press Ctrl-C and rerun the command later. Redis expires old records automatically.
+safe to press Ctrl-C and rerun the command later.
 
 JSON: group, records, deleted, older_than, cutoff, delay_seconds (caused by an open checkpoint)";
 
@@ -420,7 +420,7 @@ command SIGTERM, followed by SIGKILL after 5 seconds. If `inbox` itself is kille
 command, but not the command's subprocesses.
 
 `inbox show ID` shows when the command succeeded. Failed runs are not recorded. Use --group to keep
-different teams' ids apart. On Redis, ids expire after a year.";
+different teams' ids apart.";
 
 #[cfg(unix)]
 #[derive(Args)]

@@ -114,9 +114,6 @@ const fn severity(severity: Severity) -> &'static str {
 
 pub(crate) async fn purge<S: Store>(session: &Session<S>, options: &Purge) -> Result<()> {
     let inboxes = session.inboxes().await?;
-    if session.inbox.store().retention().is_some() && !session.json {
-        return print("Nothing to do: this store deletes old records automatically.\n");
-    }
     let (now, age) = (SystemTime::now(), in_words(options.older_than));
     let cutoff = |delay: Duration| {
         let cutoff = now.checked_sub(options.older_than.saturating_add(delay));

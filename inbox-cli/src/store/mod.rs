@@ -190,12 +190,8 @@ pub(crate) async fn open_redis(
     prefix: Option<&str>,
     timeouts: DriverTimeouts,
 ) -> Result<Shards> {
-    /// How long Redis keeps the deduplication records that the CLI writes when it discards a message or runs
-    /// `inbox exec`. Once a record expires, its message can run again. We don't know the application's own retention
-    /// period, so we choose a generous one.
-    const RETENTION: Duration = Duration::from_hours(365 * 24);
     let address = servers.to_string();
-    let mut store = RedisInbox::builder().retention(RETENTION).timeout(timeouts.request);
+    let mut store = RedisInbox::builder().timeout(timeouts.request);
     if let Some(prefix) = prefix {
         store = store.prefix(prefix);
     }

@@ -333,11 +333,6 @@ fn purge_deletes_only_old_records(store: &Store) {
     store.process("billing", &["a", "b"]);
     store.process("mail", &["a"]);
     store.park("mail", vec![dead("b", "x")]);
-    if store.is_redis() {
-        let text = store.run(["purge", "--older-than", "1ms"]).success();
-        assert_eq!(text, "Nothing to do: this store deletes old records automatically.\n");
-        return;
-    }
     let purge = |options: &str, age: &str| {
         let text = store.shell(&format!("purge --older-than {options}")).success();
         assert!(

@@ -289,7 +289,9 @@ fn check_switch_age(
 ) -> Result<()> {
     let since = read.get()?.since;
     let age = read.now().duration_since(since).unwrap_or_default();
-    let retention = retention.map(Retention::duration).or(inbox.store().retention());
+    let retention = retention
+        .map(Retention::duration)
+        .or(inbox.store().retention(inbox.group()));
     match retention {
         Some(retention) if age < retention => Err(startup_error(format!(
             "the group {} began its switch to ordered ids at {}, and still needs its earlier records; keep \

@@ -1,9 +1,9 @@
 //! [`KeepRecords`]: applies the consumer's retention to stores whose records expire by TTL.
 //!
 //! `keep_records_for` does two things. It sets the TTL for new records, which must happen before we process any
-//! message. It also extends the TTL of existing records, which can take minutes.
+//! message. It also sets the TTL of existing records, which can take minutes.
 //!
-//! To avoid waiting that long, we make two calls at once. A store such as Redis lets only one of them extend the
+//! To avoid waiting that long, we make two calls at once. A store such as Redis lets only one of them update the
 //! existing records, so the other returns quickly. The consumer starts at that point, and the slow call continues in
 //! the background.
 
@@ -23,15 +23,15 @@ use crate::group::retention::Retention;
 
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// How long shutdown waits for the background call that extends the TTL of existing records. Without this wait, a
-/// short-lived process might always exit before extending them.
+/// How long shutdown waits for the background call that sets the TTL of existing records. Without this wait, a
+/// short-lived process might always exit before updating them.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A call of [`Upkeep::keep_records_for`].
 type RetentionCall = BoxFuture<'static, Result<()>>;
 
 pub(crate) struct KeepRecords {
-    /// For each shard, the call that may still be extending the TTL of existing records. Startup does not wait for the
+    /// For each shard, the call that may still be setting the TTL of existing records. Startup does not wait for the
     /// call, and leaves it here for a background task to finish.
     unfinished: Vec<Arc<Mutex<Option<RetentionCall>>>>,
 }
@@ -48,7 +48,7 @@ impl KeepRecords {
 impl Extension for KeepRecords {
     fn start(&self, parts: &Arc<Parts>, background: &mut Background) -> Result<()> {
         for (shard_index, unfinished) in self.unfinished.iter().cloned().enumerate() {
-            if !expires_records(parts, shard_index) {
+            if parts.options.retention.is_none() {
                 continue;
             }
             let parts = Arc::clone(parts);
@@ -70,9 +70,6 @@ impl Extension for KeepRecords {
         let Some(retention) = Retention::of(&parts.options, shard) else {
             return Ok(());
         };
-        if !expires_records(parts, shard_index) {
-            return shard.health.retry(|| apply_retention(&retention)).await;
-        }
         let apply_twice = || async {
             let (first, other) = select(apply_retention(&retention), apply_retention(&retention))
                 .await
@@ -80,13 +77,10 @@ impl Extension for KeepRecords {
             first.map(|()| other)
         };
         let other = shard.health.retry(apply_twice).await?;
-        *self.unfinished[shard_index].lock() = Some(other);
+        let expires_records = shard.inbox.store().retention(shard.inbox.group()).is_some();
+        *self.unfinished[shard_index].lock() = expires_records.then_some(other);
         Ok(())
     }
-}
-
-fn expires_records(parts: &Parts, shard_index: usize) -> bool {
-    parts.shards[shard_index].inbox.store().retention().is_some()
 }
 
 fn apply_retention(retention: &Retention<'_>) -> RetentionCall {
@@ -95,7 +89,7 @@ fn apply_retention(retention: &Retention<'_>) -> RetentionCall {
     Box::pin(async move { upkeep.store().keep_records_for(upkeep.group(), duration).await })
 }
 
-/// Waits for `call` to extend the TTL of existing records, and retries transient errors. Gives up after a permanent
+/// Waits for `call` to set the TTL of existing records, and retries transient errors. Gives up after a permanent
 /// error, because the periodic purge task makes the same call anyway.
 async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &CancellationToken) {
     let group = retention.upkeep.group();
@@ -121,8 +115,8 @@ async fn finish(mut call: RetentionCall, retention: &Retention<'_>, ended: &Canc
         tracing::warn!(
             code = "retention_update_unfinished",
             %group,
-            help = "If you raised the retention, let a consumer run for longer, so that it can extend all existing \
-                    records.",
+            help = "If you set or raised the retention, let a consumer run for longer, so that it can update all \
+                    existing records.",
             "the consumer stopped before updating the expiry time of all deduplication records; if they expire early, \
              duplicates can run"
         );

@@ -16,7 +16,8 @@ pub enum EarlyEnd {
     /// The transaction's deduplication records were rolled back, for example because a statement failed.
     RolledBack,
     /// The deduplication records were rolled back, but some effects may be stored. Either the handler kept writing
-    /// after its own rollback, or one command of a Redis commit failed while the other commands ran.
+    /// after its own rollback, or one command of a Redis commit failed while the other commands ran. Redis keeps the
+    /// records, but marks them as [unfinished](crate::Processed::is_unfinished).
     PartlyRolledBack,
     /// The handler ran `COMMIT` itself. The deduplication records are stored, and so is everything that the handler
     /// wrote.

@@ -76,7 +76,7 @@ use crate::{Transactions, Upkeep};
 ///
 /// | not forwarded | consequence |
 /// | --- | --- |
-/// | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) | Redis ignores the consumer's retention, so records can expire early, and effects repeat |
+/// | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) | Redis does not give records the consumer's retention as their TTL, so they can expire early, and effects repeat |
 /// | [`check`](Upkeep::check), [`ready`](Transactions::ready) | unsafe server settings are reported as healthy |
 /// | [`classify`](Transactions::classify) | a deadlock in a handler counts as a handler failure instead of being retried as a conflict |
 /// | [`close_if_stale`](Transactions::close_if_stale) | after a migration on PostgreSQL, valid messages can become dead letters |

@@ -275,9 +275,12 @@ pub trait Transactions: InboxStore {
         false
     }
 
-    /// Returns how long records are kept if the store deletes them automatically. `None` means that they are kept until
-    /// a purge.
-    fn retention(&self) -> Option<Duration> {
+    /// Returns how long the group's new records are kept if the store deletes them automatically. `None` means that
+    /// they are kept until a purge.
+    ///
+    /// [`Upkeep::keep_records_for`](crate::Upkeep::keep_records_for) can change the result.
+    fn retention(&self, group: &ConsumerGroup) -> Option<Duration> {
+        let _ = group;
         None
     }
 

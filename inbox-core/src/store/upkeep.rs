@@ -55,9 +55,10 @@ pub trait Upkeep: InboxStore {
         Ok(None)
     }
 
-    /// Ensures that the group's records, including existing ones, are kept for at least `retention`.
+    /// Makes the group's records, including existing ones, expire once they are older than `retention`. A record that
+    /// is set to expire later keeps its expiry time, and the record of a [pending message](Pending) never expires.
     ///
-    /// Only a store that deletes records automatically needs this method. The default implementation does nothing.
+    /// Only a store that can delete records automatically needs this method. The default implementation does nothing.
     ///
     /// # Errors
     ///

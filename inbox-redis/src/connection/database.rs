@@ -20,9 +20,9 @@ pub(crate) struct Database {
     pub(crate) v1_keys: Option<OldKeys>,
     /// Whether lookups must also read schema version 1 keys. `None` until the stored version has been validated.
     pub(crate) record_lookup: Mutex<Option<RecordLookup>>,
-    /// The default record retention, as configured in the builder.
-    pub(crate) retention: Duration,
-    /// Per-group retention overrides requested by consumers. Never shorter than `retention`.
+    /// The retention that the builder sets for all groups.
+    pub(crate) retention: Option<Duration>,
+    /// The retentions that consumers and background purges have set for their groups. Never shorter than `retention`.
     group_retentions: RwLock<HashMap<ConsumerGroup, Duration>>,
     evictions: Mutex<EvictionMonitor>,
 }
@@ -35,7 +35,7 @@ pub(crate) enum RecordLookup {
 }
 
 impl Database {
-    pub(crate) fn new(pool: Pool, keys: Keys, retention: Duration) -> Self {
+    pub(crate) fn new(pool: Pool, keys: Keys, retention: Option<Duration>) -> Self {
         Self {
             pool: Arc::new(pool),
             v1_keys: OldKeys::of(&keys.prefix),
@@ -64,11 +64,11 @@ impl Database {
 
     /// Starts building a script call, with the arguments common to all scripts: prefix, group and retention.
     pub(crate) fn script(&self, script: &'static Script, group: &ConsumerGroup) -> ScriptCall {
-        ScriptCall::new(script, &self.keys.absent).arg((
-            &self.keys.prefix,
-            group.as_str(),
-            self.retention_millis(group),
-        ))
+        let call = ScriptCall::new(script, &self.keys.absent).arg((&self.keys.prefix, group.as_str()));
+        match self.retention_millis(group) {
+            Some(millis) => call.arg(millis),
+            None => call.arg(""),
+        }
     }
 
     /// Starts building a script call for one message: the common arguments, followed by the message id.
@@ -79,13 +79,20 @@ impl Database {
     /// Raises the retention of the group's future records to at least `retention`.
     pub(crate) fn raise_retention(&self, group: &ConsumerGroup, retention: Duration) {
         let mut retentions = self.group_retentions.write();
-        let current = retentions.entry(group.clone()).or_insert(self.retention);
+        let current = retentions
+            .entry(group.clone())
+            .or_insert(self.retention.unwrap_or_default());
         *current = retention.max(*current);
     }
 
-    pub(crate) fn retention_millis(&self, group: &ConsumerGroup) -> u64 {
-        let retention = self.group_retentions.read().get(group).copied();
-        u64::try_from(retention.unwrap_or(self.retention).as_millis()).unwrap_or(u64::MAX)
+    /// Returns the TTL of the group's new records, or `None` if they do not expire.
+    pub(crate) fn retention_of(&self, group: &ConsumerGroup) -> Option<Duration> {
+        self.group_retentions.read().get(group).copied().or(self.retention)
+    }
+
+    pub(crate) fn retention_millis(&self, group: &ConsumerGroup) -> Option<u64> {
+        let retention = self.retention_of(group)?;
+        Some(u64::try_from(retention.as_millis()).unwrap_or(u64::MAX))
     }
 
     /// Runs `INFO` to check whether Redis has evicted keys, and logs any evictions. Does nothing until the next poll is

@@ -20,8 +20,8 @@ pub(crate) struct Scan<'a> {
     pattern: String,
     /// The number of keys that each `SCAN` call examines (`COUNT`).
     pub(crate) page_size: u64,
-    /// `None` after the last page.
-    cursor: Option<u64>,
+    /// The cursor of the next page, or `None` after the last page.
+    pub(crate) cursor: Option<u64>,
 }
 
 impl<'a> Scan<'a> {

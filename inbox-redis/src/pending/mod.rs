@@ -15,8 +15,8 @@
 //!
 //! The set `inbox:groups` contains the groups that have pending messages.
 //!
-//! The hash of a discarded message expires together with the message's deduplication record. The sorted sets are
-//! cleaned up later.
+//! If the group has a retention period, the hash of a discarded message expires together with the message's
+//! deduplication record. The sorted sets are cleaned up later.
 //!
 //! Transactions `WATCH` the message's hash. A lease's expiry is stored only in a sorted set, so renewing the lease does
 //! not modify the hash or abort those transactions.
@@ -41,8 +41,8 @@ use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::{
-    Acquired, ConsumerGroup, Error, ErrorKind, InFlight, Key, Lease, Message, MessageId, PendingMessage, PendingState,
-    Result, Take, from_ticks,
+    Acquired, ConsumerGroup, Delivery, Error, ErrorKind, InFlight, Key, Lease, Message, MessageId, PendingMessage,
+    PendingState, Result, Take, from_ticks,
 };
 use redis::{FromRedisValue, cmd};
 
@@ -143,8 +143,8 @@ impl PendingStore {
             // still deleted, so prepare a script call (`undo`) that restores it.
             //
             // Only a `Running` message needs this, because it was already acked at the broker and would be lost. A
-            // `Leased` message is still at the broker, which redelivers it. The failed commit's record is removed, so
-            // that redelivery counts as new.
+            // `Leased` message is still at the broker, which redelivers it. The failed commit's record is marked as
+            // unfinished, so that redelivery is not taken for a duplicate.
             if pending.state == PendingState::Running {
                 new_record.extend(record.map(|record| record::with_time(&record, now)));
                 let undo = self.db.script_for(lua!("undo_settle"), &pending.key()).arg(&new_record);
@@ -157,6 +157,13 @@ impl PendingStore {
             tx.change(settle.with_text(), undos);
         }
         Ok(states)
+    }
+
+    pub(crate) async fn mark_processed(&self, group: &ConsumerGroup, deliveries: &[Delivery]) -> Result<()> {
+        let ids: Vec<MessageId> = deliveries.iter().map(Delivery::id).collect();
+        let mark = self.db.script(lua!("mark_processed"), group);
+        let mark = mark.args(ids.iter().map(MessageId::to_string));
+        self.change_durably(group, &ids, &mark).await
     }
 
     /// Deletes finished messages without reading their payloads.

@@ -44,7 +44,7 @@ impl Keys {
         format!("{}:answer:{}:{}", self.prefix, key.id(), key.group())
     }
 
-    /// Returns the key that remembers a recent scan which extended the TTLs of the group's records. The key's value is
+    /// Returns the key that remembers a recent scan which set the TTLs of the group's records. The key's value is
     /// the retention that the scan applied, in milliseconds.
     pub(crate) fn extended(&self, group: &ConsumerGroup) -> String {
         format!("{}:extended:{group}", self.prefix)
@@ -57,8 +57,16 @@ impl Keys {
 
     /// Parses a record key into its group and message id. Returns `None` for any other kind of key.
     pub(crate) fn parse_record(&self, key: &str) -> Option<Key> {
-        let (id, group) = key.strip_prefix(&self.prefix)?.strip_prefix(':')?.split_once(':')?;
-        Some(Key::new(ConsumerGroup::new(group).ok()?, parse_id(id)?))
+        parse_id_and_group(key.strip_prefix(&self.prefix)?)
+    }
+
+    /// Returns the messages whose record or pending hash is among `names`. A message can appear twice.
+    pub(crate) fn parse_messages(&self, names: &[String]) -> Vec<Key> {
+        let parse = |name: &String| {
+            let rest = name.strip_prefix(&self.prefix)?;
+            parse_id_and_group(rest.strip_prefix(":pending").unwrap_or(rest))
+        };
+        names.iter().filter_map(parse).collect()
     }
 
     pub(crate) fn tag(&self) -> Option<&str> {
@@ -76,6 +84,12 @@ impl Keys {
     pub(crate) fn slot(&self) -> Slot {
         Slot::for_key(&self.absent)
     }
+}
+
+/// Parses `:ID:GROUP`.
+fn parse_id_and_group(text: &str) -> Option<Key> {
+    let (id, group) = text.strip_prefix(':')?.split_once(':')?;
+    Some(Key::new(ConsumerGroup::new(group).ok()?, parse_id(id)?))
 }
 
 pub(crate) fn parse_id(text: &str) -> Option<MessageId> {

@@ -2,6 +2,8 @@
 //! recorded, optionally followed by a hash of its payload (the fingerprint):
 //!
 //! `2026-12-01T04:00:00.123456Z payload=FINGERPRINT`
+//!
+//! After a commit in which a command failed, a script appends ` unfinished`.
 
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -39,6 +41,8 @@ pub(crate) fn with_time(value: &str, time: SystemTime) -> String {
 
 /// Parses the value of a record.
 pub(crate) fn read(key: &str, value: &str) -> Result<Processed> {
+    let unfinished = value.strip_suffix(" unfinished");
+    let value = unfinished.unwrap_or(value);
     let (time, fingerprint) = match value.split_once(" payload=") {
         Some((time, fingerprint)) => (time, Some(Uuid::try_parse(fingerprint))),
         None => (value, None),
@@ -47,7 +51,9 @@ pub(crate) fn read(key: &str, value: &str) -> Result<Processed> {
     match (humantime::parse_rfc3339(time), fingerprint.transpose()) {
         (Ok(time), Ok(fingerprint)) => {
             let fingerprint = fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes()));
-            Ok(Processed::new(Some(time), fingerprint))
+            let mut processed = Processed::new(Some(time), fingerprint);
+            processed.is_unfinished = unfinished.is_some();
+            Ok(processed)
         }
         _ => Err(Error::new(
             ErrorKind::Schema,

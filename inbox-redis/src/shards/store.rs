@@ -17,8 +17,8 @@ use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
     Health, Inbox, InboxStore, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
-    PendingState, Purge, Purged, Record, RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion,
-    SetupProgress, Severity, Take, Transactions, Upkeep, async_trait,
+    PendingState, Purge, PurgeCursor, Purged, Record, RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned,
+    SchemaVersion, SetupProgress, Severity, Take, Transactions, Upkeep, async_trait,
 };
 
 use super::Shards;
@@ -297,8 +297,8 @@ impl Transactions for Shards {
         self.stores()[0].max_transactions()
     }
 
-    fn retention(&self) -> Option<Duration> {
-        self.stores()[0].retention()
+    fn retention(&self, group: &ConsumerGroup) -> Option<Duration> {
+        self.stores()[0].retention(group)
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = RedisTx>> {
@@ -376,8 +376,24 @@ impl Upkeep for Shards {
         self.single_store()?.newest_record_age(group).await
     }
 
-    /// Does nothing, because Redis expires the records itself.
-    async fn purge(&self, _purge: &Purge) -> Result<Purged> {
+    /// Purges one shard after the other. The time of the cursor is the index of the shard.
+    async fn purge(&self, purge: &Purge) -> Result<Purged> {
+        let mut purge = purge.clone();
+        let first = purge.cursor.map_or(0, |cursor| cursor.time);
+        for (time, store) in (0..).zip(self.stores()).filter(|(index, _)| *index >= first) {
+            let step = store.purge(&purge).await?;
+            let next = match step.cursor {
+                Some(PurgeCursor { position, .. }) => PurgeCursor { time, position },
+                None => PurgeCursor {
+                    time: time + 1,
+                    position: 0,
+                },
+            };
+            if step.more || step.removed > 0 {
+                return Ok(Purged::new(step.removed, true).continued_at(next));
+            }
+            purge.cursor = None;
+        }
         Ok(Purged::default())
     }
 

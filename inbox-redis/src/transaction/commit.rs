@@ -26,8 +26,8 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     for record in &tx.records {
         commands.add_command(set(record));
     }
-    // These commands must run after the `SET`s above, which give each record a TTL. A command that stores a message for
-    // later processing removes that TTL, because the record must not expire while its message is pending.
+    // These commands must run after the `SET`s above, which can give each record a TTL. A command that stores a message
+    // for later processing removes that TTL, because the record must not expire while its message is pending.
     for change in &mut tx.changes {
         commands.add_command(change.command.take());
     }
@@ -58,10 +58,11 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     Ok(())
 }
 
-/// Returns the `SET NX PX` command that writes a record with its TTL, unless the record already exists.
+/// Returns the `SET NX` command that writes a record with its TTL, if any, unless the record already exists.
 fn set(record: &NewRecord) -> Cmd {
     let mut set = Cmd::with_capacity(6, record.key.len() + record.value.len() + 30);
-    set.arg(("SET", &record.key, &record.value, "NX", "PX", record.retention_millis));
+    set.arg(("SET", &record.key, &record.value, "NX"));
+    set.arg(record.retention_millis.map(|millis| ("PX", millis)));
     set
 }
 
@@ -142,40 +143,53 @@ fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[
 
 /// Undoes the inbox's own writes after a command failed inside `EXEC`, and returns the error to report for the commit.
 async fn undo_partial_commit(tx: RedisTx, effects: usize, results: &[Reply], failure: Error) -> Error {
+    let report = |message: String| {
+        if effects == 0 {
+            return Error::new(failure.kind(), message).with_source(failure.clone());
+        }
+        // Make the error non-retryable, because a retry would repeat the handler's commands that succeeded.
+        let kind = if failure.is_retryable() {
+            ErrorKind::Store
+        } else {
+            failure.kind()
+        };
+        Error::new(kind, message)
+            .with_early_end(EarlyEnd::PartlyRolledBack)
+            .with_possible_effects()
+            .with_source(failure.clone())
+    };
+    let error = report(failure.to_string());
     let changes = &results[effects + tx.records.len()..];
-    let message = match undo(tx, changes).await {
-        Ok(()) => failure.to_string(),
-        Err(error) => format!("{failure}; the inbox could not undo its own changes: {error}"),
-    };
-    if effects == 0 {
-        return Error::new(failure.kind(), message).with_source(failure);
+    match undo(tx, changes, &error).await {
+        Ok(()) => error,
+        Err(cause) => report(format!("{failure}; the inbox could not undo its own changes: {cause}")),
     }
-    // Make the error non-retryable, because an automatic retry would repeat the handler's commands that succeeded.
-    let kind = if failure.is_retryable() {
-        ErrorKind::Store
-    } else {
-        failure.kind()
-    };
-    Error::new(kind, message)
-        .with_early_end(EarlyEnd::PartlyRolledBack)
-        .with_possible_effects()
-        .with_source(failure)
 }
 
-/// Reverts the inbox's own writes after a commit in which some command failed, so that the messages can be processed
-/// again. Deletes the commit's records, and reverts its changes to pending messages.
+/// Reverts the inbox's own writes after a commit that failed with `error`, so that its messages do not count as
+/// processed.
 ///
-/// If the undo fails too, this store retries it before its next operation on the same message. Meanwhile, the record
-/// still exists, so other processes treat the message as a duplicate.
-async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply]) -> Result<()> {
+/// If the commit had no commands of a handler, the messages are new or pending again. Otherwise, another attempt would
+/// repeat the commands that have run. The claimed messages then keep their records, marked as unfinished, and the
+/// dequeued messages become dead letters.
+///
+/// If the undo fails too, this store retries it before its next operation on the same message. Meanwhile, other
+/// processes treat the message as a duplicate.
+async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply], error: &Error) -> Result<()> {
     let guards = tx.guards.clone();
+    let stored_error = error.may_have_effects().then(|| error.stored_text());
     let changes = tx.changes.drain(..).zip(replies_to_changes);
     let applied = changes.filter(|(_, reply)| **reply == Reply::Okay);
-    let mut undos: HashMap<_, _> = applied.flat_map(|(change, _)| change.undos).collect();
+    let mut undos: HashMap<_, _> = applied
+        .flat_map(|(change, _)| change.undos)
+        .map(|(key, undo)| (key, undo.arg(stored_error.as_deref().unwrap_or_default())))
+        .collect();
     undos.extend(tx.records.iter().filter_map(|record| {
         let key = guards.db.keys.parse_record(&record.key)?;
-        let undo = guards.db.script_for(lua!("undo_claim"), &key).arg(&record.value);
-        Some((key, undo))
+        // No handler has run for a message that the transaction was to park or enqueue.
+        let is_parked = matches!(tx.pending.get(&key), Some(Some(_)));
+        let undo = guards.db.script_for(lua!("undo_claim"), &key);
+        Some((key, undo.arg((&record.value, stored_error.is_some() && !is_parked))))
     }));
     let keys: Vec<Key> = undos.keys().cloned().collect();
     guards.undos.lock().extend(undos);

@@ -47,8 +47,9 @@ use crate::schema::ScriptCall;
 /// If Redis rejects a command when it is queued, for example because an argument is missing, no command runs. But if a
 /// command fails during execution, such as `RPUSH` on a string, the other commands still take effect. In a batch, this
 /// includes the commands for other messages. The commit then returns [`ErrorKind::Handler`] with
-/// [`Error::may_have_effects`], and the store undoes its own writes, so that the messages are new or pending again. If
-/// the process exits before that undo, the records remain and the messages count as processed.
+/// [`Error::may_have_effects`], and the store marks the messages as [unfinished](inbox_core::Processed::is_unfinished),
+/// so that no redelivery repeats the other commands. A dequeued message becomes a dead letter instead. If the process
+/// exits before the store has done that, the messages count as processed.
 pub struct RedisTx {
     pub(crate) connection: Connection,
     pub(crate) guards: Arc<Guards>,
@@ -72,13 +73,14 @@ pub struct RedisTx {
 pub(crate) struct NewRecord {
     pub(crate) key: String,
     pub(crate) value: String,
-    pub(crate) retention_millis: u64,
+    pub(crate) retention_millis: Option<u64>,
 }
 
 /// A command that the inbox itself adds to a commit, either to save a handler's result or to change pending messages.
 struct Change {
     command: Cmd,
-    /// Per-message script calls that revert `command` if another command in the commit fails.
+    /// Per-message script calls that revert `command` if another command in the commit fails. The commit appends its
+    /// error as the last argument.
     undos: Vec<(Key, ScriptCall)>,
 }
 

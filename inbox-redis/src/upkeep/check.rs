@@ -81,7 +81,7 @@ async fn check_commands(db: &Database, health: &mut Health) -> Result<()> {
     let (optional, necessary): (Vec<_>, Vec<_>) = rejected.partition(|(name, _)| matches!(*name, "SCAN" | "DBSIZE"));
     for (name, error) in optional {
         let lost = if name == "SCAN" {
-            "migrated, extended or counted"
+            "migrated, purged, given a TTL or counted"
         } else {
             "counted"
         };

@@ -2,6 +2,7 @@
 
 pub(crate) mod check;
 pub(crate) mod durability;
+pub(crate) mod purge;
 pub(crate) mod retention;
 pub(crate) mod setup;
 pub(crate) mod statistics;

@@ -1,13 +1,18 @@
 //! Commits with conflicts, lost connections and failing commands.
 
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::time::Duration;
 
-use inbox_core::{BoxError, Delivery, Error, ErrorKind, Inbox, Outcome, Transactions};
+use inbox_core::{
+    BoxError, Delivery, Error, ErrorKind, Inbox, NewMessage, Outcome, Pending, PendingState, Transactions,
+};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::Fault;
 
 use crate::{Database, id, proxy_before};
+
+const MINUTE: Duration = Duration::from_secs(60);
 
 /// The client loses its connection during the commit. The server receives the commit only after another consumer has
 /// claimed the message.
@@ -116,20 +121,88 @@ async fn push_to_a_string(database: &Database, inbox: &Inbox<RedisInbox>) -> Err
     outcome.await.unwrap_err()
 }
 
-#[tokio::test]
-async fn message_with_a_failed_command_is_new_again() {
-    let database = Database::new().await;
-    let error = push_to_a_string(&database, &database.inbox).await;
-    assert_eq!(error.kind(), ErrorKind::Handler, "{error}");
-    assert!(error.to_string().contains("LPUSH"), "{error}");
-    assert!(matches!(
-        database.process(&database.inbox, "a").await,
-        Ok(Outcome::Processed(()))
-    ));
+/// Queues a payment, and a command that fails when Redis runs it.
+#[allow(clippy::unnecessary_wraps, reason = "it is a handler")]
+fn pay_and_fail(database: &Database, tx: &mut RedisTx) -> Result<&'static str, BoxError> {
+    tx.pipe().incr(database.effect("a"), 1).lpush(database.effect("a"), 1);
+    Ok("paid")
 }
 
-/// The message's record cannot be deleted after the failure. In this test, the user lacks the privilege. In practice,
-/// the server may be restarting.
+#[tokio::test]
+async fn retries_do_not_repeat_the_commands_beside_a_failed_one() {
+    let database = Database::new().await;
+    let pay = async |tx: &mut RedisTx| pay_and_fail(&database, tx);
+    let delivery = id("a").with_payload("payment");
+    let error = database.inbox.process_with_answer(delivery, pay).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Handler, "{error}");
+    assert!(error.to_string().contains("LPUSH"), "{error}");
+    let other_process = database.inbox_with(RedisInbox::builder(), &database.url).await;
+    for inbox in [&database.inbox, &other_process, &other_process, &database.inbox] {
+        let error = inbox.process_with_answer(delivery, pay).await.unwrap_err();
+        assert!(error.may_have_effects(), "{error}");
+    }
+    assert_eq!(database.count_effects("a").await, 1);
+    assert_eq!(database.inbox.find_answer(id("a")).await.unwrap(), None);
+
+    assert!(database.inbox.forget(id("a")).await.unwrap());
+    let outcome = database.process(&database.inbox, "a").await;
+    assert!(matches!(outcome, Ok(Outcome::Processed(()))), "{outcome:?}");
+}
+
+#[tokio::test]
+async fn leased_work_is_not_repeated_after_a_failed_command() {
+    let database = Database::new().await;
+    let runs = AtomicU32::new(0);
+    for _delivery in 0..3 {
+        let work = async |_| Ok::<_, BoxError>(runs.fetch_add(1, Ordering::Relaxed));
+        let pay = async |tx: &mut RedisTx, _: &u32| pay_and_fail(&database, tx);
+        let outcome = database.inbox.process_leased(id("a"), MINUTE, work, pay).await;
+        assert!(outcome.unwrap_err().may_have_effects());
+    }
+    assert_eq!((runs.into_inner(), database.count_effects("a").await), (1, 1));
+}
+
+/// The process could exit before it stores the failure itself.
+#[tokio::test]
+async fn dequeued_message_is_a_dead_letter_as_soon_as_a_command_has_failed() {
+    let database = Database::new().await;
+    let (inbox, store) = (&database.inbox, database.inbox.store());
+    let mut tx = store.begin().await.unwrap();
+    for message in ["a", "b"] {
+        let message = NewMessage::new(message, "").unwrap().ordering_key("customer");
+        let _ = inbox.enqueue(&mut tx, message).await.unwrap();
+    }
+    store.commit(tx).await.unwrap();
+    let first = store.take(inbox.group(), 1, MINUTE).await.unwrap().remove(0);
+    let (key, token) = (first.key(), first.message.token);
+    let delivery = Delivery::new(key.id()).with_lease(token);
+    let outcome = inbox.process(delivery, async |tx| pay_and_fail(&database, tx)).await;
+    assert!(outcome.unwrap_err().may_have_effects());
+
+    assert!(!store.fail(&key, token, "again", Some(Duration::ZERO)).await.unwrap());
+    assert!(store.take(inbox.group(), 9, MINUTE).await.unwrap().is_empty());
+    let dead = store.find_pending(&key).await.unwrap().unwrap();
+    assert!(dead.state == PendingState::Dead && dead.may_have_effects(), "{dead:?}");
+
+    // The holder of the lease decides, once, that the dead letter does not block its key.
+    assert!(store.fail(&key, token, &dead.error, None).await.unwrap());
+    assert!(!store.block(&key, token, &dead.error).await.unwrap());
+    let next = store.take(inbox.group(), 9, MINUTE).await.unwrap();
+    assert_eq!(next.iter().map(|next| next.message.id).collect::<Vec<_>>(), [id("b")]);
+}
+
+#[tokio::test]
+async fn message_that_is_marked_as_processed_is_a_duplicate() {
+    let database = Database::new().await;
+    let inbox = &database.inbox;
+    assert!(push_to_a_string(&database, inbox).await.may_have_effects());
+    let marked = inbox.store().mark_processed(inbox.group(), &[id("a").into()]).await;
+    marked.unwrap();
+    assert!(matches!(database.process(inbox, "a").await, Ok(Outcome::Duplicate(_))));
+}
+
+/// The message's record cannot be marked after the failure. In this test, the user lacks a privilege. In practice, the
+/// server may be restarting.
 #[tokio::test]
 async fn message_with_a_failed_command_is_never_a_duplicate() {
     let database = Database::new().await;
@@ -149,12 +222,10 @@ async fn message_with_a_failed_command_is_never_a_duplicate() {
     );
 
     database.run_words(&format!("ACL SETUSER {user} +del")).await;
-    assert!(matches!(
-        database.process(&inbox, "a").await,
-        Ok(Outcome::Processed(()))
-    ));
-    assert!(matches!(database.process(&inbox, "a").await, Ok(Outcome::Duplicate(_))));
-    assert_eq!(database.count_effects("a").await, 1);
+    for inbox in [&inbox, &database.inbox] {
+        assert!(database.process(inbox, "a").await.unwrap_err().may_have_effects());
+    }
+    assert_eq!(database.count_effects("a").await, 0);
 }
 
 #[tokio::test]
@@ -179,16 +250,6 @@ async fn process_batch_splits_batches_that_are_too_large_for_a_transaction() {
             .all(|outcome| matches!(outcome, Ok(Outcome::Processed(()))))
     );
     assert_eq!(database.count_effects("all").await, 2_500);
-}
-
-#[tokio::test]
-async fn record_expires_after_the_retention() {
-    let database = Database::new().await;
-    assert!(database.process(&database.inbox, "a").await.is_ok());
-    let key = database.inbox.store().key(database.inbox.group(), id("a"));
-    let left: u64 = database.run(cmd("TTL").arg(key)).await;
-    let week = 7 * 24 * 60 * 60;
-    assert!((week - 60..=week).contains(&left), "{left}");
 }
 
 #[tokio::test]

@@ -39,8 +39,7 @@ impl Fixture for Database {
 
     fn cannot(&self, law: Law) -> Option<String> {
         let reason = match law {
-            Law::Purge => "Redis deletes each record after its time to live, so a purge does nothing",
-            Law::Clock => "records have a time to live, which the server counts; no clocks are compared",
+            Law::Clock => "the retention tests move the server's clock",
             Law::EarlyEnd => "a handler only queues commands, and the store sends MULTI and EXEC at commit",
             _ => return None,
         };
@@ -82,4 +81,4 @@ impl Fixture for Database {
     }
 }
 
-inbox_conformance::laws!(strict: Database::new().await);
+inbox_conformance::laws!(strict: Database::private().await);

@@ -3,14 +3,15 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use inbox_consumer::{Consumer, MemoryBroker};
-use inbox_core::{BoxError, Message};
+use inbox_core::{BoxError, Message, Outcome, Pending};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::Redis;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 
-use crate::{Database, id};
+use crate::{Database, WAIT, id};
 
 /// Returns a consumer that ends when it has acknowledged one message.
 fn consumer_of(database: &Database, message: &str) -> Consumer<MemoryBroker, RedisInbox> {
@@ -95,4 +96,59 @@ async fn commands_beside_a_failed_one_are_not_repeated() {
             .unwrap()
             .may_have_effects()
     );
+}
+
+#[tokio::test]
+async fn unfinished_message_becomes_a_dead_letter_that_an_operator_can_retry() {
+    let database = Database::new().await;
+    let inbox = &database.inbox;
+    let outcome = inbox.process(id("a"), async |tx| {
+        tx.pipe().incr(database.effect("a"), 1).lpush(database.effect("a"), 1);
+        Ok::<_, BoxError>(())
+    });
+    assert!(outcome.await.unwrap_err().may_have_effects());
+    let pay = async |tx: &mut RedisTx, _: &Message| {
+        tx.pipe().incr(database.effect("a"), 1);
+        Ok::<_, BoxError>(())
+    };
+    assert_eq!(consumer_of(&database, "a").run(pay).await.unwrap().dead, 1);
+    assert!(inbox.find_pending(id("a")).await.unwrap().unwrap().may_have_effects());
+    assert_eq!(consumer_of(&database, "a").run(pay).await.unwrap().dead, 0);
+    assert_eq!(database.count_effects("a").await, 1);
+
+    assert!(inbox.store().retry(&inbox.key(id("a"))).await.unwrap());
+    let is_done = async || inbox.find_pending(id("a")).await.unwrap().is_none();
+    let worker = Consumer::new(MemoryBroker::new(), inbox.clone());
+    tokio::select! {
+        ended = Box::pin(worker.run(pay)) => panic!("{ended:?}"),
+        () = WAIT.eventually("the retry", is_done) => {}
+    }
+    assert!(matches!(database.process(inbox, "a").await, Ok(Outcome::Duplicate(_))));
+    assert_eq!(database.count_effects("a").await, 2);
+}
+
+#[tokio::test]
+async fn retry_with_a_failed_command_is_not_retried_again() {
+    let database = Database::new().await;
+    let (inbox, broker) = (&database.inbox, MemoryBroker::new());
+    broker.publish("orders", "a", "");
+    let consumer = Consumer::new(broker, inbox.clone()).backoff(Duration::ZERO, Duration::ZERO);
+    let is_first_run = AtomicBool::new(true);
+    let pay = async |tx: &mut RedisTx, _: &Message| {
+        if is_first_run.swap(false, Ordering::Relaxed) {
+            return Err(BoxError::from("fails once"));
+        }
+        tx.pipe().incr(database.effect("a"), 1).lpush(database.effect("a"), 1);
+        Ok(())
+    };
+    let (stop, stopped) = oneshot::channel::<()>();
+    let observe = async {
+        let is_dead = async || inbox.count_pending().await.unwrap().dead == 1;
+        WAIT.eventually("the dead letter", is_dead).await;
+        drop(stop);
+    };
+    let (counts, ()) = tokio::join!(Box::pin(consumer.until(stopped.map(drop)).run(pay)), observe);
+    assert_eq!(counts.unwrap().dead, 1);
+    assert!(inbox.find_pending(id("a")).await.unwrap().unwrap().may_have_effects());
+    assert_eq!(database.count_effects("a").await, 1);
 }

@@ -19,6 +19,7 @@ mod permissions;
 mod proxies;
 mod released;
 mod replicas;
+mod retention;
 mod schema;
 mod shards;
 #[path = "../../../tests/support/startup.rs"]
@@ -32,7 +33,7 @@ use inbox_core::{BoxError, Inbox, MessageId, Outcome, Result};
 use inbox_redis::redis::aio::MultiplexedConnection;
 use inbox_redis::redis::{AsyncConnectionConfig, Client, Cmd, ConnectionAddr, FromRedisValue, Value, cmd};
 use inbox_redis::{Builder, RedisInbox};
-use inbox_test_servers::{Proxy, redis_url, unique_name};
+use inbox_test_servers::{Proxy, Redis, redis_url, unique_name};
 use inbox_test_support::Wait;
 
 const WAIT: Wait = Wait::seconds(120).every_millis(50);
@@ -43,12 +44,23 @@ struct Database {
     prefix: String,
     inbox: Inbox<RedisInbox>,
     connection: MultiplexedConnection,
+    _server: Option<Redis>,
 }
 
 impl Database {
     /// Uses the server that all tests share.
     async fn new() -> Self {
         Self::on(&redis_url()).await
+    }
+
+    /// Starts a server for this test alone, so that scans do not read the keys of other tests.
+    async fn private() -> Self {
+        let server = Redis::start(&Redis::DURABLE);
+        let database = Self::on(&server.url()).await;
+        Self {
+            _server: Some(server),
+            ..database
+        }
     }
 
     async fn on(url: &str) -> Self {
@@ -66,6 +78,7 @@ impl Database {
                 .get_multiplexed_async_connection_with_config(&patient)
                 .await
                 .unwrap(),
+            _server: None,
         }
     }
 

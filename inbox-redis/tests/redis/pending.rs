@@ -71,7 +71,9 @@ async fn failed_command_loses_no_pending_message() {
 
 #[tokio::test]
 async fn record_of_a_pending_message_does_not_expire() {
-    let database = Database::new().await;
+    let mut database = Database::new().await;
+    let builder = RedisInbox::builder().retention(60 * MINUTE);
+    database.inbox = database.inbox_with(builder, &database.url).await;
     let has_expiry = async |message: &str| {
         let record = database.inbox.store().key(database.inbox.group(), id(message));
         database.run::<i64>(cmd("TTL").arg(record)).await > 0
@@ -176,7 +178,9 @@ async fn deleted_hash_does_not_block_other_messages() {
 #[tokio::test]
 async fn longer_retention_applies_to_existing_and_new_records() {
     const MONTH: Duration = Duration::from_secs(30 * 86_400);
-    let database = Database::new().await;
+    let mut database = Database::new().await;
+    let builder = RedisInbox::builder().retention(60 * MINUTE);
+    database.inbox = database.inbox_with(builder, &database.url).await;
     let (inbox, store) = (&database.inbox, database.inbox.store());
     let seconds_left = async |kind: &str, message: &str| {
         let key = format!("{}:{kind}{}:group", database.prefix, id(message));

@@ -1,11 +1,15 @@
 //! Shards, moved slots and failovers in a cluster.
 
+use std::num::NonZeroU32;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use inbox_core::{BoxError, ErrorKind, Inbox, Pending, Transactions, Upkeep};
+use inbox_consumer::{Consumer, MemoryBroker};
+use inbox_core::{BoxError, ConsumerGroup, ErrorKind, Inbox, Pending, Purge, Transactions, Upkeep};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::RedisCluster;
+use inbox_test_support::Wait;
 
 use crate::load::Load;
 use crate::{assert_wakes, connect, id, patiently, query, timeline};
@@ -112,4 +116,66 @@ async fn open_transaction_does_not_follow_its_slot() {
     cluster.move_slot(&key);
     refused(back).await;
     assert_eq!(query::<u8>(store, cmd("GET").arg(&key)).await, 1);
+}
+
+#[tokio::test]
+async fn each_retention_reaches_the_existing_records_of_every_primary() {
+    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+    let cluster = RedisCluster::start();
+    let builder = RedisInbox::builder().prefix("{billing}:inbox");
+    let servers = cluster.url().parse().unwrap();
+    let shards = patiently(|| builder.clone().connect_shards(&servers, 6)).await;
+    let process = async |store: &RedisInbox, group: &str, message: &str| {
+        let inbox = Inbox::new(store.clone(), group).unwrap();
+        let outcome = inbox.process(id(message), async |_| Ok::<_, BoxError>(())).await;
+        assert!(outcome.unwrap().may_acknowledge());
+    };
+    for store in shards.stores() {
+        for group in ["builder", "consumer", "background", "purged", "kept"] {
+            for message in ["a", "b"] {
+                process(store, group, message).await;
+            }
+        }
+    }
+    let all_have = async |group: &str, expected: RangeInclusive<i64>| {
+        let group = ConsumerGroup::new(group).unwrap();
+        let mut have = true;
+        for store in shards.stores() {
+            have &= expected.contains(&query(store, cmd("TTL").arg(store.key(&group, id("a")))).await);
+        }
+        have
+    };
+    let expire = async |group: &str| {
+        let wait = Wait::seconds(120).every_millis(50);
+        wait.eventually(group, async || all_have(group, 80_000..=86_400).await)
+            .await;
+    };
+
+    let expiring = builder.clone().retention(DAY).find_shards(&servers).await.unwrap();
+    for store in expiring.stores() {
+        process(store, "builder", "new").await;
+    }
+    expire("builder").await;
+
+    let inboxes = shards
+        .stores()
+        .iter()
+        .map(|store| Inbox::new(store.clone(), "consumer").unwrap());
+    let inboxes: Vec<_> = inboxes.collect();
+    let consumer = Consumer::new(MemoryBroker::new(), inboxes[0].clone());
+    let consumer = consumer.sharded(inboxes, |_| 0).retention(DAY);
+    let background = Inbox::new(shards.clone(), "background").unwrap();
+    tokio::select! {
+        ended = Box::pin(consumer.run(async |_, _| Ok::<_, BoxError>(()))) => panic!("{ended:?}"),
+        () = background.purge_every(DAY, Purge::older_than(DAY)).unwrap() => unreachable!(),
+        () = async { expire("consumer").await; expire("background").await } => {}
+    }
+
+    let purged = Inbox::new(shards.clone(), "purged").unwrap();
+    let age = Duration::from_micros(1);
+    assert_eq!(purged.count_old(age).await.unwrap(), 12);
+    let purge = Purge::older_than(age).in_steps_of(NonZeroU32::MIN);
+    assert_eq!(purged.purge_with(purge, |_| ()).await.unwrap(), 12);
+    assert!(all_have("purged", -2..=-2).await);
+    assert!(all_have("kept", -1..=-1).await);
 }

@@ -44,7 +44,7 @@ impl Fixture for Deployment {
 
     fn cannot(&self, law: Law) -> Option<String> {
         let reason = match law {
-            Law::Purge | Law::Clock => "Redis deletes each record after its time to live",
+            Law::Purge | Law::Clock => "all tests share these servers, and each purge would scan all their keys",
             Law::EarlyEnd => "a handler only queues commands, and the store sends MULTI and EXEC at commit",
             Law::Network => "with Sentinel or a cluster, the store discovers nodes and would bypass the suite's proxy",
             _ => return None,
@@ -88,6 +88,7 @@ async fn assert_conforming(url: &str, wait_for: WaitFor) {
         let tag = unique_name();
         let builder = RedisInbox::builder()
             .prefix(format!("{{{tag}}}:inbox"))
+            .retention(24 * 60 * MINUTE)
             .timeout(MINUTE)
             .wait_for(wait_for);
         let servers = url.parse().unwrap();

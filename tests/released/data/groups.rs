@@ -75,7 +75,7 @@ impl<S: Transactions + Upkeep + Clone> Group<S> {
     }
 
     /// Deletes all records, as an expiry does: also the canaries and the seal, and without a change of the checkpoints. A
-    /// purge would do nothing on Redis, and nothing if this machine's clock is behind the one that has written them.
+    /// purge would do nothing if this machine's clock is behind the one that has written them.
     pub(crate) async fn delete_records(&self, positions: impl Iterator<Item = u64> + Clone) {
         for inbox in &self.inboxes {
             let canaries = table(inbox).await.notes().unwrap().canaries;

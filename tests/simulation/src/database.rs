@@ -248,7 +248,7 @@ impl Transactions for Database {
         })
     }
 
-    fn retention(&self) -> Option<Duration> {
+    fn retention(&self, _: &ConsumerGroup) -> Option<Duration> {
         self.quirks.lock().expiry
     }
 

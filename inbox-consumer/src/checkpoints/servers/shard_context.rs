@@ -52,10 +52,23 @@ pub(crate) struct ShardContext {
     scan_lock: Mutex<()>,
 }
 
+/// Returns the time to live that a shard's store gives to new records.
+///
+/// The consumer's retention becomes a store's time to live only when that shard starts. At least one shard has started
+/// by now, and shows whether the others will expire records too.
+fn expiry(parts: &Parts, index: usize) -> Option<Duration> {
+    let of = |index: usize| {
+        let inbox = &parts.shards[index].inbox;
+        inbox.store().retention(inbox.group())
+    };
+    let will_expire = (0..parts.shards.len()).any(|index| of(index).is_some());
+    of(index).or_else(|| parts.options.retention.filter(|_| will_expire))
+}
+
 impl ShardContext {
     pub(crate) fn new(parts: &Parts, index: usize, log: Option<Arc<dyn Log>>) -> Self {
         let (shard, options) = (&parts.shards[index], &parts.options);
-        let (expiry, source) = (shard.inbox.store().retention(), parts.broker.source());
+        let (expiry, source) = (expiry(parts, index), parts.broker.source());
         let is_on = options.checkpointing != Checkpointing::Off && shard.inbox.store().checkpoints().is_some();
         Self {
             has_checkpointer: AtomicBool::new(is_on && (log.is_some() || source.is_some())),

@@ -155,8 +155,8 @@ forward! {
             self.0.longest_wait()
         }
 
-        fn retention(&self) -> Option<Duration> {
-            self.0.retention()
+        fn retention(&self, group: &ConsumerGroup) -> Option<Duration> {
+            self.0.retention(group)
         }
 
         fn pending(&self) -> Option<&dyn Pending<Tx = AnyTx>> {

@@ -217,8 +217,8 @@ forward! {
         self.store.longest_wait()
     }
 
-    fn retention(&self) -> Option<Duration> {
-        self.store.retention()
+    fn retention(&self, group: &ConsumerGroup) -> Option<Duration> {
+        self.store.retention(group)
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = S::Tx>> {

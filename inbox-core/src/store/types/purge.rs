@@ -19,6 +19,7 @@ use crate::{PendingState, Record, Upkeep};
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(clippy::struct_excessive_bools, reason = "the options are independent")]
 pub struct Purge {
     /// Delete records that are older than this, by the store's clock. A record's age counts from
     /// [`Record::processed_at`], or from when the message was [discarded](PendingState::Discarded).
@@ -42,6 +43,9 @@ pub struct Purge {
     /// If `false`, every step starts again at the oldest record. A step must then keep scanning until it finds records
     /// to delete. If it gave up earlier, the caller would scan the same records forever.
     pub follows_cursors: bool,
+    /// Whether this is a [background purge](crate::Inbox::purge_every), which calls [`Upkeep::keep_records_for`] before
+    /// each run. A store that then expires the records itself has nothing left to delete.
+    pub is_periodic: bool,
     pub(crate) everything: bool,
     is_step_chosen: bool,
 }
@@ -67,6 +71,7 @@ impl Purge {
             step: Self::DEFAULT_STEP,
             cursor: None,
             follows_cursors: false,
+            is_periodic: false,
             everything: false,
             is_step_chosen: false,
         }

@@ -60,7 +60,7 @@ impl<S: Upkeep> Inbox<S> {
     /// If the store's clock is more than ten minutes ahead of the local clock, the purge logs a warning and adds the
     /// difference to the retention period.
     ///
-    /// A store whose records expire, such as Redis, is told to keep them for at least the retention period of `purge`.
+    /// On Redis, the retention period of `purge` becomes the records' TTL instead; see [`Upkeep::keep_records_for`].
     ///
     /// # Errors
     ///
@@ -154,7 +154,8 @@ struct BackgroundPurge {
 }
 
 impl BackgroundPurge {
-    fn new(inbox: Inbox<AnyUpkeep>, interval: Duration, purge: Purge) -> Result<Self> {
+    fn new(inbox: Inbox<AnyUpkeep>, interval: Duration, mut purge: Purge) -> Result<Self> {
+        purge.is_periodic = true;
         Ok(Self {
             purge: inbox.validate_purge(purge)?,
             inbox,

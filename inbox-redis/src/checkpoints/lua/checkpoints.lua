@@ -52,7 +52,7 @@ local function redate(record_id, expected, new)
   local record = key(record_id)
   need('GET', record) need('SET', record, 0)
   if redis.call('GET', record) ~= expected then return 0 end
-  redis.call('SET', record, new, 'PX', retention)
+  set_record(record_id, new)
   return 1
 end
 

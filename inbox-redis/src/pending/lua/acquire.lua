@@ -7,6 +7,8 @@ if record then return {record, 0, 0, 0} end
 if state and (state ~= 'leased' or available_at(id) > now) then
   return {false, math.max(available_at(id) - now, 0), 0, 0}
 end
-for _, old in ipairs(range('leased', 0, now - retention * 1000, 10)) do move(old) end
+if retention then
+  for _, old in ipairs(range('leased', 0, now - retention * 1000, 10)) do move(old) end
+end
 lease(id, 'leased', ARGV[5])
 return {false, 0, get(id, 'token'), get(id, 'attempts')}

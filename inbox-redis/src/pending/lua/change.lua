@@ -6,7 +6,7 @@ local function change(id, state, token)
   if new_state == 'waiting' then call('HSET', hash(id), 'attempts', 0) end
   move(id, new_state, now)
   for _, name in ipairs({hash(id), key(id)}) do
-    if new_state == 'discarded' then call('PEXPIRE', name, retention) else call('PERSIST', name) end
+    if new_state == 'discarded' and retention then call('PEXPIRE', name, retention) else call('PERSIST', name) end
   end
   return 1
 end

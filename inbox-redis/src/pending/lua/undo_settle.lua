@@ -1,3 +1,9 @@
--- Arguments: id, the record's value after the settle, the message as described for `park`.
+-- Arguments: id, the record's value after the settle, the message as described for `park`, and the commit's error,
+-- which is empty if the commit had no commands of a handler.
 -- Makes the message pending again, unless it has changed since: this script can run late, and more than once.
-if not get(id, 'state') and (call('GET', key(id)) or '') == ARGV[5] then park(6, now) end
+if get(id, 'state') or (call('GET', key(id)) or '') ~= ARGV[5] then return end
+local failure = ARGV[park(6, now)]
+if failure == '' then return end
+-- Another attempt would repeat the commands that have run, so nobody may take the message.
+call('HSET', hash(id), 'error', failure, 'unfinished', get(id, 'token'))
+move(id, 'blocking')

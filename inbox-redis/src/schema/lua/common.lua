@@ -1,7 +1,9 @@
--- The beginning of each script. The first arguments are the key prefix, the group and the retention.
+-- The beginning of each script. The first arguments are the key prefix, the group and the retention, which is
+-- empty if the group's records do not expire.
 local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
 local prefix, group, retention, id = unpack(ARGV, 1, 4)
+if retention == '' then retention = nil end
 
 local function key(name) return prefix .. ':' .. name .. ':' .. group end
 local function hash(id) return key('pending:' .. id) end
@@ -42,6 +44,22 @@ end
 
 local function get(id, field) return call('HGET', hash(id), field) end
 
+-- Writes a record, with a full retention period unless its message is pending.
+local function set_record(id, value)
+  local state = retention and redis.call('HGET', hash(id), 'state')
+  if retention and (not state or state == 'discarded') then
+    redis.call('SET', key(id), value, 'PX', retention)
+  else
+    redis.call('SET', key(id), value)
+  end
+end
+
+-- Removes the mark that `undo_claim.lua` has left on a record.
+local function clear_unfinished(id)
+  local value = (call('GET', key(id)) or ''):match('^(.*) unfinished$')
+  if value then call('SET', key(id), value, 'KEEPTTL') end
+end
+
 -- Returns the time when a message is due, or when its lease ends.
 local function available_at(id) return math.abs(call('ZSCORE', key(get(id, 'state')), id)) end
 
@@ -70,10 +88,12 @@ local function unlist(id)
   if call('EXISTS', key('created')) == 0 then call('SREM', prefix .. ':groups', group) end
 end
 
--- Removes discarded messages whose hash has expired from the sorted sets.
+-- Removes discarded messages whose hash has expired from the sorted sets. Without a retention, another process may
+-- still have set one, so this looks at the oldest messages until it finds one that exists.
 local function remove_expired()
-  for _, id in ipairs(call('ZRANGEBYSCORE', key('discarded'), 0, now - retention * 1000, 'LIMIT', 0, 1000)) do
+  for _, id in ipairs(call('ZRANGEBYSCORE', key('discarded'), 0, now - (retention or 0) * 1000, 'LIMIT', 0, 1000)) do
     local state = get(id, 'state')
+    if state == 'discarded' and not retention then return end
     if state ~= 'discarded' then
       call('ZREM', key('discarded'), id)
       call('ZREM', key('created-discarded'), id)
@@ -95,7 +115,7 @@ local function move(id, state, at)
   if not state then
     call('DEL', hash(id))
     unlist(id)
-    call('PEXPIRE', key(id), retention)
+    if retention then call('PEXPIRE', key(id), retention) end
   else
     if not created_at then
       -- This time must be unique in the group, because it defines the order of the messages.
@@ -157,6 +177,7 @@ local function park(first, start)
   call('HSET', hash(id), unpack(ARGV, first + 4, last))
   move(id, state, start + delay)
   call('PERSIST', key(id))
+  clear_unfinished(id)
   return last + 1
 end
 

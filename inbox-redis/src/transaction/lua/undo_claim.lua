@@ -1,4 +1,10 @@
--- Arguments: id, the record's value.
--- Deletes the record and its answer, unless the message is pending or the record has another value.
--- This needs only its own permissions, because it writes once.
-if not get(id, 'state') and call('GET', key(id)) == ARGV[5] then redis.call('DEL', key(id), key('answer:' .. id)) end
+-- Arguments: id, the record's value, and whether commands of the message's handler may have run.
+-- Marks the record as unfinished if so, and otherwise deletes it. Also deletes its answer. Does nothing if the message
+-- is pending or the record has another value. It can be repeated after any write, so it needs only its own permissions.
+if get(id, 'state') or call('GET', key(id)) ~= ARGV[5] then return end
+redis.call('DEL', key('answer:' .. id))
+if ARGV[6] == '1' then
+  redis.call('SET', key(id), ARGV[5] .. ' unfinished', 'KEEPTTL')
+else
+  redis.call('DEL', key(id))
+end

@@ -22,7 +22,7 @@ pub(crate) struct Settings {
 
 /// A store with a list of effects, and with one counter per ordering key and two for deadlocks.
 pub(crate) trait Ledger: Transactions + Upkeep + Pending + Clone {
-    /// Whether a purge deletes records. Otherwise, they expire by themselves.
+    /// Whether the test makes records old, and checks that purges delete the right ones.
     const PURGES: bool = true;
 
     /// Returns one store per shard, for a consumer process or for the test itself.

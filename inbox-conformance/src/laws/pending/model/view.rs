@@ -275,7 +275,7 @@ impl Reader {
         }
         // Skip `count_records` for stores whose records expire automatically, because they may have to scan the whole
         // server to count.
-        if store.retention().is_none() {
+        if store.retention(group).is_none() {
             if let Some(counts) = self.optional(Law::Statistics, store.count_records(group)).await? {
                 self.fields(view, "count_records", None)
                     .text("number of records", counts.total);

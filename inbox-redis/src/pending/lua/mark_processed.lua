@@ -1,0 +1,2 @@
+-- Arguments: ids.
+for i = 4, #ARGV do clear_unfinished(ARGV[i]) end
