@@ -1,7 +1,9 @@
 use std::net::{SocketAddr, ToSocketAddrs};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use inbox_conformance::{Fixture, Law};
-use inbox_core::{ConsumerGroup, Key, Result, async_trait};
+use inbox_core::{ConsumerGroup, Error, ErrorKind, Key, Result, async_trait};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::with_address;
@@ -39,11 +41,19 @@ impl Fixture for Database {
 
     fn cannot(&self, law: Law) -> Option<String> {
         let reason = match law {
-            Law::Clock => "the retention tests move the server's clock",
+            Law::Purge | Law::Clock if self.clock.is_none() => "this server's clock cannot be moved",
             Law::EarlyEnd => "a handler only queues commands, and the store sends MULTI and EXEC at commit",
             _ => return None,
         };
         Some(reason.into())
+    }
+
+    async fn advance_clock(&self, _store: &RedisInbox, by: Duration) -> Result<()> {
+        let unsupported = || Error::new(ErrorKind::Unsupported, "this server's clock cannot be moved");
+        let (clock, ahead) = self.clock.as_ref().ok_or_else(unsupported)?;
+        let seconds = i64::try_from(by.as_millis().div_ceil(1_000)).unwrap();
+        clock.set_ahead(ahead.fetch_add(seconds, Ordering::Relaxed) + seconds);
+        Ok(())
     }
 
     fn promises(&self, law: Law) -> bool {

@@ -29,11 +29,13 @@ mod tls;
 mod unsafe_settings;
 mod upkeep;
 
+use std::sync::atomic::AtomicI64;
+
 use inbox_core::{BoxError, Inbox, MessageId, Outcome, Result};
 use inbox_redis::redis::aio::MultiplexedConnection;
 use inbox_redis::redis::{AsyncConnectionConfig, Client, Cmd, ConnectionAddr, FromRedisValue, Value, cmd};
 use inbox_redis::{Builder, RedisInbox};
-use inbox_test_servers::{Proxy, Redis, redis_url, unique_name};
+use inbox_test_servers::{Clock, Proxy, Redis, redis_url, unique_name};
 use inbox_test_support::Wait;
 
 const WAIT: Wait = Wait::seconds(120).every_millis(50);
@@ -45,6 +47,8 @@ struct Database {
     inbox: Inbox<RedisInbox>,
     connection: MultiplexedConnection,
     _server: Option<Redis>,
+    /// The clock of a private server, and how many seconds it is ahead.
+    clock: Option<(Clock, AtomicI64)>,
 }
 
 impl Database {
@@ -55,10 +59,12 @@ impl Database {
 
     /// Starts a server for this test alone, so that scans do not read the keys of other tests.
     async fn private() -> Self {
-        let server = Redis::start(&Redis::DURABLE);
+        let mut server = Redis::start(&Redis::DURABLE);
+        let clock = Clock::of(&mut server).ok();
         let database = Self::on(&server.url()).await;
         Self {
             _server: Some(server),
+            clock: clock.map(|clock| (clock, AtomicI64::new(0))),
             ..database
         }
     }
@@ -79,6 +85,7 @@ impl Database {
                 .await
                 .unwrap(),
             _server: None,
+            clock: None,
         }
     }
 
