@@ -32,7 +32,8 @@ pub(crate) async fn compare() -> Result {
 /// Returns the times to group the errors of this version, and those of an earlier one.
 async fn measure(bytes: usize) -> Result<[Duration; 2]> {
     let server = Redis::start(&[]);
-    let inbox = Inbox::new(RedisInbox::connect(server.url().as_str()).await?, "billing")?;
+    let builder = RedisInbox::builder().accept_risk(inbox::Risk::LossOnCrash);
+    let inbox = Inbox::new(builder.connect(server.url().as_str()).await?, "billing")?;
     inbox.setup().await?;
     let error = format!("invalid type: string {:?}, expected u64", "x".repeat(bytes));
     let logged = fail(&inbox, &error).await? / MB;

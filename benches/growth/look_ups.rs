@@ -17,7 +17,8 @@ pub(crate) async fn compare() -> Result {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = Some(1_024);
     setrlimit(Resource::Nofile, limit)?;
-    let inbox = Inbox::new(RedisInbox::connect(server.url().as_str()).await?, "billing")?;
+    let builder = RedisInbox::builder().accept_risk(inbox::Risk::LossOnCrash);
+    let inbox = Inbox::new(builder.connect(server.url().as_str()).await?, "billing")?;
     inbox.setup().await?;
 
     let before = open_files()?;

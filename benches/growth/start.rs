@@ -30,7 +30,8 @@ pub(crate) async fn compare() -> Result {
 }
 
 async fn first_message(server: &Redis, round: usize) -> Result<Duration> {
-    let inbox = Inbox::new(RedisInbox::connect(server.url().as_str()).await?, "billing")?;
+    let builder = RedisInbox::builder().accept_risk(inbox::Risk::LossOnCrash);
+    let inbox = Inbox::new(builder.connect(server.url().as_str()).await?, "billing")?;
     inbox.setup().await?;
     let broker = MemoryBroker::new();
     broker.publish("orders", &round.to_string(), "250");

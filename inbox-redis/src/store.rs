@@ -359,7 +359,13 @@ impl Upkeep for RedisInbox {
     /// New records get the TTL immediately. To update the existing records, this call incrementally scans all keys in
     /// the database. If this store is already running that scan for the same group and retention, the call returns
     /// after one `SCAN` page, without waiting for the running scan.
+    ///
+    /// A TTL lets a `volatile-*` policy evict the records, so a group's first call fails with
+    /// [`ErrorKind::UnsafeServer`] on such a server.
     async fn keep_records_for(&self, group: &ConsumerGroup, retention: Duration) -> Result<()> {
+        if self.db.retention_of(group).is_none() {
+            durability::require_safe_ttls(&self.db, self.accepted_risks).await?;
+        }
         self.ttl_scans.raise(&self.db, group, retention).await
     }
 

@@ -167,7 +167,7 @@ async fn runbook_frees_waiting_messages_after_a_correction_on_postgres() {
 
 #[tokio::test]
 async fn runbook_frees_waiting_messages_after_a_correction_on_redis() {
-    let mut server = Redis::start(&[]);
+    let mut server = Redis::start(&Redis::DURABLE);
     let clock = Clock::of(&mut server).unwrap();
     clock.set_ahead(3_600);
     let store = RedisInbox::builder().connect(&*server.url()).await.unwrap();

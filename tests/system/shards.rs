@@ -7,7 +7,7 @@ use inbox_test_servers::{Nats, Redis};
 
 #[test]
 fn stream_and_file_use_the_same_shards() {
-    let (redis, nats) = (Redis::start(&[]), Nats::start());
+    let (redis, nats) = (Redis::start(&Redis::DURABLE), Nats::start());
     let billing = |arguments: &[&str]| {
         let mut billing = Command::new(example("billing"));
         billing

@@ -90,6 +90,11 @@ impl Database {
         self.group_retentions.read().get(group).copied().or(self.retention)
     }
 
+    /// Returns whether the records of any group get a TTL.
+    pub(crate) fn has_ttls(&self) -> bool {
+        self.retention.is_some() || !self.group_retentions.read().is_empty()
+    }
+
     pub(crate) fn retention_millis(&self, group: &ConsumerGroup) -> Option<u64> {
         let retention = self.retention_of(group)?;
         Some(u64::try_from(retention.as_millis()).unwrap_or(u64::MAX))
@@ -103,7 +108,7 @@ impl Database {
     pub(crate) async fn poll_evictions(&self) {
         let is_due = self.evictions.lock().try_start_poll();
         if is_due && let Ok(info) = Box::pin(self.run(&cmd("INFO"), "look for evictions")).await {
-            self.evictions.lock().observe(&info, &self.keys.prefix);
+            self.evictions.lock().observe(&info, &self.keys.prefix, self.has_ttls());
         }
     }
 

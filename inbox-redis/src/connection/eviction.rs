@@ -1,4 +1,4 @@
-//! [`EvictionMonitor`], which logs when the server's `maxmemory-policy` allows evictions, and when keys were evicted.
+//! [`EvictionMonitor`], which logs when the server has evicted keys that may belong to the store.
 //!
 //! If Redis evicts the record of a processed message, a redelivery looks new and is processed again. No error occurs,
 //! so this would go unnoticed without these logs.
@@ -14,10 +14,12 @@ const POLL_INTERVAL_AT_RISK: Duration = Duration::from_secs(1);
 /// ongoing evictions do not flood the log.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Returns the server's `maxmemory-policy`, or `None` if the server never evicts keys or hides its policy.
-pub(crate) fn unsafe_policy(info: &InfoDict) -> Option<String> {
+/// Returns the server's `maxmemory-policy` if that policy can evict the store's keys. A `volatile-*` policy evicts only
+/// keys with a TTL, so it is safe unless the store `has_ttls`.
+pub(crate) fn unsafe_policy(info: &InfoDict, has_ttls: bool) -> Option<String> {
     let policy: String = info.get("maxmemory_policy")?;
-    (policy != "noeviction" && info.get("maxmemory") != Some(0_u64)).then_some(policy)
+    let reaches_keys = policy.starts_with("allkeys-") || (policy.starts_with("volatile-") && has_ttls);
+    (reaches_keys && info.get("maxmemory") != Some(0_u64)).then_some(policy)
 }
 
 #[derive(Default)]
@@ -31,7 +33,7 @@ struct MemoryInfo {
     /// they have the same run id.
     run_id: Option<String>,
     evicted_keys: u64,
-    unsafe_policy: Option<String>,
+    is_at_risk: bool,
 }
 
 impl EvictionMonitor {
@@ -46,27 +48,15 @@ impl EvictionMonitor {
         is_due
     }
 
-    /// Logs a warning when we first see a `maxmemory-policy` that allows evictions. Logs an error if keys were evicted
-    /// since the last poll.
-    pub(crate) fn observe(&mut self, info: &InfoDict, prefix: &str) {
+    /// Logs an error if keys were evicted since the last poll, unless the policy protects the store's keys.
+    pub(crate) fn observe(&mut self, info: &InfoDict, prefix: &str, has_ttls: bool) {
         let memory = MemoryInfo {
             run_id: info.get("run_id"),
             evicted_keys: info.get("evicted_keys").unwrap_or(0),
-            unsafe_policy: unsafe_policy(info),
+            is_at_risk: unsafe_policy(info, has_ttls).is_some(),
         };
         let last = self.last.take().filter(|last| last.run_id == memory.run_id);
-        let has_warned = last.as_ref().is_some_and(|last| last.unsafe_policy.is_some());
-        if memory.unsafe_policy.is_some() && !has_warned {
-            tracing::warn!(
-                code = "redis_eviction_enabled",
-                prefix,
-                policy = memory.unsafe_policy,
-                evicted_keys = memory.evicted_keys,
-                help = "Set `maxmemory-policy` to `noeviction`.",
-                "Redis is configured to evict keys when its memory is full; losing deduplication records would let \
-                 effects repeat"
-            );
-        }
+        let last = last.filter(|last| last.is_at_risk || memory.is_at_risk);
         let keys = last.map_or(0, |last| memory.evicted_keys.saturating_sub(last.evicted_keys));
         if keys > 0 {
             tracing::error!(
@@ -77,7 +67,7 @@ impl EvictionMonitor {
                         Check your data for effects that were applied twice.",
                 "Redis evicted keys; deduplication records may be gone, so duplicate messages can repeat their effects"
             );
-        } else if memory.unsafe_policy.is_some() {
+        } else if memory.is_at_risk {
             self.next_poll = Some(Instant::now() + POLL_INTERVAL_AT_RISK);
         }
         self.last = Some(memory);

@@ -1,6 +1,6 @@
 //! Finds the settings that can lose commits or records, and therefore prevent startup.
 
-use inbox_core::store::internal::AcceptedRisks;
+use inbox_core::store::internal::{AcceptedRisks, reject_faults};
 use inbox_core::{Health, Result, Risk};
 use redis::{InfoDict, cmd};
 
@@ -14,6 +14,15 @@ pub(crate) async fn check(guards: &Guards, risks: AcceptedRisks, health: &mut He
     }
 }
 
+/// Fails if the server would evict records once they have a TTL.
+pub(crate) async fn require_safe_ttls(db: &Database, risks: AcceptedRisks) -> Result<()> {
+    let mut health = Health::new();
+    if let Some(info) = read_info(db).await? {
+        report_eviction(&info, true, risks, &mut health);
+    }
+    reject_faults(&health)
+}
+
 /// Returns `None` if the server rejects `INFO`.
 async fn read_info(db: &Database) -> Result<Option<InfoDict>> {
     match db.run(&cmd("INFO"), "read the server's settings").await {
@@ -23,7 +32,7 @@ async fn read_info(db: &Database) -> Result<Option<InfoDict>> {
 }
 
 pub(super) async fn report(guards: &Guards, info: &InfoDict, risks: AcceptedRisks, health: &mut Health) -> Result<()> {
-    report_eviction(info, risks, health);
+    report_eviction(info, guards.db.has_ttls(), risks, health);
     if info.get("aof_enabled") == Some(0_u8) {
         // Both steps are needed. `CONFIG SET` does not outlast a restart, and a server that starts with `appendonly`
         // but has no append-only file yet ignores its snapshot.
@@ -41,9 +50,14 @@ pub(super) async fn report(guards: &Guards, info: &InfoDict, risks: AcceptedRisk
     report_fsync(guards, risks, health).await
 }
 
-fn report_eviction(info: &InfoDict, risks: AcceptedRisks, health: &mut Health) {
-    if let Some(policy) = unsafe_policy(info) {
-        let problem = format!("maxmemory-policy is {policy}: Redis deletes records when its memory is full");
+fn report_eviction(info: &InfoDict, has_ttls: bool, risks: AcceptedRisks, health: &mut Health) {
+    if let Some(policy) = unsafe_policy(info, has_ttls) {
+        let condition = if has_ttls {
+            ", and records have a retention period"
+        } else {
+            ""
+        };
+        let problem = format!("maxmemory-policy is {policy}{condition}: Redis deletes records when its memory is full");
         risks.report(health, Risk::Eviction, &problem, &set("maxmemory-policy noeviction"));
     }
 }

@@ -52,7 +52,7 @@ async fn refused_writes_cost_no_attempt() {
 
 /// The server refuses writes for three seconds, starting in the handler's first run.
 async fn survives(refuse: &str, accept: &str) {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     let (is_first_run, refusing) = (AtomicBool::new(true), Notify::new());
     let consumer = consumer_of(&database, "a")

@@ -1,14 +1,14 @@
 //! What the log says about a server that evicts keys.
 
 use inbox_consumer::{Consumer, MemoryBroker};
-use inbox_core::BoxError;
+use inbox_core::{BoxError, Risk};
+use inbox_redis::RedisInbox;
 use inbox_redis::redis::cmd;
 use inbox_test_servers::Redis;
 use inbox_test_support::Logs;
 
 use crate::{Database, WAIT};
 
-const AT_RISK: &str = "code=redis_eviction_enabled";
 const EVICTED: &str = "code=redis_keys_evicted";
 
 async fn with_memory(server: &Redis, limit: &str, policy: &str) -> Database {
@@ -20,31 +20,15 @@ async fn with_memory(server: &Redis, limit: &str, policy: &str) -> Database {
 }
 
 #[tokio::test]
-async fn first_transaction_warns_only_if_the_server_can_evict() {
-    let server = Redis::start(&[]);
-    for (limit, policy, expected) in [
-        ("1gb", "volatile-lru", 1),
-        ("1gb", "allkeys-lfu", 1),
-        ("1gb", "noeviction", 0),
-        ("0", "volatile-lru", 0),
-    ] {
-        let (warnings, _collecting) = Logs::warnings();
-        let database = with_memory(&server, limit, policy).await;
-        for message in ["a", "b"] {
-            assert!(database.process(&database.inbox, message).await.is_ok());
-            assert_eq!(warnings.count(AT_RISK), expected, "{limit} {policy}");
-        }
-    }
-}
-
-#[tokio::test]
 async fn even_an_idle_consumer_logs_an_error_when_keys_are_evicted() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let (log, _collecting) = Logs::warnings();
-    let database = with_memory(&server, "8mb", "volatile-lru").await;
+    let database = with_memory(&server, "8mb", "allkeys-lru").await;
+    let accepting = RedisInbox::builder().accept_risk(Risk::Eviction);
+    let inbox = database.inbox_with(accepting, &database.url).await;
     let broker = MemoryBroker::new();
     broker.publish("orders", "a", "");
-    let consumer = Consumer::new(broker.clone(), database.inbox.clone()).run(async |_, _| Ok::<_, BoxError>(()));
+    let consumer = Consumer::new(broker.clone(), inbox).run(async |_, _| Ok::<_, BoxError>(()));
     let fill = async {
         broker.drained().await;
         assert_eq!(log.count_errors(EVICTED), 0);

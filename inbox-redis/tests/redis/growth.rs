@@ -20,7 +20,7 @@ const MONTH: Duration = Duration::from_secs(30 * 86_400);
 
 /// Returns a server of its own, and an inbox that has one transaction and waits for long.
 async fn start() -> (Redis, Database) {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let mut database = Database::on(&server.url()).await;
     let builder = RedisInbox::builder()
         .timeout(PATIENCE)

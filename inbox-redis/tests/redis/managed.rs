@@ -174,7 +174,7 @@ async fn nodes_of_a_cluster_get_the_token() {
 
 #[tokio::test]
 async fn connection_whose_login_has_expired_is_replaced() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     let logins = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&logins);

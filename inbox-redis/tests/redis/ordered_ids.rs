@@ -23,7 +23,7 @@ async fn deliver(inbox: &Inbox<RedisInbox>, ids: impl Into<IdSource>, retention:
 
 #[tokio::test]
 async fn group_with_records_is_refused_and_a_large_database_keeps_the_warning() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     let (warnings, _collecting) = Logs::warnings();
     let ids = || IdSource::header("Message-Id");

@@ -166,7 +166,7 @@ async fn user_who_may_not_use_checkpoints_is_warned_and_works_without_them() {
 
 #[tokio::test]
 async fn consumer_stops_or_waits_without_a_permission() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let rows = revocations()
         .into_iter()
         .flat_map(|rules| [(rules.clone(), true), (rules, false)]);

@@ -31,7 +31,7 @@ struct Server {
 
 impl Server {
     async fn start() -> Self {
-        let mut redis = Redis::start(&[]);
+        let mut redis = Redis::start(&Redis::DURABLE);
         let clock = Clock::of(&mut redis).unwrap();
         let database = Database::on(&redis.url()).await;
         Self { redis, clock, database }
@@ -153,7 +153,7 @@ async fn records_and_answers_stay_by_default() {
 
 #[tokio::test]
 async fn volatile_lru_evicts_no_record_by_default() {
-    let server = Redis::start(&[]);
+    let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     let messages: Vec<String> = (0..100).map(|number| number.to_string()).collect();
     for message in &messages {

@@ -1,6 +1,9 @@
 //! Settings that prevent startup.
 
-use inbox_core::{Outcome, Risk};
+use std::time::Duration;
+
+use inbox_consumer::{Consumer, MemoryBroker, Outbox};
+use inbox_core::{BoxError, ErrorKind, Inbox, Outcome, Risk};
 use inbox_redis::{Builder, RedisInbox};
 use inbox_test_servers::Redis;
 
@@ -37,6 +40,28 @@ async fn each_risk_prevents_startup_unless_it_is_accepted_or_hidden() {
         assert_eq!(server.run(advice(&error, "CONFIG SET").next().unwrap()), "OK");
         assert_starts(connect(RedisInbox::builder(), &server).await).await;
     }
+}
+
+#[tokio::test]
+async fn volatile_policy_prevents_startup_only_with_a_retention_period() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let server = Redis::start(&Redis::DURABLE);
+    server.run("CONFIG SET maxmemory 1gb maxmemory-policy volatile-lru");
+    assert_starts(connect(RedisInbox::builder(), &server).await).await;
+
+    let expiring = RedisInbox::builder().retention(DAY);
+    assert_rejected(connect(expiring.clone(), &server).await, "volatile-lru", Risk::Eviction).await;
+    assert_starts(connect(expiring.accept_risk(Risk::Eviction), &server).await).await;
+
+    let inbox = Inbox::new(connect(RedisInbox::builder(), &server).await, "billing").unwrap();
+    let consumer = Consumer::new(MemoryBroker::new(), inbox.clone()).retention(DAY);
+    let error = Box::pin(consumer.run(async |_, _| Ok::<_, BoxError>(())))
+        .await
+        .unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::UnsafeServer, "{error}");
+    let relay = Outbox::new(&inbox).unwrap().relay(MemoryBroker::new()).retention(DAY);
+    let error = Box::pin(relay.run()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::UnsafeServer, "{error}");
 }
 
 #[tokio::test]

@@ -12,7 +12,7 @@ async fn check_reports_settings_that_lose_records() {
     let server = Redis::start(&Redis::DURABLE);
     let database = Database::on(&server.url()).await;
     assert_eq!(database.inbox.check().await.unwrap().to_string(), "healthy");
-    for setting in ["appendfsync everysec", "appendonly no", "maxmemory-policy volatile-lru"] {
+    for setting in ["appendfsync everysec", "appendonly no", "maxmemory-policy allkeys-lru"] {
         database.run_words("CONFIG SET maxmemory 1gb").await;
         database.run_words(&format!("CONFIG SET {setting}")).await;
         let health = database.inbox.check().await.unwrap();
