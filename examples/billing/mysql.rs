@@ -1,6 +1,6 @@
 //! Invoices in MySQL or MariaDB.
 
-use inbox::mysql::sqlx::{self, MySqlPool, Row};
+use inbox::mysql::sqlx::{self, Row};
 use inbox::mysql::{MySqlInbox, MySqlTx};
 
 use crate::Result;
@@ -12,7 +12,7 @@ pub(crate) struct MySqlLedger {
 
 impl MySqlLedger {
     pub(crate) async fn connect(url: &str) -> Result<Self> {
-        let store = MySqlInbox::new(MySqlPool::connect(url).await?);
+        let store = MySqlInbox::connect(url).await?;
         Ok(Self { store })
     }
 }

@@ -3,6 +3,7 @@
 use std::path::{self, Path};
 
 use inbox::ConsumerGroup;
+use inbox::store::internal::url::is_secret_parameter;
 use url::form_urlencoded;
 
 use crate::args::Global;
@@ -77,13 +78,6 @@ fn absolute(path: &Path) -> String {
     absolute.as_deref().unwrap_or(path).display().to_string()
 }
 
-/// Returns whether the URL parameter with this name may hold a password or another secret.
-pub(crate) fn is_secret_parameter(name: &str) -> bool {
-    let name = name.to_ascii_lowercase();
-    let parts = ["pass", "pwd", "secret", "token", "authmechanismproperties"];
-    parts.iter().any(|part| name.contains(part))
-}
-
 /// Quotes a URL for the shell, replacing its passwords with references to shell variables.
 fn without_passwords(url: &str) -> String {
     let (address, query) = url.split_once('?').unwrap_or((url, ""));
@@ -133,8 +127,8 @@ mod tests {
             ("postgres://u@db:7/shop", "postgres://u@db:7/shop"),
             ("mysql://u:a@b:c@db:7/shop", r#"mysql://u:"$INBOX_PASSWORD"@db:7/shop"#),
             (
-                "jdbc:postgresql://db/shop?user=u@x&password=a?b",
-                r#"'jdbc:postgresql://db/shop?user=u@x&password='"$INBOX_PASSWORD""#,
+                "postgresql://db/shop?user=u@x&password=a?b",
+                r#"'postgresql://db/shop?user=u@x&password='"$INBOX_PASSWORD""#,
             ),
             (
                 "redis+sentinel://:a@h/m?sentinel_password=b&c=d",

@@ -5,8 +5,7 @@
 //! use inbox_core::{Inbox, MessageId};
 //! use inbox_mysql::{MySqlInbox, sqlx};
 //!
-//! let pool = sqlx::MySqlPool::connect("mysql://root@localhost/shop").await?;
-//! let inbox = Inbox::new(MySqlInbox::new(pool), "billing")?;
+//! let inbox = Inbox::new(MySqlInbox::connect("mysql://root@localhost/shop").await?, "billing")?;
 //! inbox.setup().await?; // creates the tables; you can call this at every start
 //!
 //! let id = MessageId::new("order-17")?;
@@ -74,6 +73,7 @@ mod schema;
 mod store;
 mod transaction;
 mod upkeep;
+mod url;
 
 /// The database driver, re-exported so that you can use the same version as this crate.
 #[doc(no_inline)]

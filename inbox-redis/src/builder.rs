@@ -8,9 +8,8 @@ use std::time::Duration;
 use inbox_core::ErrorKind;
 use inbox_core::store::internal::AcceptedRisks;
 use inbox_core::{BoxError, Error, Result, Risk, check_name};
-use redis::IntoConnectionInfo;
 
-use crate::connection::{Credentials, Database, Pool, Servers};
+use crate::connection::{Credentials, Database, IntoServers, Pool, Servers};
 use crate::pending::PendingStore;
 use crate::pending::confirm::Confirmations;
 use crate::pending::listen::Listeners;
@@ -23,15 +22,14 @@ use crate::upkeep::retention::{MAX_RETENTION, MIN_RETENTION};
 impl RedisInbox {
     /// Connects to a URL of the form `redis://[user:password@]host[:port][/database]`.
     ///
-    /// For TLS, use `rediss` and the `tls` feature. For Sentinel and Redis Cluster, use [`Builder::connect_to`]. The
-    /// `replicas`, `ssl_ca_certs`, `ssl_certfile` and `ssl_keyfile` URL parameters also require `connect_to`; `connect`
-    /// ignores them.
+    /// For TLS, use `rediss` and the `tls` feature. [`Servers`] lists the parameters, and the URLs for Sentinel and
+    /// Redis Cluster.
     ///
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid, [`ErrorKind::Unavailable`] if the server does not
     /// respond, and [`ErrorKind::Denied`] if it rejects the credentials.
-    pub async fn connect(url: impl IntoConnectionInfo) -> Result<Self> {
+    pub async fn connect(url: impl IntoServers) -> Result<Self> {
         Self::builder().connect(url).await
     }
 
@@ -174,8 +172,8 @@ impl Builder {
     /// Returns the same errors as [`RedisInbox::connect`]. Also returns [`ErrorKind::InvalidInput`] if the prefix is
     /// empty, longer than 255 bytes, or contains a control character, or if the retention is not between 1 millisecond
     /// and 100 years.
-    pub async fn connect(self, url: impl IntoConnectionInfo) -> Result<RedisInbox> {
-        self.connect_to(&Servers::single(url)?).await
+    pub async fn connect(self, url: impl IntoServers) -> Result<RedisInbox> {
+        self.connect_to(&url.into_servers()?).await
     }
 
     /// Connects to a single server, a Sentinel-managed primary or a cluster.

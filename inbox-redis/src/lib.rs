@@ -52,7 +52,7 @@
 //!
 //! # Sentinel and Redis Cluster
 //!
-//! [`Builder::connect_to`] accepts a Sentinel or Redis Cluster [URL](Servers). The store then follows failovers and
+//! [`Builder::connect`] accepts a Sentinel or Redis Cluster [URL](Servers). The store then follows failovers and
 //! hash slot migrations. [`Shards`] spread the records over the primaries of a cluster.
 //!
 //! # Limits
@@ -85,7 +85,7 @@ mod transaction;
 mod upkeep;
 
 pub use builder::Builder;
-pub use connection::Servers;
+pub use connection::{IntoServers, Servers};
 /// The database driver, re-exported so that you can use the same version as this crate.
 #[doc(no_inline)]
 pub use redis;

@@ -22,7 +22,7 @@ const CACHED_STATEMENTS: usize = 64;
 impl SqliteInbox {
     /// Opens a database file, creating it if it does not exist. For tests, `:memory:` opens an in-memory database.
     ///
-    /// Pass a path, not a URL. `sqlite:app.db` opens a file with that literal name, and logs a warning.
+    /// A path that starts with `sqlite:` is read as a [URL](Self::parse_url), which can fail.
     ///
     /// # Errors
     ///
@@ -102,8 +102,8 @@ impl Builder {
     /// invalid.
     pub async fn open(self, path: impl AsRef<Path>) -> Result<SqliteInbox> {
         let path = path.as_ref().to_owned();
-        url::warn_if_url(&path);
         blocking(move || {
+            let path = url::resolve(path)?;
             let table = SqliteTable::new(self.table.clone())?;
             let hooks = Hooks::default();
             let writer = self.connect(&path, &hooks)?;

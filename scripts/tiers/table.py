@@ -187,6 +187,7 @@ PARTS: dict[str, list[Row]] = {
     "cli": [
         Tests(CI, "inbox-cli", "lib", needs_everything=True),
         Tests(ALL, "inbox-cli", "cli", "^erasure::(?!on_sqlite)", needs=f"{STORES} mongodb", needs_everything=True),
+        Tests(ALL, "inbox-cli", "cli", "^(tls|urls)::.*::mongodb", needs="mongodb openssl", needs_everything=True),
         Tests(ALL, "inbox-cli", "cli", "^tls::.*certificates::", needs=f"{STORES} openssl", needs_everything=True),
         Tests(CI, "inbox-cli", "cli", needs=STORES, needs_everything=True),
     ],

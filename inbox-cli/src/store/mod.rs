@@ -1,9 +1,6 @@
 //! Opens the built-in store that a URL selects. Error messages never contain the URL or its password.
 
-mod ignored;
 mod location;
-mod mongodb_url;
-mod parameters;
 mod run;
 mod tls;
 
@@ -25,7 +22,7 @@ use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgPoolOptions};
 
 pub(crate) use self::location::Location;
 pub(crate) use self::run::run_on_builtin;
-use self::tls::TlsReport;
+use self::tls::Driver;
 use crate::failure::{Failure, Result, code};
 use crate::text::{echo, echo_path};
 
@@ -76,15 +73,14 @@ impl Location {
             }
             Self::MySql(options) => mysql_table(MySqlPool::connect_lazy_with((**options).clone()), table)?.setup_sql(),
             Self::Sqlite(_) => SqliteTable::new(table.unwrap_or("inbox_events"))?.setup_sql(),
-            Self::Redis(_) => "-- Redis has no tables.\n".into(),
+            Self::Redis { .. } => "-- Redis has no tables.\n".into(),
             Self::MongoDb(url) => mongodb_script(url, table).await?,
         })
     }
 }
 
 pub(crate) async fn open_postgres(
-    options: PgConnectOptions,
-    tls: &TlsReport,
+    mut options: PgConnectOptions,
     table: Option<&str>,
     has_functions: bool,
     timeouts: DriverTimeouts,
@@ -93,7 +89,10 @@ pub(crate) async fn open_postgres(
         Some(socket) => socket.display().to_string(),
         None => format!("{}:{}", options.get_host(), options.get_port()),
     };
-    check_connection::<PgConnection>("PostgreSQL", &address, &options, tls, timeouts).await?;
+    if options.get_application_name().is_none() {
+        options = options.application_name("inbox");
+    }
+    check_connection::<PgConnection>("PostgreSQL", &address, &options, Driver::Postgres, timeouts).await?;
     let pool = PgPoolOptions::new()
         .max_connections(4)
         .acquire_timeout(timeouts.request);
@@ -108,7 +107,7 @@ async fn check_connection<C: Connection>(
     store_name: &str,
     address: &str,
     options: &C::Options,
-    tls: &TlsReport,
+    tls: Driver,
     timeouts: DriverTimeouts,
 ) -> Result<()> {
     let connect = async {
@@ -134,7 +133,6 @@ fn postgres_table(pool: PgPool, table: Option<&str>, has_functions: bool) -> inb
 
 pub(crate) async fn open_mysql(
     options: MySqlConnectOptions,
-    tls: &TlsReport,
     table: Option<&str>,
     timeouts: DriverTimeouts,
 ) -> Result<MySqlInbox> {
@@ -142,7 +140,7 @@ pub(crate) async fn open_mysql(
         Some(socket) => socket.display().to_string(),
         None => format!("{}:{}", options.get_host(), options.get_port()),
     };
-    check_connection::<MySqlConnection>("MySQL", &address, &options, tls, timeouts).await?;
+    check_connection::<MySqlConnection>("MySQL", &address, &options, Driver::MySql, timeouts).await?;
     let pool = MySqlPoolOptions::new()
         .max_connections(4)
         .acquire_timeout(timeouts.request);
@@ -186,7 +184,7 @@ pub(crate) async fn open_sqlite(
 /// Opens all shards of a Redis inbox. Most inboxes have a single shard.
 pub(crate) async fn open_redis(
     servers: Box<Servers>,
-    tls: &TlsReport,
+    tls: Option<Driver>,
     prefix: Option<&str>,
     timeouts: DriverTimeouts,
 ) -> Result<Shards> {
@@ -197,7 +195,7 @@ pub(crate) async fn open_redis(
     }
     // `remedy` is advice on fixing the TLS settings. We add it to timeout errors too, because a plaintext port may
     // never respond to a TLS handshake.
-    let remedy = tls.remedy();
+    let remedy = tls.map(Driver::handshake_advice);
     // Finding the shards can take several requests, each with its own timeout. Apply an overall deadline only if the
     // user passed `--timeout`.
     let shards = match store.find_shards(&servers) {
@@ -207,7 +205,7 @@ pub(crate) async fn open_redis(
     shards.map_err(|error: Error| match error.downcast_ref::<redis::RedisError>() {
         Some(cause) if error.kind() != ErrorKind::InvalidInput => {
             let may_be_tls = cause.is_io_error() && !cause.is_connection_refusal();
-            let remedy = tls.handshake_remedy(cause).filter(|_| may_be_tls);
+            let remedy = tls.filter(|_| may_be_tls).map(|tls| tls.handshake_remedy(cause));
             connect_failure("Redis", &address, cause, remedy.as_deref())
         }
         _ => error.into(),
@@ -216,7 +214,7 @@ pub(crate) async fn open_redis(
 
 pub(crate) async fn open_mongodb(url: &str, collection: Option<&str>, timeouts: DriverTimeouts) -> Result<MongoInbox> {
     let connect = async {
-        let mut options = mongodb_url::parse(url).await?;
+        let mut options = MongoInbox::parse_url(url).await?;
         options.app_name.get_or_insert_with(|| "inbox".into());
         // Let the driver time out before we do, because its error says what is wrong with each server.
         options
@@ -231,7 +229,7 @@ pub(crate) async fn open_mongodb(url: &str, collection: Option<&str>, timeouts: 
 }
 
 async fn mongodb_script(url: &str, collection: Option<&str>) -> Result<String> {
-    let name = mongodb_url::parse(url).await?.default_database;
+    let name = MongoInbox::parse_url(url).await?.default_database;
     let name = name.ok_or_else(|| Failure::usage("the URL has no database name; use mongodb://HOST/DATABASE"))?;
     // Give the client no hosts. Otherwise it would connect in the background, and we only need to print a script.
     let client = Client::with_options(ClientOptions::builder().hosts(Vec::new()).build());

@@ -2,36 +2,27 @@
 
 use serde_json::json;
 
-use super::location::StoreUrl;
-use super::tls::TlsReport;
 use super::{DriverTimeouts, Location, open_mongodb, open_mysql, open_postgres, open_redis, open_sqlite};
 use crate::args::{Command, Options};
 use crate::failure::{Failure, Result};
-use crate::session::{note, print, print_json};
+use crate::session::{print, print_json};
 use crate::suggest::Suggester;
 use crate::{adjust_exit_code, run_on, with_change_log};
 
 pub(crate) async fn run_on_builtin(options: &Options) -> Result<()> {
-    let url = options.global.store().and_then(|url| StoreUrl::parse(url.as_deref()));
-    let StoreUrl {
-        location,
-        tls,
-        warnings,
-    } = url.map_err(|failure| adjust_exit_code(&options.command, failure))?;
-    for warning in warnings {
-        note(&format!("warning: {warning}"));
-    }
+    let location = options.global.store().and_then(|url| Location::parse(url.as_deref()));
+    let location = location.map_err(|failure| adjust_exit_code(&options.command, failure))?;
     let file = match &location {
         Location::Sqlite(path) => Some(path.clone()),
         _ => None,
     };
     with_change_log(options, file.as_deref(), async |suggest| {
-        open_and_run(location, &tls, options, suggest).await
+        open_and_run(location, options, suggest).await
     })
     .await
 }
 
-async fn open_and_run(location: Location, tls: &TlsReport, options: &Options, suggest: &Suggester) -> Result<()> {
+async fn open_and_run(location: Location, options: &Options, suggest: &Suggester) -> Result<()> {
     let failed = |failure| adjust_exit_code(&options.command, failure);
     let table = options.global.table().map_err(failed)?;
     let (table, timeouts) = (table.as_deref(), DriverTimeouts::new(options.global.timeout));
@@ -51,19 +42,19 @@ async fn open_and_run(location: Location, tls: &TlsReport, options: &Options, su
             }
         }
         (_, Location::Postgres(url)) => {
-            let store = open_postgres(*url, tls, table, has_functions, timeouts).await;
+            let store = open_postgres(*url, table, has_functions, timeouts).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (_, Location::MySql(url)) => {
-            let store = open_mysql(*url, tls, table, timeouts).await;
+            let store = open_mysql(*url, table, timeouts).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (command, Location::Sqlite(path)) => {
             let store = open_sqlite(&path, table, timeouts, matches!(command, Command::Setup(_))).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
-        (_, Location::Redis(url)) => {
-            let store = open_redis(url, tls, table, timeouts).await;
+        (_, Location::Redis { servers, tls }) => {
+            let store = open_redis(servers, tls, table, timeouts).await;
             run_on(store.map_err(failed)?, options, suggest).await
         }
         (_, Location::MongoDb(url)) => {

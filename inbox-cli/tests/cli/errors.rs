@@ -5,25 +5,26 @@ use std::net::TcpListener;
 use std::process::Stdio;
 
 use inbox::postgres::sqlx::{AssertSqlSafe, Connection, PgConnection, raw_sql};
-use inbox_test_servers::{postgres_url, redis_url, unique_name};
+use inbox_test_servers::{free_port, postgres_url, redis_url, unique_name};
 
 use crate::store::{Ran, Store, block_on, dead, inbox};
 
 #[test]
 fn passwords_are_never_printed() {
+    let closed = format!("127.0.0.1:{}", free_port());
     let urls = [
-        "postgres://u:s3cret@127.0.0.1:1/db",
-        "mysql://u:s3cret@127.0.0.1:1/db",
+        "postgres://u:s3cret@CLOSED/db",
+        "mysql://u:s3cret@CLOSED/db",
         "postgres://u:s3cret@host:port/db",
-        "postgres://u:s3cret@host/db?sslmode=s",
-        "postgres://127.0.0.1:1/db?password=s3cret",
-        "mysql://u:s3cret@host/db",
-        "redis://:s3cret@127.0.0.1:1/",
-        "redis://:s3cret@127.0.0.1/database",
+        "postgres://u:s3cret@CLOSED/db?sslmode=s",
+        "postgres://CLOSED/db?password=s3cret",
+        "redis://:s3cret@CLOSED/",
+        "redis://:s3cret@CLOSED/database",
         "u:s3cret@host",
         "host=h password=s3cret",
     ];
     for url in urls {
+        let url = &*url.replace("CLOSED", &closed);
         let option = format!("--store={url}");
         let misspelled = format!("--stor={url}");
         let without_value = format!("--json={url}");
@@ -69,7 +70,7 @@ fn wrong_values_are_explained() {
 
 #[test]
 fn wrong_stores_are_explained() {
-    let fails = |url: &str, code, text| Store::new(url.into()).run(["stats"]).fails(code, text);
+    let fails = |url: &str, code, text: &str| Store::new(url.into()).run(["stats"]).fails(code, text);
     fails("", 2, "no store specified; set INBOX_STORE or --store");
     fails(
         "oracle://host/db",
@@ -77,13 +78,12 @@ fn wrong_stores_are_explained() {
         "invalid store URL: unknown scheme; use postgres://",
     );
     fails("postgres://host:port/db", 2, "invalid port number");
-    fails("sqlite:", 2, "the SQLite URL has no path");
-    fails(
-        "postgres://127.0.0.1:1/db",
-        1,
-        "could not connect to PostgreSQL at 127.0.0.1:1: ",
-    );
-    fails("redis://127.0.0.1:1/", 1, "could not connect to Redis at 127.0.0.1:1: ");
+    fails("sqlite:", 2, "it has no path");
+    let closed = format!("127.0.0.1:{}", free_port());
+    for (scheme, name) in [("postgres", "PostgreSQL"), ("redis", "Redis")] {
+        let text = format!("could not connect to {name} at {closed}: ");
+        fails(&format!("{scheme}://{closed}/0"), 1, &text);
+    }
     fails(
         &format!("{}_missing", postgres_url()),
         1,

@@ -49,6 +49,7 @@ fn password_is_converted_or_refused() {
 fn refusals_are_short_and_printable() {
     let store = Store::sqlite();
     store.park("billing", vec![dead("a", "x")]);
+    let closed = format!("127.0.0.1:{}", inbox_test_servers::free_port());
     for length in [4_000, 50_000] {
         let long = format!("\u{202e}\u{2060}{}", "x".repeat(length));
         for command in [
@@ -59,7 +60,8 @@ fn refusals_are_short_and_printable() {
             "stats --group LONG",
             "stats --table LONG",
             "stats --store sqlite:LONG",
-            "stats --store postgres://127.0.0.1:1/db?sslmode=LONG",
+            &format!("stats --store postgres://{closed}/db?sslmode=LONG"),
+            &format!("stats --store postgres://{closed}/db?LONG=a"),
             "stats --log LONG",
             "show LONG",
             "show --LONG",

@@ -26,7 +26,7 @@ mod terminal;
 mod timers;
 mod tls;
 mod upgrade;
-mod url_parameters;
+mod urls;
 
 /// Makes each function a test that runs on a store of each kind. The stores take turns with waiting, so they run at the
 /// same time.

@@ -1,6 +1,7 @@
 //! [`Builder`], which configures a [`MongoInbox`].
 
 mod connect;
+mod url;
 
 use std::time::Duration;
 

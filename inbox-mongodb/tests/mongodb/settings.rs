@@ -15,7 +15,7 @@ async fn wrong_url_says_what_to_do_and_shows_no_password() {
         (
             format!("postgres://u:s3cret@{server}/shop"),
             invalid,
-            [form, "cannot be read"],
+            ["must start with", "`mongodb://`"],
         ),
         ("mongodb://u:s3cret/shop".into(), invalid, [form, "cannot be read"]),
         (
@@ -31,7 +31,7 @@ async fn wrong_url_says_what_to_do_and_shows_no_password() {
         (
             format!("mongodb://u:s3cret@{server}/shop?colour=red"),
             invalid,
-            [form, "colour"],
+            ["`colour`", "invalid option"],
         ),
         (format!("mongodb://u:s3cret@{server}"), invalid, [form, "no database"]),
         (format!("mongodb://{server}/shop?w=1"), invalid, ["w=1", "w=majority"]),

@@ -5,7 +5,9 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use inbox_core::{Error, ErrorKind, Result};
+#[cfg(doc)]
+use inbox_core::ErrorKind;
+use inbox_core::Result;
 use parking_lot::Mutex;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{Connection, PgConnection, PgPool};
@@ -39,19 +41,17 @@ impl PostgresInbox<PgPool> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] for a malformed URL, and [`ErrorKind::Denied`] if the server rejects the
-    /// role. If the server does not respond within 30 seconds, the error is retryable.
+    /// Returns [`ErrorKind::InvalidInput`] if [`parse_url`](Self::parse_url) rejects the URL, and
+    /// [`ErrorKind::Denied`] if the server rejects the role. If the server does not respond within 30 seconds, the
+    /// error is retryable.
     pub async fn connect(url: &str) -> Result<Self> {
-        // sqlx accepts any URL scheme, so a string such as `host:5432` would silently connect to the default server.
-        if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
-            return Err(Error::new(ErrorKind::InvalidInput, error::INVALID_URL));
-        }
+        let server = Self::parse_url(url)?;
         let options = PgPoolOptions::new().max_connections(MAX_CONNECTIONS);
         let pinger = IdlePinger::default();
         let options = options
             .test_before_acquire(false)
             .before_acquire(move |connection, usage| Box::pin(pinger.clone().test(connection, usage.idle_for)));
-        let pool = options.connect(url).await.inspect(register_pool);
+        let pool = options.connect_with(server).await.inspect(register_pool);
         pool.map(Self::new)
             .map_err(|error| error::from_connect::<PgConnection>(error.into()))
     }

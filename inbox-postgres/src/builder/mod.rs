@@ -4,6 +4,8 @@
 mod connect;
 #[cfg(feature = "tokio-postgres")]
 mod listen_with;
+#[cfg(feature = "sqlx")]
+mod url;
 
 use std::sync::Arc;
 use std::time::Duration;

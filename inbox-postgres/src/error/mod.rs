@@ -228,17 +228,15 @@ fn is_about_tls(error: &BoxError) -> bool {
     false
 }
 
-/// The message for a malformed URL. It omits the URL, which can contain a password.
-#[cfg(feature = "sqlx")]
-pub(crate) const INVALID_URL: &str =
-    "the URL of the database is invalid; write it as postgres://user:password@host/database";
-
 /// Converts an error from opening a new pool. Nobody else is using the pool yet, so a pool timeout means that the
 /// server is unavailable.
 #[cfg(feature = "sqlx")]
 pub(crate) fn from_connect<C: Connection>(error: BoxError) -> Error {
     let (kind, message) = match kind_of::<C>(&*error) {
-        Some(ErrorKind::InvalidInput) => (ErrorKind::InvalidInput, INVALID_URL),
+        Some(ErrorKind::InvalidInput) => (
+            ErrorKind::InvalidInput,
+            "the driver cannot use the connection settings; check the client certificate and its key",
+        ),
         Some(ErrorKind::Busy) => (
             ErrorKind::Unavailable,
             "the database accepts no connection; check its address, and whether it runs",

@@ -24,14 +24,14 @@ pub(super) fn load(
         root_cert: None,
     };
     if let Some(ca) = ca {
-        loaded.root_cert = Some(read("ssl_ca_certs", ca, "CERTIFICATE")?);
+        loaded.root_cert = Some(read(ca, "CERTIFICATE")?);
         check(&loaded, &[ca])?;
     }
     if let Some(certificate) = certificate {
         let key = key.unwrap_or(certificate);
         loaded.client_tls = Some(ClientTlsConfig {
-            client_cert: read("ssl_certfile", certificate, "CERTIFICATE")?,
-            client_key: read("ssl_keyfile", key, "PRIVATE KEY")?,
+            client_cert: read(certificate, "CERTIFICATE")?,
+            client_key: read(key, "PRIVATE KEY")?,
         });
         check(&loaded, &[certificate, key])?;
     }
@@ -47,12 +47,7 @@ pub(super) fn apply(certificates: &TlsCertificates, server: ConnectionInfo) -> R
 
 /// Reads a PEM file, and fails unless it has a section with the given `label`. Without this check, the driver would
 /// treat a file of the wrong kind as an empty certificate list, and fail only during the TLS handshake.
-fn read(parameter: &str, path: &str, label: &str) -> Result<Vec<u8>> {
-    // PEM text in place of a path may contain a private key, so the error must not quote it.
-    if path.contains("-----BEGIN") {
-        let why = io::Error::other("give a path, not PEM text");
-        return Err(unusable(&format!("in `{parameter}`"), why));
-    }
+fn read(path: &str, label: &str) -> Result<Vec<u8>> {
     let bytes = fs::read(path).map_err(|error| unusable(path, error))?;
     if !String::from_utf8_lossy(&bytes).contains(&format!(" {label}-----")) {
         let why = format!("it contains no {} in PEM format", label.to_lowercase());

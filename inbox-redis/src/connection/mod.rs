@@ -12,6 +12,7 @@ mod scan;
 mod sentinel;
 mod servers;
 mod socket;
+mod url;
 pub(crate) mod version;
 
 use std::sync::Arc;
@@ -33,6 +34,7 @@ pub(crate) use self::pool::Pool;
 pub(crate) use self::scan::Scan;
 pub use self::servers::Servers;
 use self::socket::Socket;
+pub use self::url::IntoServers;
 use crate::error::{self, Rejection, server_error};
 use crate::schema::ScriptCall;
 

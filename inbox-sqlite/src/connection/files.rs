@@ -34,6 +34,7 @@ impl Files {
     }
 
     /// Returns the path of the database file, or `None` for an in-memory database.
+    #[cfg(feature = "sqlx")]
     pub(crate) fn database(&self) -> Option<&Path> {
         self.0.first().map(|(path, _)| path.as_path())
     }

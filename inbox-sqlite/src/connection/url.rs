@@ -1,34 +1,60 @@
-//! Warns when the database path looks like a URL, such as sqlx's `sqlite:app.db`.
-//!
-//! The store still opens a file with that literal name, because an existing deployment may already have records in it.
+//! [`SqliteInbox::parse_url`], for URLs such as `sqlite:app.db`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
-use inbox_core::Health;
+use inbox_core::Result;
+use inbox_core::store::internal::url::{Parameters, invalid_url};
 
-const PROBLEM: &str = "the path of the database looks like a URL, so `sqlite:` becomes part of the file's name";
-const REMEDY: &str =
-    "pass the path without `sqlite:`; if the file already has records, move them first, or effects can repeat";
+use crate::SqliteInbox;
 
-fn is_url(path: &Path) -> bool {
-    path.iter().any(|part| part.as_encoded_bytes().starts_with(b"sqlite:"))
-}
-
-pub(crate) fn warn_if_url(path: &Path) {
-    if is_url(path) {
-        tracing::warn!(
-            code = "sqlite_path_is_url",
-            path = %path.display(),
-            help = "Remove `sqlite:` from the configured path. If the file at `path` already has deduplication \
-                    records, first stop the service and move them to the intended database, or effects can repeat.",
-            "the SQLite path looks like a URL, so `sqlite:` becomes part of the filename; this may be the wrong \
-             database"
-        );
+impl SqliteInbox {
+    /// Returns the path in `sqlite:PATH` or `sqlite://PATH`, as [`open`](Self::open) and the CLI read it. The path is
+    /// not percent-decoded. The only parameter is `mode`: `rwc` is the default, and `rw` requires the file to exist.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`InvalidInput`](inbox_core::ErrorKind::InvalidInput) for another scheme or parameter, and if a file has
+    /// the whole URL as its name, because that file may hold the records.
+    pub fn parse_url(url: &str) -> Result<PathBuf> {
+        let whole = strip_scheme(url).ok_or_else(|| invalid_url("it must start with `sqlite:`"))?;
+        if Path::new(url).exists() {
+            return Err(invalid_url(
+                "a file has the whole URL as its name, and may hold records; to keep using that file, put `./` before \
+                 its name, as in `./sqlite:app.db`, or in `sqlite:./sqlite:app.db` for the CLI",
+            ));
+        }
+        let whole = whole.strip_prefix("//").unwrap_or(whole);
+        // A file name can contain `?`. Given `a.db?x`, we open `a.db`, unless only a file named `a.db?x` exists.
+        let (path, query) = match whole.split_once('?') {
+            Some((path, query)) if Path::new(path).exists() || !Path::new(whole).exists() => (path, query),
+            _ => (whole, ""),
+        };
+        if path.is_empty() {
+            return Err(invalid_url("it has no path; use sqlite:PATH"));
+        }
+        let mut parameters = Parameters::parse(query);
+        if let Some(mode) = parameters.take(&["mode"])? {
+            match &*mode.value {
+                "rwc" => {}
+                "rw" if Path::new(path).exists() => {}
+                "rw" => return Err(mode.invalid("forbids creating the file, which does not exist; check the path")),
+                _ => return Err(mode.invalid("must be `rw` or `rwc`, because the store writes to a file")),
+            }
+        }
+        parameters.finish(|_| None, None)?;
+        Ok(path.into())
     }
 }
 
-pub(crate) fn check(path: &Path, health: &mut Health) {
-    if is_url(path) {
-        health.warning(PROBLEM, REMEDY);
+/// Returns the path in a `sqlite:` URL, and any other path unchanged.
+pub(crate) fn resolve(path: PathBuf) -> Result<PathBuf> {
+    match path.to_str() {
+        Some(url) if strip_scheme(url).is_some() => SqliteInbox::parse_url(url),
+        _ => Ok(path),
     }
+}
+
+fn strip_scheme(url: &str) -> Option<&str> {
+    let (scheme, rest) = url.trim().split_once(':')?;
+    scheme.eq_ignore_ascii_case("sqlite").then_some(rest)
 }

@@ -8,7 +8,7 @@ use inbox_core::store::try_rollback;
 use inbox_core::{ConsumerGroup, ErrorKind, Health, Result, Transactions, blocking, try_tables};
 
 use super::setup;
-use crate::connection::{url, wal};
+use crate::connection::wal;
 use crate::{SqliteInbox, checkpoints};
 
 /// How long the health check waits for the write lock. If another transaction holds it for longer, the database is
@@ -23,9 +23,6 @@ impl SqliteInbox {
     pub(super) async fn health(&self) -> Result<Health> {
         let mut health = Health::new();
         Consequence::NoClaims.unless(self.check_tables(&mut health).await, &mut health)?;
-        if let Some(path) = self.files.database() {
-            url::check(path, &mut health);
-        }
         // Read the file size on a blocking thread, because file system calls can hang.
         let files = Arc::clone(&self.files);
         match blocking(move || Ok(files.log_size())).await? {

@@ -1,4 +1,4 @@
-//! The advice in TLS warnings and errors, in each driver's URL syntax.
+//! The advice in TLS errors, in each driver's URL syntax.
 
 use super::certificate::CertificateProblem;
 
@@ -16,25 +16,18 @@ pub(crate) enum Driver {
 }
 
 impl Driver {
-    /// Returns how to request TLS with full verification.
-    pub(crate) const fn verified_tls_syntax(self) -> &'static str {
-        match self {
-            Self::Postgres => "`sslmode=verify-full`, with `sslrootcert=FILE` for a private CA",
-            Self::MySql => "`ssl-mode=verify_identity`, with `ssl-ca=FILE` for a private CA",
-            Self::Redis => "`rediss://`, which always verifies the server, with `ssl_ca_certs=FILE` for a private CA",
-        }
-    }
-
     /// Returns advice for a handshake that failed for a reason other than a [`CertificateProblem`].
-    pub(super) const fn handshake_advice(self) -> &'static str {
+    pub(crate) const fn handshake_advice(self) -> &'static str {
         match self {
             Self::Postgres => {
                 "check that the server offers TLS with a certificate for this host name; add `sslrootcert=FILE` for a \
-                 private CA or `sslcert=FILE&sslkey=FILE` for a client certificate, or choose a weaker `sslmode`"
+                 private CA or `sslcert=FILE&sslkey=FILE` for an X.509 v3 client certificate with an unencrypted key; \
+                 `sslmode=verify-ca` skips the host name check"
             }
             Self::MySql => {
                 "check that the server offers TLS with a certificate for this host name; add `ssl-ca=FILE` for a \
-                 private CA or `ssl-cert=FILE&ssl-key=FILE` for a client certificate, or choose a weaker `ssl-mode`"
+                 private CA or `ssl-cert=FILE&ssl-key=FILE` for an X.509 v3 client certificate with an unencrypted \
+                 key; `ssl-mode=verify_ca` skips the host name check"
             }
             Self::Redis => {
                 "check that this port offers TLS with a certificate for this host name; add `ssl_ca_certs=FILE` for a \
@@ -81,7 +74,7 @@ impl Driver {
         let (setting, cost) = match problem {
             CertificateProblem::Version1 => (
                 disable,
-                "The connection is then not encrypted, so the server must allow plaintext",
+                "Also remove the TLS files. The connection is then not encrypted, so the server must allow plaintext",
             ),
             CertificateProblem::NoSubjectAltName => (
                 verify_ca,
@@ -89,7 +82,7 @@ impl Driver {
             ),
             CertificateProblem::IsCa => (
                 require,
-                "The connection is then encrypted, but the server is not verified",
+                "Also remove the CA file. The connection is then encrypted, but the server is not verified",
             ),
         };
         format!("Until then, you can set `{setting}` in the URL. {cost}.")

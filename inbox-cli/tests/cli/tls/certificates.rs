@@ -2,47 +2,50 @@
 
 use inbox::mysql::sqlx::{Connection, MySqlConnection, raw_sql};
 use inbox::redis::RedisInbox;
-use inbox_test_servers::{Certificates, MySql, Postgres, RedisWithTls};
+use inbox_test_servers::{Certificates, MongoDb, MySql, Postgres, RedisWithTls};
 
 use super::{MYSQL_URLS, POSTGRES_URLS, Verifies, assert_connected, assert_refused, run, setup};
 use crate::store::block_on;
+use crate::urls::connect;
 
 const REDIS_CA: &str = "ssl_ca_certs=ca.pem";
 const REDIS_CLIENT: &str = "ssl_certfile=client.pem&ssl_keyfile=client.key";
 
-/// `start` returns a server and its URL. `remedy` is our parameter for a private CA.
-fn verifies_as_documented<S>(urls: &[(&str, Verifies)], remedy: &str, start: impl Fn(&Certificates) -> (S, String)) {
+/// Expects that the CLI and `connect` both succeed, or both fail with `cause`. The URL's files are in `files`.
+#[track_caller]
+fn assert_both(url: &str, server_url: &str, files: &Certificates, cause: Option<&str>) {
+    let ran = run(&mut setup(url, server_url), files.folder());
+    let mut absolute = url.replace("HOST", server_url.split_once("://").unwrap().1);
+    for file in ["ca.pem", "client.pem", "client.key"] {
+        absolute = absolute.replace(file, &files.path(file));
+    }
+    let connected = connect(&absolute);
+    if let Some(cause) = cause {
+        assert_refused(url, &ran, &[cause]);
+        let error = connected.expect_err(url);
+        assert!(format!("{error:#}").contains(cause), "{url}: {error:#}");
+    } else {
+        assert_connected(url, &ran);
+        connected.unwrap();
+    }
+}
+
+/// `start` returns a server and its URL.
+fn verifies_as_documented<S>(urls: &[(&str, Verifies)], start: impl Fn(&Certificates) -> (S, String)) {
     let (valid, misnamed) = (Certificates::new(), Certificates::for_another_host());
     let ((_server, host), (_impostor, wrong_host)) = (start(&valid), start(&misnamed));
-    let empty = tempfile::tempdir().unwrap();
     for &(url, verifies) in urls {
-        let warns = matches!(verifies, Verifies::NothingAndWarns | Verifies::CaAndWarns);
-        assert_connected(url, &run(&mut setup(url, &host), valid.folder()), warns);
-
-        let unknown_ca = run(&mut setup(url, &host), misnamed.folder());
-        if matches!(verifies, Verifies::CaAndWarns | Verifies::HostName) {
-            assert_refused(url, &unknown_ca, &["invalid peer certificate", remedy]);
-            assert_refused(
-                url,
-                &run(&mut setup(url, &host), &empty),
-                &["check the TLS file ca.pem"],
-            );
-        } else {
-            assert_connected(url, &unknown_ca, warns);
-        }
-
-        let wrong_name = run(&mut setup(url, &wrong_host), misnamed.folder());
-        if verifies == Verifies::HostName {
-            assert_refused(url, &wrong_name, &["not valid for name", remedy]);
-        } else {
-            assert_connected(url, &wrong_name, warns);
-        }
+        assert_both(url, &host, &valid, None);
+        let wrong_ca = (verifies != Verifies::Nothing).then_some("invalid peer certificate");
+        assert_both(url, &host, &misnamed, wrong_ca);
+        let wrong_name = (verifies == Verifies::HostName).then_some("not valid for name");
+        assert_both(url, &wrong_host, &misnamed, wrong_name);
     }
 }
 
 #[test]
-fn postgres_urls_verify_what_their_tools_verify() {
-    verifies_as_documented(&POSTGRES_URLS, "`sslrootcert=FILE`", |certificates| {
+fn postgres_is_verified_against_the_ca_in_the_url() {
+    verifies_as_documented(&POSTGRES_URLS, |certificates| {
         let server = Postgres::start_with_tls(certificates);
         let url = server.url();
         (server, url)
@@ -61,22 +64,31 @@ fn sslrootcert_system_selects_the_system_cas() {
         // The URL must override this variable.
         run(command.env("PGSSLROOTCERT", certificates.path("ca.pem")), ".")
     };
-    for (mode, warns) in [("verify-full", false), ("verify-ca", true)] {
+    for mode in ["prefer", "require", "verify-full"] {
         let url = format!("postgres://HOST?sslmode={mode}&sslrootcert=system");
-        assert_connected(&url, &with_system_ca(&url, &certificates), warns);
+        assert_connected(&url, &with_system_ca(&url, &certificates));
         assert_refused(&url, &with_system_ca(&url, &unrelated), &["invalid peer certificate"]);
-    }
-    for url in [
-        "postgres://HOST?sslrootcert=system",
-        "postgres://HOST?sslmode=require&sslrootcert=system",
-    ] {
-        assert_connected(url, &with_system_ca(url, &unrelated), true);
     }
 }
 
 #[test]
-fn mysql_urls_verify_what_their_tools_verify() {
-    verifies_as_documented(&MYSQL_URLS, "`ssl-ca=FILE`", |certificates| {
+fn postgres_is_verified_against_the_ca_in_the_environment() {
+    let (certificates, unrelated) = (Certificates::new(), Certificates::new());
+    let server = Postgres::start_with_tls(&certificates);
+    let url = "postgres://HOST?sslmode=require";
+    let with_ca = |ca: String| run(setup(url, &server.url()).env("PGSSLROOTCERT", ca), ".");
+    assert_connected(url, &with_ca(certificates.path("ca.pem")));
+    assert_connected(
+        url,
+        &with_ca(std::fs::read_to_string(certificates.path("ca.pem")).unwrap()),
+    );
+    assert_refused(url, &with_ca(unrelated.path("ca.pem")), &["invalid peer certificate"]);
+    with_ca(certificates.path("missing.pem")).fails(2, "`PGSSLROOTCERT`");
+}
+
+#[test]
+fn mysql_is_verified_against_the_ca_in_the_url() {
+    verifies_as_documented(&MYSQL_URLS, |certificates| {
         let server = MySql::start_with_tls(certificates);
         let url = server.url();
         (server, url)
@@ -84,7 +96,7 @@ fn mysql_urls_verify_what_their_tools_verify() {
 }
 
 #[test]
-fn mysql_gets_the_client_certificate_of_a_sqlalchemy_url() {
+fn mysql_gets_the_client_certificate() {
     let certificates = Certificates::new();
     let server = MySql::start_with_tls(&certificates);
     block_on(async {
@@ -93,26 +105,36 @@ fn mysql_gets_the_client_certificate_of_a_sqlalchemy_url() {
         raw_sql(sql).execute(&mut root).await.unwrap();
     });
     let host = server.url().replace("root@", "billing@");
-    let url = "mysql+pymysql://HOST?ssl_ca=ca.pem";
-    assert_refused(
-        url,
-        &run(&mut setup(url, &host), certificates.folder()),
-        &["Access denied"],
-    );
-    let url = format!("{url}&ssl_cert=client.pem&ssl_key=client.key");
-    assert_connected(&url, &run(&mut setup(&url, &host), certificates.folder()), false);
+    let url = "mysql://HOST?ssl-ca=ca.pem";
+    assert_both(url, &host, &certificates, Some("Access denied"));
+    let url = format!("{url}&ssl-cert=client.pem&ssl-key=client.key");
+    assert_both(&url, &host, &certificates, None);
 }
 
 #[test]
-fn redis_with_the_ssl_flag_verifies_the_ca_and_the_host_name() {
-    let (valid, misnamed) = (Certificates::new(), Certificates::for_another_host());
-    let (server, impostor) = (RedisWithTls::single(&valid), RedisWithTls::single(&misnamed));
-    let url = format!("redis://HOST?ssl=true&{REDIS_CA}&{REDIS_CLIENT}");
-    assert_connected(&url, &run(&mut setup(&url, server.url()), valid.folder()), false);
-    for (server, cause) in [(server, "invalid peer certificate"), (impostor, "not valid for name")] {
-        let ran = run(&mut setup(&url, server.url()), misnamed.folder());
-        assert_refused(&url, &ran, &[cause, "`ssl_ca_certs=FILE`"]);
-    }
+fn redis_is_verified_against_the_ca_in_the_url() {
+    let url = format!("rediss://HOST?{REDIS_CA}&{REDIS_CLIENT}&ssl_cert_reqs=required");
+    verifies_as_documented(&[(&url, Verifies::HostName)], |certificates| {
+        let server = RedisWithTls::single(certificates);
+        let url = server.url().to_owned();
+        (server, url)
+    });
+}
+
+#[test]
+fn mongodb_is_verified_against_the_ca_in_the_url() {
+    let (certificates, unrelated) = (Certificates::new(), Certificates::new());
+    // The replica set is initiated without TLS.
+    let server = MongoDb::start_with(&format!(
+        "--tlsMode allowTLS --tlsCertificateKeyFile {} --tlsCAFile {} --tlsAllowConnectionsWithoutCertificates",
+        certificates.path("both.pem"),
+        certificates.path("ca.pem")
+    ));
+    let (url, host) = ("mongodb://HOST?tlsCAFile=ca.pem", server.url("shop"));
+    assert_both(url, &host, &certificates, None);
+    assert_both(url, &host, &unrelated, Some("invalid peer certificate"));
+    let insecure = format!("{url}&tlsAllowInvalidCertificates=true");
+    run(&mut setup(&insecure, &host), unrelated.folder()).fails(2, "`tlsAllowInvalidCertificates`");
 }
 
 #[test]
@@ -131,7 +153,7 @@ fn redis_gets_the_client_certificate_in_each_topology() {
             .parse()
             .unwrap();
         block_on(RedisInbox::builder().prefix("{tls}").connect_shards(&servers, 4)).unwrap();
-        assert_connected(&url, &run(&mut setup(&url, redis.url()), certificates.folder()), false);
+        assert_connected(&url, &run(&mut setup(&url, redis.url()), certificates.folder()));
         for primary in redis.primaries() {
             assert_ne!(primary.run("KEYS {tls.*"), "");
         }

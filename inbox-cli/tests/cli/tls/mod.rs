@@ -1,4 +1,4 @@
-//! TLS parameters in the store URL, in our spelling and in those of other tools.
+//! TLS parameters in the store URL.
 
 mod certificates;
 mod plaintext;
@@ -11,56 +11,32 @@ use crate::store::{Ran, inbox};
 
 /// Each URL requires TLS. `HOST` stands for the server and the database.
 const POSTGRES_URLS: [(&str, Verifies); 6] = [
-    ("postgresql+asyncpg://HOST?ssl=require", Verifies::Nothing),
-    ("postgres://HOST?ssl=true", Verifies::NothingAndWarns),
+    ("postgres://HOST?sslmode=require", Verifies::Nothing),
+    ("postgres://HOST?sslmode=verify-ca&sslrootcert=ca.pem", Verifies::Ca),
+    ("postgres://HOST?sslrootcert=ca.pem", Verifies::HostName),
+    ("postgres://HOST?sslmode=allow&sslrootcert=ca.pem", Verifies::HostName),
+    ("postgres://HOST?sslmode=require&sslrootcert=ca.pem", Verifies::HostName),
     (
-        "postgres://HOST?sslmode=require&sslrootcert=ca.pem",
-        Verifies::NothingAndWarns,
-    ),
-    (
-        "postgresql+asyncpg://HOST?ssl=verify-full&sslrootcert=ca.pem",
+        "postgres://HOST?sslmode=verify-full&sslrootcert=ca.pem",
         Verifies::HostName,
     ),
-    (
-        "postgres://HOST?sslmode=verify-ca&sslrootcert=ca.pem",
-        Verifies::CaAndWarns,
-    ),
-    ("jdbc:postgresql://HOST?ssl=true&sslrootcert=ca.pem", Verifies::HostName),
 ];
 
-const MYSQL_URLS: [(&str, Verifies); 10] = [
-    ("mysql+mysqldb://HOST?ssl_mode=REQUIRED", Verifies::Nothing),
-    ("jdbc:mysql://HOST?useSSL=true&requireSSL=true", Verifies::Nothing),
+const MYSQL_URLS: [(&str, Verifies); 5] = [
+    ("mysql://HOST?ssl-mode=REQUIRED", Verifies::Nothing),
+    ("mysql://HOST?ssl-mode=verify_ca&ssl-ca=ca.pem", Verifies::Ca),
+    ("mysql://HOST?ssl-ca=ca.pem", Verifies::HostName),
+    ("mysql://HOST?ssl-mode=required&ssl-ca=ca.pem", Verifies::HostName),
     (
-        r#"mysql://HOST?ssl={"rejectUnauthorized":true}&ssl-ca=ca.pem"#,
-        Verifies::CaAndWarns,
-    ),
-    ("mysql+mysqldb://HOST?ssl_ca=ca.pem", Verifies::CaAndWarns),
-    (
-        "jdbc:mysql://HOST?sslMode=VERIFY_IDENTITY&ssl-ca=ca.pem",
+        "mysql://HOST?ssl-mode=verify_identity&ssl-ca=ca.pem",
         Verifies::HostName,
     ),
-    (
-        "jdbc:mariadb://HOST?sslMode=verify-full&serverSslCert=ca.pem",
-        Verifies::HostName,
-    ),
-    (
-        "mysql+mysqldb://HOST?ssl_mode=VERIFY_IDENTITY&ssl_ca=ca.pem",
-        Verifies::HostName,
-    ),
-    ("mysql+pymysql://HOST?ssl_ca=ca.pem", Verifies::HostName),
-    (
-        "mysql+pymysql://HOST?ssl_ca=ca.pem&ssl_verify_identity=true",
-        Verifies::HostName,
-    ),
-    ("mysql://HOST?sslaccept=strict&ssl-ca=ca.pem", Verifies::HostName),
 ];
 
 #[derive(Clone, Copy, PartialEq)]
 enum Verifies {
     Nothing,
-    NothingAndWarns,
-    CaAndWarns,
+    Ca,
     HostName,
 }
 
@@ -81,7 +57,7 @@ fn run(command: &mut Command, folder: impl AsRef<Path>) -> Ran {
     Ran::new(command.current_dir(folder).output().unwrap())
 }
 
-/// Expects a failure whose last line has all these texts. Warnings may precede it.
+/// Expects a failure whose last line has all these texts.
 #[track_caller]
 fn assert_refused(url: &str, ran: &Ran, texts: &[&str]) {
     let error = ran.stderr.lines().last().unwrap_or_default();
@@ -90,15 +66,11 @@ fn assert_refused(url: &str, ran: &Ran, texts: &[&str]) {
 }
 
 #[track_caller]
-fn assert_connected(url: &str, ran: &Ran, warns: bool) {
+fn assert_connected(url: &str, ran: &Ran) {
     assert_eq!(
         (ran.code, &*ran.stdout),
         (Some(0), "The inbox is ready.\n"),
         "{url}: {ran:?}"
     );
-    if warns {
-        assert!(ran.stderr.starts_with("inbox: warning: "), "{url}: {ran:?}");
-    } else {
-        assert_eq!(ran.stderr, "", "{url}");
-    }
+    assert_eq!(ran.stderr, "", "{url}");
 }

@@ -80,14 +80,17 @@ fn follow_sql_advice<S>(kind: &Kind, url: &str, workaround: &str, start: impl Fn
     let advice = advice(kind, &url, &host, &certificates);
 
     assert!(advice.contains(&format!("you can set `{workaround}`")), "{advice}");
-    // If a parameter is repeated, the last value wins.
-    let weaker = format!("{url}&{workaround}");
-    let warns = !workaround.contains("disable");
-    assert_connected(&weaker, &run(&mut setup(&weaker, &host), certificates.folder()), warns);
+    let (address, query) = url.split_once('?').unwrap();
+    let weaker = if advice.contains("Also remove the") {
+        format!("{address}?{workaround}")
+    } else {
+        format!("{address}?{workaround}&{}", query.split_once('&').unwrap().1)
+    };
+    assert_connected(&weaker, &run(&mut setup(&weaker, &host), certificates.folder()));
 
     replace_certificate(kind, &advice, &certificates);
     let (_server, host) = start(&certificates);
-    assert_connected(&url, &run(&mut setup(&url, &host), certificates.folder()), false);
+    assert_connected(&url, &run(&mut setup(&url, &host), certificates.folder()));
 }
 
 /// Starts a server that accepts both TLS and plaintext, as a stock Citus cluster does.
@@ -119,11 +122,11 @@ fn follow_redis_advice(kind: &Kind) {
 
     assert!(advice.contains("use `redis://` with a plaintext port"), "{advice}");
     let plaintext = server.primaries()[0].url();
-    assert_connected(&plaintext, &run(&mut setup("redis://HOST", &plaintext), "."), false);
+    assert_connected(&plaintext, &run(&mut setup("redis://HOST", &plaintext), "."));
 
     replace_certificate(kind, &advice, &certificates);
     let server = RedisWithTls::single(&certificates);
-    assert_connected(&url, &run(&mut setup(&url, server.url()), certificates.folder()), false);
+    assert_connected(&url, &run(&mut setup(&url, server.url()), certificates.folder()));
 }
 
 fn follow_advice(kind: &Kind) {

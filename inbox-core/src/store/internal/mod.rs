@@ -9,6 +9,7 @@ mod offer;
 mod purge;
 mod risks;
 mod single_forms;
+pub mod url;
 
 pub use self::any_tx::AnyTx;
 pub use self::check_failure::{Consequence, answered};

@@ -1,17 +1,16 @@
 //! Mistakes with files that the store warns of, but does not refuse.
 
+use inbox::sqlite::SqliteTable;
 use inbox::sqlite::rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use inbox::sqlite::rusqlite::{Connection, Transaction};
-use inbox::sqlite::{SqliteInbox, SqliteTable};
 use inbox::{ConsumerGroup, NewMessage};
 use inbox_test_support::warnings;
 use sqlx::{Connection as _, Executor};
 use sqlx_sqlite::SqliteConnection;
 
-use crate::{Database, id, open_inbox, open_pool};
+use crate::{Database, id};
 
 const ATTACHED: &str = "code=sqlite_attached_file";
-const URL: &str = "code=sqlite_path_is_url";
 const ADD_DATABASES_WITHOUT_FILES: &str = "CREATE TEMP TABLE notes (note); ATTACH ':memory:' AS cache";
 const ATTACH: &str = "ATTACH ?1 AS ledger";
 
@@ -73,29 +72,4 @@ async fn table_claims_on_a_connection_that_forbids_pragmas() {
     let claim = SqliteTable::default().try_claim_in(&tx, inbox.group(), id("a"));
     assert!(claim.unwrap().is_new());
     tx.commit().unwrap();
-}
-
-#[tokio::test]
-async fn file_that_is_named_like_a_url_opens_with_a_warning() {
-    let folder = tempfile::tempdir().unwrap();
-    for (name, is_url) in [("sqlite:app.db", true), ("sqlite::memory:", true), ("sqlite.db", false)] {
-        let path = folder.path().join(name);
-        let first = open_inbox(&path).await;
-        first.setup().await.unwrap();
-        let mut tx = open_pool(&path).begin().await.unwrap();
-        assert!(!first.is_duplicate(&mut tx, id("a")).await.unwrap());
-        tx.commit().await.unwrap();
-
-        let open_again = async { assert!(open_inbox(&path).await.find(id("a")).await.unwrap().is_some()) };
-        assert_eq!(warnings(URL, open_again).await.len(), usize::from(is_url), "{name}");
-        let health = inbox::Upkeep::check(first.store()).await.unwrap();
-        assert!(health.is_healthy(), "{health}");
-        assert_eq!(health.to_string().contains("looks like a URL"), is_url, "{health}");
-    }
-}
-
-#[tokio::test]
-async fn url_that_cannot_be_opened_gets_the_warning_too() {
-    let open = async { assert!(SqliteInbox::open("sqlite://app.db").await.is_err()) };
-    assert_eq!(warnings(URL, open).await.len(), 1);
 }
