@@ -22,7 +22,7 @@ fn assert_both(url: &str, server_url: &str, files: &Certificates, cause: Option<
     let connected = connect(&absolute);
     if let Some(cause) = cause {
         assert_refused(url, &ran, &[cause]);
-        let error = connected.expect_err(url);
+        let error = connected.err().unwrap_or_else(|| panic!("{url} connected"));
         assert!(format!("{error:#}").contains(cause), "{url}: {error:#}");
     } else {
         assert_connected(url, &ran);

@@ -32,7 +32,7 @@ fn purge_with_a_schema_parameter_deletes_nothing_in_public() {
 
 #[test]
 fn redis_connect_confirms_no_commit_without_the_replicas_of_its_url() {
-    let primary = Redis::start(&[&Redis::DURABLE[..], &["--repl-diskless-sync-delay", "0"]].concat());
+    let primary = Redis::start(&Redis::DURABLE);
     block_on(async {
         let store = RedisInbox::connect(primary.url() + "?replicas=1").await.unwrap();
         let inbox = Inbox::new(store, "billing").unwrap();

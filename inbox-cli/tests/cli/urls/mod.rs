@@ -48,7 +48,7 @@ fn assert_both_accept(url: &str) {
 /// Expects errors that contain all `texts`, and not [`SECRET`].
 #[track_caller]
 fn assert_both_reject(url: &str, texts: &[&str]) {
-    let error = connect(url).expect_err(url);
+    let error = connect(url).err().unwrap_or_else(|| panic!("{url} was accepted"));
     assert_eq!(error.kind(), ErrorKind::InvalidInput, "{url}: {error}");
     let ran = run(url, &["setup", "--log=-"]);
     assert_eq!(ran.code, Some(2), "{url}: {ran:?}");

@@ -1,5 +1,8 @@
 //! Which URLs each store accepts. Every URL names a private server, so a wrongly accepted one reaches nothing else.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
+
 use inbox_test_servers::{MongoDb, MySql, Postgres, Redis};
 
 use super::{assert_both_accept, assert_both_reject};
@@ -38,7 +41,7 @@ fn postgres() {
         "URL?connect_timeout=15&channel_binding=prefer&gssencmode=disable&target_session_attrs=any",
     ];
     let rejected: &[(&str, &[&str])] = &[
-        // Prisma, Neon, Supabase, Heroku's add-ons, SQLAlchemy and JDBC.
+        // Prisma, Neon, Supabase, SQLAlchemy and JDBC.
         ("URL?schema=s3cret", &["`schema`", "`options[search_path]=SCHEMA`", "leaves existing records behind"]),
         ("URL?sslmode=require&channel_binding=require", &["`channel_binding`", "`sslmode=verify-full`"]),
         ("URL?pgbouncer=true", &["`pgbouncer`", "remove it"]),
@@ -119,6 +122,8 @@ fn mysql() {
 #[rustfmt::skip]
 fn redis() {
     let folder = tempfile::tempdir().unwrap();
+    // The server may run as another user.
+    fs::set_permissions(&folder, Permissions::from_mode(0o777)).unwrap();
     let socket = folder.path().join("socket").display().to_string();
     let server = Redis::start(&[&Redis::DURABLE[..], &["--unixsocket", &socket]].concat());
     let names = [("HOST", format!("127.0.0.1:{}", server.port())), ("SOCKET", socket)];
