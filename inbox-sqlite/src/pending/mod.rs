@@ -1,5 +1,6 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
+mod last_rowid;
 mod leases;
 mod operators;
 mod park;

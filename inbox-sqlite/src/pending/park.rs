@@ -53,7 +53,10 @@ impl Messages<'_> {
             blocker.is_some(),
             message.token,
         ];
-        execute(self.connection, &self.sql.park, params).map_err(error::could_not("store the message"))
+        let rowid = self.connection.last_insert_rowid();
+        execute(self.connection, &self.sql.park, params)
+            .and_then(|is_parked| self.sql.last_rowid.restore(self.connection, rowid).map(|()| is_parked))
+            .map_err(error::could_not("store the message"))
     }
 
     pub(crate) fn replace(self, id: MessageId, new: Option<(&PendingMessage, Due)>) -> Result<Option<PendingMessage>> {

@@ -1,5 +1,6 @@
 //! The SQL statements for pending messages.
 
+use super::last_rowid::LastRowid;
 use crate::schema::{NOW, Names};
 
 /// An `available_at` value in the year 9999, which means that the message is never due.
@@ -54,6 +55,7 @@ pub(crate) struct Pending {
     pub(crate) list: String,
     pub(crate) count: String,
     pub(crate) is_held: String,
+    pub(crate) last_rowid: LastRowid,
     pub(crate) take: Take,
     pub(crate) operators: Operators,
 }
@@ -65,6 +67,7 @@ impl Pending {
         } = names;
         let state = state();
         Self {
+            last_rowid: LastRowid::new(names),
             take: Take::new(names),
             operators: Operators::new(names),
             // Replaces the message's row, unless another consumer holds a lease.

@@ -11,6 +11,7 @@ mod fixture;
 mod growth;
 mod heads;
 mod journal_warnings;
+mod last_rowid;
 mod locks;
 mod pending;
 mod permissions;

@@ -130,3 +130,16 @@ async fn a_link_to_the_file_works_until_the_file_is_deleted() {
     let error = inbox.try_claim(&mut tx, id("b")).await.unwrap_err();
     assert!(error.to_string().contains("deleted or replaced"), "{error}");
 }
+
+#[tokio::test]
+async fn claims_preserve_the_last_rowid() {
+    let (database, inbox) = Database::with_inbox().await;
+    let mut tx = database.begin().await;
+    let insert = "INSERT INTO effects (rowid, name) VALUES (17, '')";
+    tx.execute(insert).await.unwrap();
+    assert!(!inbox.is_duplicate(&mut tx, id("a")).await.unwrap());
+    let batch = [id("a").into(), id("b").into()];
+    inbox.try_claim_batch(&mut tx, &batch).await.unwrap();
+    let last = sqlx::query_scalar::<_, i64>("SELECT last_insert_rowid()");
+    assert_eq!(last.fetch_one(&mut *tx).await.unwrap(), 17);
+}
