@@ -10,12 +10,13 @@ use std::time::Duration;
 use inbox_core::uuid::Uuid;
 use inbox_core::{Claim, ConsumerGroup, Delivery, Fingerprint, Key, Processed, Result, from_ticks};
 use sqlx::MySqlConnection;
+use sqlx::mysql::MySqlRow;
 
 pub(crate) use self::insert::{Claimer, MAX_BATCH};
 pub(crate) use self::sql::RecordSql;
 use crate::connection::script::{self, Replies, columns, parse};
 use crate::error;
-use crate::schema::fragments::{MICROSECOND, ReadLock, bind_key, keyed, query};
+use crate::schema::fragments::{MICROSECOND, ReadLock, bind_key, keyed, query, ticks};
 use crate::transaction::unfinished::{self, RecordTimes};
 use crate::transaction::{MySqlTx, Replicas, ServerId, Sessions};
 
@@ -30,6 +31,20 @@ const ANSWER_OVERHEAD: usize = 512;
 pub(crate) struct FoundRecords {
     pub(crate) records: HashMap<Uuid, Processed>,
     pub(crate) server_id: Option<ServerId>,
+}
+
+impl FoundRecords {
+    /// Adds a row of [`RecordSql::find`] or [`RecordSql::lock`], and returns its record.
+    fn add(&mut self, row: &MySqlRow) -> Result<Processed> {
+        let (id, time, fingerprint, server_id): (Uuid, Option<i64>, Option<Uuid>, Option<i64>) = columns(row)?;
+        let processed = Processed::new(
+            time.and_then(|time| from_ticks(time, MICROSECOND)),
+            fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes())),
+        );
+        self.records.insert(id, processed);
+        self.server_id = server_id.map(ServerId);
+        Ok(processed)
+    }
 }
 
 /// The part of the store that writes and reads records.
@@ -158,6 +173,12 @@ impl Claims {
         Ok(found.records)
     }
 
+    /// Reads committed records for a transaction whose snapshot must stay unfixed. `sql` must have qualified names.
+    pub(crate) async fn look_up(&self, sql: &RecordSql, group: &ConsumerGroup, ids: &[Uuid]) -> Result<FoundRecords> {
+        let find = async |conn: &mut MySqlConnection| find_records(conn, sql, group, ids, ReadLock::None).await;
+        self.sessions.look_up(find).await
+    }
+
     /// Marks messages as processed after a handler has committed the store's transaction itself. Such a commit leaves
     /// all of the transaction's messages flagged as unfinished, or stored as dead letters. This undoes that for
     /// `deliveries`, whose handlers succeeded.
@@ -195,15 +216,9 @@ pub(crate) async fn find_records(
     let mut found = FoundRecords::default();
     let mut with_witness = RecordTimes::new();
     for row in &script::run(conn, find).await?.rows {
-        let (id, time, fingerprint, server_id): (Uuid, Option<i64>, Option<Uuid>, Option<i64>) = columns(row)?;
-        let processed = Processed::new(
-            time.and_then(|time| from_ticks(time, MICROSECOND)),
-            fingerprint.map(|uuid| Fingerprint::from_bytes(uuid.into_bytes())),
-        );
-        found.records.insert(id, processed);
-        found.server_id = server_id.map(ServerId);
-        if parse(row, RecordSql::HAS_WITNESS)? {
-            with_witness.extend(time);
+        let record = found.add(row)?;
+        if parse(row, RecordSql::EXTRA_COLUMN)? {
+            with_witness.extend(record.at.map(ticks));
         }
     }
     if !with_witness.is_empty() {

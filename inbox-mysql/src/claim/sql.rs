@@ -68,11 +68,11 @@ impl RecordSql {
         format!("INSERT {} VALUES {}", self.into, rows(group, batch, clock))
     }
 
-    /// Returns two statements that claim the message unless the `obstacle` query finds a row. `obstacle` runs in its
-    /// own statement, because it would take locks as a subquery of the `INSERT`.
+    /// Returns two statements that claim the message unless the SQL condition `obstacle` is true. `obstacle` is evaluated
+    /// in its own statement, because it may be unsafe for statement-based replication.
     pub(crate) fn claim_unless(&self, obstacle: &str, group: &ConsumerGroup, delivery: Delivery) -> String {
         format!(
-            "SELECT EXISTS ({obstacle}) INTO @inbox_found; INSERT {} SELECT {} FROM DUAL WHERE @inbox_found = 0",
+            "SET @inbox_found = {obstacle}; INSERT {} SELECT {} FROM DUAL WHERE @inbox_found = 0",
             self.into,
             values(group, delivery, Clock::Statement)
         )
@@ -84,23 +84,31 @@ impl RecordSql {
         format!("INSERT IGNORE {} VALUES {}", self.into, rows(group, batch, clock))
     }
 
-    /// The index of the last column in the result of [`find`](Self::find), a flag that is set if the message may be
-    /// unfinished.
-    pub(super) const HAS_WITNESS: usize = 4;
+    /// The index of the last column in the results of [`find`](Self::find) and [`lock`](Self::lock).
+    pub(super) const EXTRA_COLUMN: usize = 4;
 
-    /// Selects the records for `ids`. `lock` applies to the records only.
+    /// Selects the records for `ids`. `lock` applies to the records only, so this always fixes the snapshot.
     ///
     /// When a handler commits the store's transaction itself, it leaves behind a marker row (a *witness*) with the same
     /// timestamp as that transaction's records. The last column tells whether such a row exists for the record.
     pub(crate) fn find(&self, group: &ConsumerGroup, ids: &[Uuid], lock: ReadLock) -> String {
+        self.select(group, ids, &self.witnesses.exist_for_record(), lock)
+    }
+
+    /// Selects an existing record with a shared lock, without fixing the snapshot. The last column is the connection's
+    /// current database.
+    pub(super) fn lock(&self, group: &ConsumerGroup, id: Uuid) -> String {
+        self.select(group, &[id], "DATABASE()", ReadLock::Shared)
+    }
+
+    fn select(&self, group: &ConsumerGroup, ids: &[Uuid], extra_column: &str, lock: ReadLock) -> String {
         let (index, condition) = match ids {
             [id] => ("", is_message(group, *id)),
             _ => ("FORCE INDEX (PRIMARY)", are_messages(group, ids)),
         };
         format!(
-            "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), fingerprint, {SERVER_ID}, {} \
-             FROM {} r {index} WHERE {condition} {}",
-            self.witnesses.exist_for_record(),
+            "SELECT event_id, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, processed_at), fingerprint, {SERVER_ID}, \
+             {extra_column} FROM {} r {index} WHERE {condition} {}",
             self.table,
             lock.clause()
         )

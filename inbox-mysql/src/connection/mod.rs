@@ -2,8 +2,10 @@
 //! renewing a lease, which must go ahead even if handlers hold every connection of the main pool.
 
 mod idle;
+pub(crate) mod last_insert_id;
 pub(crate) mod script;
 pub(crate) mod server;
+pub(crate) mod statement_log;
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock, Weak};

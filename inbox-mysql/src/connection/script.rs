@@ -6,6 +6,7 @@ use inbox_core::uuid::Uuid;
 use sqlx::mysql::MySqlRow;
 use sqlx::{AssertSqlSafe, Decode, Either, FromRow, MySql, MySqlConnection, Row, Type, raw_sql};
 
+use super::server::{Features, Replication};
 use crate::error;
 
 /// Once a request reaches this many bytes, further statements go into a new request. The value is far below the default
@@ -92,13 +93,26 @@ pub(crate) enum SendMode {
 }
 
 impl SendMode {
+    /// Returns the mode for a transaction that may belong to the application, which usually leaves autocommit on.
+    pub(crate) const fn for_caller(features: Features) -> Self {
+        match features.replication {
+            Replication::Galera => Self::OneByOne,
+            Replication::None | Replication::Async | Replication::SemiSync => Self::Pipelined,
+        }
+    }
+
     /// Runs statements in order, either pipelined or with one request each.
     pub(crate) async fn run(self, conn: &mut MySqlConnection, statements: Vec<String>) -> Result<Replies> {
+        self.try_run(conn, statements).await.map_err(error::of_statement)
+    }
+
+    /// Like [`run`](Self::run), but returns the raw sqlx error for the caller to inspect.
+    pub(crate) async fn try_run(self, conn: &mut MySqlConnection, statements: Vec<String>) -> sqlx::Result<Replies> {
         let requests = match self {
             Self::Pipelined => requests(statements),
             Self::OneByOne => statements,
         };
-        send(conn, requests).await.map_err(error::of_statement)
+        send(conn, requests).await
     }
 }
 
@@ -117,7 +131,7 @@ pub(crate) enum Protocol {
     /// Values are inlined as literals, so no statement is prepared. We use this in calls that the application may
     /// cancel. If sqlx is cancelled while preparing a statement, the next query on that connection misreads the
     /// leftover reply and hangs.
-    Text,
+    Text(SendMode),
 }
 
 /// Joins statements into as few requests as possible, starting a new request after [`REQUEST_SIZE`] bytes.
@@ -146,6 +160,11 @@ pub(crate) fn is_inserted<T>(result: sqlx::Result<T>) -> Result<bool> {
 pub(crate) async fn max_allowed_packet(conn: &mut MySqlConnection) -> Result<usize> {
     let replies = run(conn, vec!["SELECT @@max_allowed_packet".into()]).await?;
     Ok(parse::<u32>(&replies.rows[0], 0)? as usize)
+}
+
+/// Returns the connection's current database, if it has one.
+pub(crate) async fn current_database(conn: &mut MySqlConnection) -> Result<Option<String>> {
+    parse(&run(conn, vec!["SELECT DATABASE()".into()]).await?.rows[0], 0)
 }
 
 /// Fails if a request of `size` bytes would exceed `max_allowed_packet`. Queries the server only if `size` is above

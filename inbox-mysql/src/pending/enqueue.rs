@@ -2,9 +2,9 @@
 //! qualified.
 //!
 //! The enqueued id may belong to a pending message that a handler is processing right now. That handler's transaction
-//! has locked the message's record, so claiming the id would block. We therefore first look for running messages with a
-//! non-locking read, and report them as duplicates without claiming them. Even at READ UNCOMMITTED, a running message
-//! is a real duplicate, because it had to be committed before it could start running.
+//! has locked the message's record, so claiming the id would block. We therefore first check whether one of the messages
+//! is [running](crate::transaction::running). If so, we read the records on a second connection, and report those
+//! messages as duplicates without claiming them.
 //!
 //! This module prepares no statements, because an application may cancel an enqueue. If sqlx is cancelled while
 //! preparing a statement, the connection hangs later.
@@ -20,10 +20,11 @@ use sqlx::MySqlConnection;
 use super::PendingMessages;
 use super::insert::{Inserts, NewRow};
 use super::sql::Statements;
-use crate::claim::{Claimer, RecordSql, find_records};
-use crate::connection::script::{self, Replies, SendMode};
-use crate::error;
-use crate::schema::fragments::{MAX_IN_LIST, ReadLock};
+use crate::claim::{Claimer, FoundRecords, RecordSql};
+use crate::connection::script::{self, Replies, SendMode, parse};
+use crate::connection::server::Features;
+use crate::schema::Schema;
+use crate::transaction::running::may_be_running;
 
 /// The number of messages that one statement claims.
 const CLAIMS_PER_STATEMENT: usize = 1_000;
@@ -33,6 +34,7 @@ type Duplicates = HashMap<Uuid, Processed>;
 
 /// Statements with database-qualified table names, which still work after a handler has sent `USE`.
 pub(super) struct QualifiedSql {
+    schema: Schema,
     records: RecordSql,
     pub(super) pending: Statements,
 }
@@ -53,19 +55,20 @@ impl PendingMessages {
         };
         let sql = self.qualified_statements(conn).await?;
         let mut rows = NewRow::all(messages);
-        let inserts = Inserts::as_text(conn, &sql.pending, &rows).await?;
+        let features = self.sessions.features_for_caller(conn).await?;
+        let send_mode = SendMode::for_caller(features);
+        let inserts = Inserts::as_text(conn, &sql.pending, send_mode, &rows).await?;
 
         let mut deliveries: Vec<Delivery> = rows.iter().map(|row| row.pending.delivery()).collect();
         deliveries.sort_unstable_by_key(|delivery| delivery.id().as_uuid());
-        let send_mode = self.sessions.send_mode_for_caller(conn).await?;
         let mut duplicates = Duplicates::new();
         enqueues.begin();
         for deliveries in deliveries.chunks(CLAIMS_PER_STATEMENT) {
             duplicates.extend(match deliveries {
                 [delivery] if messages.len() == 1 && send_mode == SendMode::Pipelined => {
-                    self.claim_one(conn, sql, group, *delivery).await?
+                    self.claim_one(conn, sql, features, group, *delivery).await?
                 }
-                _ => self.claim_many(conn, sql, group, deliveries).await?,
+                _ => self.claim_many(conn, sql, features, group, deliveries).await?,
             });
         }
         let record_of = |pending: &PendingMessage| duplicates.get(&pending.message.id.as_uuid()).copied();
@@ -92,17 +95,18 @@ impl PendingMessages {
         &self,
         conn: &mut MySqlConnection,
         sql: &QualifiedSql,
+        features: Features,
         group: &ConsumerGroup,
         delivery: Delivery,
     ) -> Result<Duplicates> {
         let mut replies = Replies::default();
-        let running = sql.pending.find_running(group, &[delivery.id().as_uuid()]);
+        let running = may_be_running(features, &sql.schema, group, &[delivery.id().as_uuid()]);
         let claim = sql.records.claim_unless(&running, group, delivery);
         match replies.collect(conn, claim).await {
             Ok(()) if replies.changed.last() == Some(&1) => Ok(Duplicates::new()),
-            Ok(()) => self.claim_many(conn, sql, group, &[delivery]).await,
+            Ok(()) => self.claim_many(conn, sql, features, group, &[delivery]).await,
             Err(error) => {
-                let mut claimer = Claimer::in_caller_tx(&self.claims, conn, group).unprepared(&sql.records);
+                let mut claimer = Claimer::for_enqueue(&self.claims, conn, &sql.records, group);
                 let claim = claimer.resolve_rejected(delivery, error).await?;
                 Ok(duplicate(delivery, &claim).into_iter().collect())
             }
@@ -115,18 +119,22 @@ impl PendingMessages {
         &self,
         conn: &mut MySqlConnection,
         sql: &QualifiedSql,
+        features: Features,
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Duplicates> {
         let ids: Vec<Uuid> = deliveries.iter().map(|delivery| delivery.id().as_uuid()).collect();
-        let find = ids.chunks(MAX_IN_LIST).map(|ids| sql.pending.find_running(group, ids));
-        let running: Vec<Uuid> = script::run(conn, find.collect()).await?.ids()?;
-        let mut found = find_records(conn, &sql.records, group, &running, ReadLock::None).await?;
-        self.claims.replicas.confirm(conn, found.server_id).await?;
+        let any_running = format!("SELECT {}", may_be_running(features, &sql.schema, group, &ids));
+        let mut found = FoundRecords::default();
+        if parse(&script::run(conn, vec![any_running]).await?.rows[0], 0)? {
+            // If there is no second connection, the claim below waits for the handler.
+            found = self.claims.look_up(&sql.records, group, &ids).await.unwrap_or_default();
+            self.claims.replicas.confirm(conn, found.server_id).await?;
+        }
 
         let mut others = deliveries.to_vec();
         others.retain(|delivery| !found.records.contains_key(&delivery.id().as_uuid()));
-        let mut claimer = Claimer::in_caller_tx(&self.claims, conn, group).unprepared(&sql.records);
+        let mut claimer = Claimer::for_enqueue(&self.claims, conn, &sql.records, group);
         let claims = claimer.claim_batch(&others).await?;
         for (delivery, claim) in others.into_iter().zip(&claims) {
             found.records.extend(duplicate(delivery, claim));
@@ -140,19 +148,23 @@ impl PendingMessages {
     /// it is the one named in the pool's URL. Otherwise either a pool hook or the application has sent `USE`. We cannot
     /// tell which, so we ask a second connection.
     pub(super) async fn qualified_statements(&self, conn: &mut MySqlConnection) -> Result<&QualifiedSql> {
-        if self.sessions.database().is_err()
-            && let Some(expected) = self.sessions.connections.pool.connect_options().get_database()
+        if let Some(sql) = self.qualified.get() {
+            return Ok(sql);
+        }
+        let schema = if let Ok(database) = self.sessions.database() {
+            database.schema.clone()
+        } else if let Some(name) = script::current_database(conn).await?
+            && self.sessions.connections.pool.connect_options().get_database() == Some(&name)
         {
-            let found = self.sessions.find_database(conn, Some(expected)).await;
-            found.map_err(error::of_statement)?;
-        }
-        if self.sessions.database().is_err() {
+            self.sessions.schema.in_database(&name)
+        } else {
             Box::pin(self.sessions.begin_urgently()).await?.roll_back().await?;
-        }
-        let schema = &self.sessions.database()?.schema;
+            self.sessions.database()?.schema.clone()
+        };
         Ok(self.qualified.get_or_init(|| QualifiedSql {
-            records: RecordSql::new(schema),
+            records: RecordSql::new(&schema),
             pending: Statements::new(&schema.pending),
+            schema,
         }))
     }
 }

@@ -10,6 +10,7 @@ use sqlx::{AssertSqlSafe, MySqlConnection};
 
 use super::sql::Statements;
 use crate::connection::script::{self, Protocol, REQUEST_SIZE, SendMode};
+use crate::connection::{last_insert_id, statement_log};
 use crate::error;
 use crate::schema::fragments::{EPOCH, MySqlQuery, NOW, bind_key, literal, ticks};
 
@@ -47,13 +48,19 @@ impl<'s> Inserts<'s> {
     }
 
     /// Like [`new`](Self::new), for [`Protocol::Text`]. Queries `max_allowed_packet` only if the rows are large.
-    pub(super) async fn as_text(conn: &mut MySqlConnection, sql: &'s Statements, rows: &[NewRow<'_>]) -> Result<Self> {
-        let sizes = rows.iter().map(|row| row.size_in(Protocol::Text));
+    pub(super) async fn as_text(
+        conn: &mut MySqlConnection,
+        sql: &'s Statements,
+        send_mode: SendMode,
+        rows: &[NewRow<'_>],
+    ) -> Result<Self> {
+        let protocol = Protocol::Text(send_mode);
+        let sizes = rows.iter().map(|row| row.size_in(protocol));
         let limit = match sizes.fold(0, usize::saturating_add) {
             ..=REQUEST_SIZE => REQUEST_SIZE,
             _ => script::max_allowed_packet(conn).await?,
         };
-        Self::new(sql, Protocol::Text, limit, rows)
+        Self::new(sql, protocol, limit, rows)
     }
 
     /// Inserts rows in order, and stops at the first request that hits a duplicate key. Returns the number of rows
@@ -103,43 +110,61 @@ impl<'s> Inserts<'s> {
 
     /// Returns `false` and inserts nothing if one of the rows exists.
     async fn insert(&self, conn: &mut MySqlConnection, rows: &[NewRow<'_>]) -> Result<bool> {
-        match (self.protocol, rows) {
-            (Protocol::Prepared, _) => {
+        match self.protocol {
+            Protocol::Prepared => {
                 // Cache only the common single-row statement, because the server limits the number of prepared
                 // statements.
                 let query = sqlx::query(AssertSqlSafe(self.sql.park(rows.len()))).persistent(rows.len() == 1);
                 let query = rows.iter().fold(query, |query, row| row.bind(query));
                 script::is_inserted(query.execute(conn).await)
             }
-            (Protocol::Text, [row]) if row.size_in(Protocol::Text) > self.row_budget => {
-                self.insert_in_parts(conn, row).await
-            }
-            (Protocol::Text, _) => {
-                let values = |row: &NewRow| row.in_script(&row.contents().map(literal));
-                let rows: Vec<_> = rows.iter().map(values).collect();
-                script::is_inserted(script::try_run(conn, vec![self.sql.insert(&rows)]).await)
-            }
+            Protocol::Text(send_mode) => statement_log::hidden(self.insert_as_text(conn, send_mode, rows)).await,
         }
     }
 
-    /// Inserts a row that is too large for one request once its values are written as hex literals. We first send the
-    /// values in pieces into user variables, then insert from those variables.
-    async fn insert_in_parts(&self, conn: &mut MySqlConnection, row: &NewRow<'_>) -> Result<bool> {
-        let variables: [String; 6] = std::array::from_fn(|column| format!("@inbox_content_{column}"));
-        let clear = variables.each_ref().map(|variable| format!("{variable} = x''"));
-        let clear = format!("SET {}", clear.join(", "));
-        let mut collect = vec![clear.clone()];
-        for (variable, content) in variables.iter().zip(row.contents()) {
-            let append = |part| format!("SET {variable} = CONCAT({variable}, {})", literal(part));
-            collect.extend(content.chunks(self.row_budget / 2).map(append));
+    async fn insert_as_text(&self, conn: &mut MySqlConnection, mode: SendMode, rows: &[NewRow<'_>]) -> Result<bool> {
+        let fits = rows.iter().all(|row| row.size_in(self.protocol) <= self.row_budget);
+        if fits && !statement_log::bypasses_tracing() {
+            let values = |row: &NewRow| row.in_script(&row.contents().map(literal));
+            let insert = self.sql.insert(&rows.iter().map(values).collect::<Vec<_>>());
+            return script::is_inserted(last_insert_id::preserving(conn, mode, vec![insert]).await);
         }
-        SendMode::OneByOne.run(conn, collect).await?;
-        let insert = self.sql.insert(&[row.in_script(&variables)]);
-        let is_inserted = script::is_inserted(script::try_run(conn, vec![insert]).await)?;
+        // Send the contents ahead in user variables. A row that is too large as hex literals can then go in pieces. And
+        // if the INSERT waits for a lock, the slow statement that sqlx logs contains no payload.
+        let variables_of = |row| std::array::from_fn(|column| format!("@inbox_content_{row}_{column}"));
+        let variables: Vec<[String; 6]> = (0..rows.len()).map(variables_of).collect();
+        let contents = rows.iter().flat_map(NewRow::contents);
+        let contents: Vec<(&String, &[u8])> = variables.iter().flatten().zip(contents).collect();
+        let clear = set_variables(contents.iter().map(|&(variable, _)| (variable, &[][..])));
+        let mut fill = Vec::new();
+        if fits {
+            fill.push(set_variables(contents.into_iter()));
+        } else {
+            fill.push(clear.clone());
+            for (variable, content) in contents {
+                let append = |part| format!("SET {variable} = CONCAT({variable}, {})", literal(part));
+                fill.extend(content.chunks(self.row_budget / 2).map(append));
+            }
+        }
+        SendMode::OneByOne.run(conn, fill).await?;
+        let values = rows
+            .iter()
+            .zip(&variables)
+            .map(|(row, variables)| row.in_script(variables));
+        let insert = self.sql.insert(&values.collect::<Vec<_>>());
         // Clear the variables, or the server would hold their memory for the life of the connection.
-        script::run(conn, vec![clear]).await?;
+        let inserted = last_insert_id::preserving(conn, mode, vec![insert, clear.clone()]).await;
+        let is_inserted = script::is_inserted(inserted)?;
+        if !is_inserted {
+            script::run(conn, vec![clear]).await?;
+        }
         Ok(is_inserted)
     }
+}
+
+fn set_variables<'v>(values: impl Iterator<Item = (&'v String, &'v [u8])>) -> String {
+    let assignments = values.map(|(variable, value)| format!("{variable} = {}", literal(value)));
+    format!("SET {}", assignments.collect::<Vec<_>>().join(", "))
 }
 
 pub(super) struct NewRow<'m> {
@@ -203,7 +228,7 @@ impl<'m> NewRow<'m> {
     fn size_in(&self, protocol: Protocol) -> usize {
         match protocol {
             Protocol::Prepared => self.size(),
-            Protocol::Text => self.size().saturating_mul(2),
+            Protocol::Text(_) => self.size().saturating_mul(2),
         }
     }
 

@@ -87,7 +87,11 @@ impl PendingMessages {
             Some(error) => self.sql.settle_as_dead(group, lease, error),
             None => self.sql.settle(group, lease, PendingState::Running),
         };
-        let running = tx.script(leases.iter().map(as_running).collect()).await?.changed;
+        let mut statements: Vec<String> = leases.iter().map(as_running).collect();
+        // Do this a round trip before `set_time` locks the records, so that a concurrent enqueue either sees that the
+        // message is running, or gets the record's lock first.
+        statements.extend(tx.session.announce_running(group, leases)?);
+        let running = tx.script(statements).await?.changed;
         let mut statements = Vec::with_capacity(leases.len());
         let mut settled = Vec::new();
         for (lease, changed) in leases.iter().zip(&running) {

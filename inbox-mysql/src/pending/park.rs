@@ -9,6 +9,7 @@ use super::PendingMessages;
 use super::insert::{Inserts, NewRow};
 use super::ordering::Queues;
 use super::row::Entry;
+use crate::connection::last_insert_id;
 use crate::connection::script::Protocol;
 use crate::transaction::{MySqlTx, unfinished};
 
@@ -20,6 +21,7 @@ impl PendingMessages {
         }
         let inserts = Inserts::new(&self.sql, Protocol::Prepared, tx.max_allowed_packet().await?, &rows)?;
         let group = &messages[0].0.group;
+        tx.script(vec![last_insert_id::SAVE.into()]).await?;
         let inserted = inserts.insert_new(&mut tx.conn, &mut rows).await;
         let mut parked = vec![true; tx.close_if_broken(inserted)?];
 
@@ -33,6 +35,7 @@ impl PendingMessages {
                 markers.keep(&row.pending.key());
             }
         }
+        tx.script(vec![last_insert_id::RESTORE.into()]).await?;
         let keys = old.into_iter().filter_map(|entry| entry.ordering_key).collect();
         Queues::new(tx, &self.sql, group).unmark_next(keys).await?;
         let times = tx.unfinished.clone();

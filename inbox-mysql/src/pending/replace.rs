@@ -10,8 +10,11 @@ use sqlx::MySqlConnection;
 
 use super::insert::{Inserts, NewRow};
 use super::{PendingMessages, row};
-use crate::connection::script::{self, get};
+use crate::connection::last_insert_id;
+use crate::connection::script::{self, SendMode, get};
+use crate::error;
 use crate::schema::fragments::MICROSECOND;
+use crate::transaction::Owner;
 
 impl PendingMessages {
     /// Deletes the pending message for `key`, inserts `new` if given, and returns the previous message.
@@ -21,16 +24,18 @@ impl PendingMessages {
     pub(crate) async fn replace(
         &self,
         conn: &mut MySqlConnection,
+        owner: Owner,
         enqueues: &mut UnfinishedEnqueues,
         key: &Key,
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         let sql = self.qualified_statements(conn).await?;
-        let send_mode = self.sessions.send_mode_for_caller(conn).await?;
+        let send_mode = SendMode::for_caller(self.sessions.features_for_caller(conn).await?);
         let group = key.group();
         let id = key.id().as_uuid();
         enqueues.begin();
-        let removed = send_mode.run(conn, sql.pending.remove(group, id)).await?.rows;
+        let removed = last_insert_id::preserving(conn, send_mode, sql.pending.remove(group, id)).await;
+        let removed = removed.map_err(error::of_statement)?.rows;
         let [found] = &removed[..] else {
             return Err(Error::not_enqueued(key));
         };
@@ -38,18 +43,22 @@ impl PendingMessages {
 
         if let Some(ordering_key) = previous.as_ref().and_then(|previous| previous.ordering_key.as_deref()) {
             // The next message with this ordering key may have the `is_behind` flag, which hides it from consumers.
-            // Clear the flag, because the message ahead is gone. If the application's snapshot is too old to show the
-            // next message, a periodic cleanup (`sweep`) clears the flag later.
+            // Clear the flag, because the message ahead is gone. A second connection may be unavailable, and does not
+            // see the application's own uncommitted messages. A periodic cleanup (`sweep`) then clears the flag later.
             let position = get(found, row::POSITION)?;
             let next = sql.pending.next_waiting(group, ordering_key.as_bytes(), position);
-            let next: Vec<_> = script::run(conn, vec![next]).await?.ids()?;
+            let find = async |conn: &mut MySqlConnection| script::run(conn, vec![next]).await?.ids::<Vec<_>>();
+            let next = match owner {
+                Owner::Store => find(conn).await?,
+                Owner::Application => self.sessions.look_up(find).await.unwrap_or_default(),
+            };
             let unmark = next.into_iter().map(|id| sql.pending.unmark(group, id));
             send_mode.run(conn, unmark.collect()).await?;
         }
         if let Some((message, due)) = new {
             let now = from_ticks(get(found, row::SERVER_TIME)?, MICROSECOND).unwrap_or(std::time::UNIX_EPOCH);
             let mut rows = [NewRow::new(message, due.delay(now))];
-            let inserts = Inserts::as_text(conn, &sql.pending, &rows).await?;
+            let inserts = Inserts::as_text(conn, &sql.pending, send_mode, &rows).await?;
             if inserts.insert_new(conn, &mut rows).await? == 0 {
                 return Err(Error::not_enqueued(key));
             }

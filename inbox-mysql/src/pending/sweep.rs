@@ -5,7 +5,7 @@
 //!
 //! - Library versions for schema version 2 do not know the column, so they never clear it.
 //! - Some later versions set the mark without locking the message ahead.
-//! - `replace` removes a message, but the application's snapshot hides the next one, which keeps its mark.
+//! - `replace` removes a message, but its lookup on a second connection misses the next one, which keeps its mark.
 //!
 //! Each sweep reads a bounded number of rows, and resumes where the previous sweep stopped.
 

@@ -1,7 +1,8 @@
 //! Shared SQL fragments, and helpers for binding or inlining values.
 //!
 //! Statements that share a round trip cannot be prepared, so their values are inlined. We inline only numbers and
-//! hexadecimal literals, never user-supplied text.
+//! hexadecimal literals, never user-supplied text. sqlx logs inlined values, so a payload or a header must be bound, or
+//! its statement [hidden](crate::connection::statement_log).
 //!
 //! A statement that may wait for locks selects its rows by primary key. See [`for_ids`].
 

@@ -112,6 +112,9 @@ impl InboxStore for MySqlInbox {
 /// Claims messages in a transaction that you began with sqlx. If that transaction is a savepoint, write the effects in
 /// the same savepoint.
 ///
+/// A claim does not fix the transaction's REPEATABLE READ snapshot. To avoid that, a duplicate needs a lookup on a
+/// second connection, which is a spare one if the pool is exhausted.
+///
 /// After a deadlock, the server rolls back the **whole** transaction, but still accepts further statements and
 /// autocommits them. If a claim or one of your own statements fails, do not continue: retry the transaction from the
 /// start.

@@ -12,7 +12,7 @@ use sqlx::{MySql, Transaction};
 
 use super::MySqlInbox;
 use crate::pending::savepoint::all_or_nothing;
-use crate::transaction::{MySqlTx, retry_on_conflict};
+use crate::transaction::{MySqlTx, Owner, retry_on_conflict};
 
 with_single_forms!(
     MySqlTx,
@@ -57,7 +57,7 @@ with_single_forms!(
                 return Ok(None);
             }
             tx.session.restores_database = true;
-            let previous = self.pending.replace(&mut tx.conn, &mut tx.enqueues, key, new).await;
+            let previous = self.pending.replace(&mut tx.conn, Owner::Store, &mut tx.enqueues, key, new).await;
             tx.close_if_broken(previous)
         }
 
@@ -127,7 +127,7 @@ impl MySqlInbox {
 /// Enqueues messages in a transaction that you began with sqlx. The messages go to the database of the store's pool,
 /// even if your transaction has sent `USE`.
 ///
-/// Enqueuing reads a table. At REPEATABLE READ, this establishes the transaction's snapshot if it is the first read.
+/// These calls neither fix the transaction's REPEATABLE READ snapshot nor change `LAST_INSERT_ID()`.
 ///
 /// Each call runs in a savepoint, which costs two round trips and undoes the call if it fails or is cancelled. If a
 /// savepoint statement itself fails, the store kills the connection, so that you cannot commit a broken transaction.
@@ -161,6 +161,9 @@ impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         let enqueues = &mut UnfinishedEnqueues::default();
-        all_or_nothing(tx, async |conn| self.pending.replace(conn, enqueues, key, new).await).await
+        all_or_nothing(tx, async |conn| {
+            self.pending.replace(conn, Owner::Application, enqueues, key, new).await
+        })
+        .await
     }
 }

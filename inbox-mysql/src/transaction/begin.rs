@@ -17,8 +17,8 @@ use super::session::Session;
 use super::sql::WitnessSql;
 use super::unfinished::RecordTimes;
 use super::{MySqlTx, State};
-use crate::connection::script::{self, SendMode};
-use crate::connection::server::{Features, Replication};
+use crate::connection::script;
+use crate::connection::server::Features;
 use crate::connection::{AtLimit, Connections};
 use crate::error;
 use crate::schema::Schema;
@@ -128,13 +128,11 @@ impl Sessions {
             .ok_or_else(|| Error::new(ErrorKind::Schema, message))
     }
 
-    /// Caches the current database of `conn` as the pool's database, unless one is already cached. If `expected` is
-    /// given and `conn` is in a different database, caches nothing.
-    pub(crate) async fn find_database(&self, conn: &mut MySqlConnection, expected: Option<&str>) -> sqlx::Result<()> {
+    /// Caches the current database of `conn` as the pool's database, unless one is already cached.
+    async fn find_database(&self, conn: &mut MySqlConnection) -> sqlx::Result<()> {
         if self.database.get().is_none()
             && let Some(row) = script::try_run(conn, vec![self.schema.database()]).await?.rows.pop()
             && let Some(name) = row.try_get_unchecked::<Option<String>, _>(0)?
-            && expected.is_none_or(|expected| expected == name)
         {
             let has_answers = row.try_get_unchecked(1)?;
             let schema = self.schema.in_database(&name);
@@ -148,20 +146,14 @@ impl Sessions {
         Ok(())
     }
 
-    /// Returns whether several writes may share a request, in a transaction that may belong to the application.
-    ///
-    /// They may, except on Galera. An application usually leaves autocommit on. If Galera then aborts the transaction
-    /// in the middle of a request, each remaining write would commit by itself.
-    pub(crate) async fn send_mode_for_caller(&self, conn: &mut MySqlConnection) -> Result<SendMode> {
+    /// Returns the server's features for a call in a transaction that may belong to the application. Such calls depend
+    /// on no feature that can change, so an expired value will do.
+    pub(crate) async fn features_for_caller(&self, conn: &mut MySqlConnection) -> Result<Features> {
         let known = *self.features.lock();
-        let features = match known {
-            Some((features, _)) => features,
-            None => self.features(conn).await.map_err(error::of_statement)?,
-        };
-        Ok(match features.replication {
-            Replication::Galera => SendMode::OneByOne,
-            Replication::None | Replication::Async | Replication::SemiSync => SendMode::Pipelined,
-        })
+        match known {
+            Some((features, _)) => Ok(features),
+            None => self.features(conn).await.map_err(error::of_statement),
+        }
     }
 
     /// Returns the server's features, and queries the server if they are not cached or the cached value has expired.
@@ -214,7 +206,7 @@ impl MySqlTx {
         };
         // Query the server only after `tx` owns the connection, so that a cancellation closes the connection.
         tx.session.features = sessions.features(&mut tx.conn).await.map_err(error::of_begin)?;
-        let found = sessions.find_database(&mut tx.conn, None).await;
+        let found = sessions.find_database(&mut tx.conn).await;
         found.map_err(error::of_begin)?;
         tx.markers = (!tx.session.features.uses_xa).then(|| EarlyCommitMarkers::new(tx.session.lock));
         Ok(tx)

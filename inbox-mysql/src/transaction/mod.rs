@@ -2,8 +2,10 @@
 
 mod begin;
 mod commit;
+mod lookup;
 mod markers;
 mod replicas;
+pub(crate) mod running;
 mod session;
 mod sql;
 pub(crate) mod unfinished;
@@ -22,6 +24,7 @@ use sqlx::{Connection, MySql, MySqlConnection};
 use tokio::runtime::Handle;
 
 pub(crate) use self::begin::{Sessions, retry_on_conflict};
+pub(crate) use self::lookup::Owner;
 use self::markers::{EarlyCommitMarkers, ROLLBACKS};
 pub(crate) use self::replicas::{Replicas, ServerId};
 use self::session::{Kill, Session};

@@ -32,6 +32,8 @@ pub(crate) struct Session {
     /// - With XA, it is the XA transaction id.
     /// - Without XA, it is the id prefix of the marker rows that detect a handler's own `COMMIT`.
     pub(crate) lock: Uuid,
+    /// The named locks that show which pending messages are [running](super::running) in this transaction.
+    pub(super) running: Vec<Uuid>,
     /// Whether to switch back to the pool's database after the transaction, in case a handler has sent `USE`.
     pub(crate) restores_database: bool,
     idle_limit: Option<Duration>,
@@ -43,6 +45,7 @@ impl Session {
             shared: Arc::clone(shared),
             features: Features::default(),
             lock: Uuid::new_v4(),
+            running: Vec::new(),
             restores_database: false,
             idle_limit,
         }
@@ -123,7 +126,8 @@ impl Session {
             sql += &features.idle_variables.restore();
         }
         if features.has_named_locks {
-            sql = format!("{sql}, @inbox_lock = RELEASE_LOCK('{}')", self.lock);
+            let locks = self.running.iter().chain([&self.lock]);
+            sql.extend(locks.map(|lock| format!(", @inbox_lock = RELEASE_LOCK('{lock}')")));
         }
         if features.replication == Replication::Galera {
             sql += ", wsrep_sync_wait = @inbox_sync";

@@ -158,6 +158,16 @@ impl WitnessSql {
         format!("{select} WHERE {is_stored} AND processed_at = {}", time(micros))
     }
 
+    /// Like [`at`](Self::at), but as a locking read, which takes a gap lock and skips uncommitted witnesses.
+    pub(crate) fn lock_at(&self, micros: i64) -> String {
+        let Self { select, is_stored, .. } = self;
+        format!(
+            "{select} FORCE INDEX (by_age) WHERE {is_stored} AND processed_at = {} \
+             /*M! LOCK IN SHARE MODE */ /*!80000 FOR SHARE */ SKIP LOCKED",
+            time(micros)
+        )
+    }
+
     /// Selects up to `limit` witnesses (marker rows left behind by a handler's own `COMMIT`) that are at least `age`
     /// old, oldest first.
     pub(crate) fn oldest(&self, age: Duration, limit: u32) -> String {

@@ -4,6 +4,7 @@
 
 mod backup;
 mod batches;
+mod callers;
 mod checkpoints;
 mod claims;
 mod conformance;
@@ -31,6 +32,7 @@ mod settings;
 mod sql;
 #[path = "../../../tests/support/startup.rs"]
 mod startup;
+mod statement_log;
 mod transactions;
 mod unfinished;
 mod unsafe_settings;

@@ -253,7 +253,7 @@ async fn calls_that_lose_their_connection_never_report_a_duplicate() {
 }
 
 /// Claims messages one by one, and commits as a handler. Nobody parks them, as if the process had died.
-async fn abandon(inbox: &Inbox<MySqlInbox>, deliveries: &[Delivery]) {
+pub(crate) async fn abandon(inbox: &Inbox<MySqlInbox>, deliveries: &[Delivery]) {
     let mut tx = inbox.store().begin().await.unwrap();
     for delivery in deliveries {
         assert!(inbox.try_claim(&mut tx, *delivery).await.unwrap().is_new());

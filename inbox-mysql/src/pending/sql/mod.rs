@@ -209,17 +209,6 @@ impl Statements {
         format!("SELECT event_id, OCTET_LENGTH(payload) FROM {row} WHERE {are_messages}")
     }
 
-    /// Selects the ids of the given messages that are running. This must not wait for the locks of their handlers, so
-    /// it selects nothing at SERIALIZABLE, where every read takes a lock.
-    pub(crate) fn find_running(&self, group: &ConsumerGroup, ids: &[Uuid]) -> String {
-        format!(
-            "SELECT event_id FROM {} WHERE {} AND state = 'running' \
-                 AND /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ <> 'SERIALIZABLE'",
-            self.row,
-            are_messages(group, ids)
-        )
-    }
-
     pub(crate) fn settle(&self, group: &ConsumerGroup, lease: &Lease, state: PendingState) -> String {
         let delete = self.delete(group, lease.id.as_uuid());
         format!("{delete} AND token = {} AND state = '{}'", lease.token, state.as_str())
