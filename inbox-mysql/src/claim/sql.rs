@@ -68,8 +68,8 @@ impl RecordSql {
         format!("INSERT {} VALUES {}", self.into, rows(group, batch, clock))
     }
 
-    /// Returns two statements that claim the message unless the SQL condition `obstacle` is true. `obstacle` is evaluated
-    /// in its own statement, because it may be unsafe for statement-based replication.
+    /// Returns two statements that claim the message unless the SQL condition `obstacle` is true. `obstacle` is
+    /// evaluated in its own statement, because it may be unsafe for statement-based replication.
     pub(crate) fn claim_unless(&self, obstacle: &str, group: &ConsumerGroup, delivery: Delivery) -> String {
         format!(
             "SET @inbox_found = {obstacle}; INSERT {} SELECT {} FROM DUAL WHERE @inbox_found = 0",

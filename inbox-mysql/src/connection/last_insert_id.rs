@@ -18,8 +18,8 @@ pub(crate) async fn preserving(
     statements.insert(0, SAVE.into());
     statements.push(RESTORE.into());
     let result = send_mode.try_run(conn, statements).await;
-    // An error skips the rest of the request, and a multi-row INSERT can change the id before it fails. After a possible
-    // rollback we send nothing, because the store's own rollback reads the cause with `SHOW ERRORS`.
+    // An error skips the rest of the request, and a multi-row INSERT can change the id before it fails. After a
+    // possible rollback we send nothing, because the store's own rollback reads the cause with `SHOW ERRORS`.
     if let Err(error) = &result
         && error.as_database_error().is_some()
         && !error::may_have_rolled_back(error::number(error))

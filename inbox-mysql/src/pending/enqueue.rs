@@ -2,9 +2,9 @@
 //! qualified.
 //!
 //! The enqueued id may belong to a pending message that a handler is processing right now. That handler's transaction
-//! has locked the message's record, so claiming the id would block. We therefore first check whether one of the messages
-//! is [running](crate::transaction::running). If so, we read the records on a second connection, and report those
-//! messages as duplicates without claiming them.
+//! has locked the message's record, so claiming the id would block. We therefore first check whether one of the
+//! messages is [running](crate::transaction::running). If so, we read the records on a second connection, and report
+//! those messages as duplicates without claiming them.
 //!
 //! This module prepares no statements, because an application may cancel an enqueue. If sqlx is cancelled while
 //! preparing a statement, the connection hangs later.

@@ -41,14 +41,14 @@ async fn new_messages_take_one_round_trip() {
 }
 
 #[tokio::test]
-async fn duplicates_take_two_round_trips_and_their_batches_three() {
+async fn duplicates_take_two_round_trips_on_their_connection_and_batches_three() {
     // Without a binary log, they also wait for the disk.
     let database = Database::new(1).await;
-    database.inbox().await;
+    // In the application's transaction, the store also looks for witnesses on a second connection, which this test
+    // does not count.
+    let inbox = database.inbox().await;
     let (proxy, options) = proxy(&database);
-    let pool = pool(options, 1).await;
-    let inbox = Inbox::new(MySqlInbox::new(pool.clone()), "billing").unwrap();
-    let mut tx = pool.begin().await.unwrap();
+    let mut tx = pool(options, 1).await.begin().await.unwrap();
     let mut singles = Vec::new();
     let mut batches = Vec::new();
     for _ in 0..10 {
