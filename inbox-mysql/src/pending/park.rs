@@ -21,7 +21,10 @@ impl PendingMessages {
         }
         let inserts = Inserts::new(&self.sql, Protocol::Prepared, tx.max_allowed_packet().await?, &rows)?;
         let group = &messages[0].0.group;
-        tx.script(vec![last_insert_id::SAVE.into()]).await?;
+        // Consumers usually park in a transaction that has run no application code, and has no insert id to preserve.
+        let is_used = tx.is_used_by_handler();
+        tx.script(Vec::from_iter(is_used.then(|| last_insert_id::SAVE.into())))
+            .await?;
         let inserted = inserts.insert_new(&mut tx.conn, &mut rows).await;
         let mut parked = vec![true; tx.close_if_broken(inserted)?];
 
@@ -35,7 +38,8 @@ impl PendingMessages {
                 markers.keep(&row.pending.key());
             }
         }
-        tx.script(vec![last_insert_id::RESTORE.into()]).await?;
+        tx.script(Vec::from_iter(is_used.then(|| last_insert_id::RESTORE.into())))
+            .await?;
         let keys = old.into_iter().filter_map(|entry| entry.ordering_key).collect();
         Queues::new(tx, &self.sql, group).unmark_next(keys).await?;
         let times = tx.unfinished.clone();

@@ -49,7 +49,7 @@ SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; COMMIT; \
 SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_no_tx'; SHOW GLOBAL STATUS LIKE 'Rpl_semi_sync_master_status'";
 
 pub(super) async fn commit(mut tx: MySqlTx) -> Result<()> {
-    let was_used = tx.state == State::UsedByHandler;
+    let was_used = tx.is_used_by_handler();
     // Dropping `tx` in the `UsedByHandler` state sends KILL. Leave that state, because a killed commit would stop
     // waiting for the replicas.
     tx.state = State::Open;
@@ -149,7 +149,7 @@ fn require_replica(replies: &Replies) -> Result<()> {
 }
 
 pub(super) async fn rollback(mut tx: MySqlTx) -> Result<()> {
-    let was_used = tx.state == State::UsedByHandler;
+    let was_used = tx.is_used_by_handler();
     let mut last_errors = stop_statement(&mut tx).await.map_err(error::of_rollback)?;
     tx.state = State::Open;
     let mut replies = Replies::default();

@@ -93,6 +93,10 @@ impl MySqlTx {
         }
     }
 
+    pub(crate) fn is_used_by_handler(&self) -> bool {
+        self.state == State::UsedByHandler
+    }
+
     /// Commits the transaction. If an enqueue failed or was cancelled between its writes, committing could lose that
     /// message, so this rolls back and returns an error instead.
     pub(crate) async fn commit(self) -> Result<()> {
