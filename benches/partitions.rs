@@ -151,9 +151,10 @@ impl Group {
             .set("group.id", &name)
             // A member learns of a rebalance by its heartbeat.
             .set("heartbeat.interval.ms", "100");
+        let store = PostgresInbox::builder(pool.clone()).share_settings_between_handlers();
         Self {
             config,
-            inbox: Inbox::new(PostgresInbox::new(pool.clone()), name).unwrap(),
+            inbox: Inbox::new(store.build().unwrap(), name).unwrap(),
             checkpointing,
         }
     }

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! cargo bench --features nats,postgres --bench nats                  # everything
-//! cargo bench --features nats,postgres --bench nats -- order retries # or: pipeline, loop, latency, memory, checkpoints, overhead
+//! cargo bench --features nats,postgres --bench nats -- order retries # or: pipeline, loop, reset, latency, memory,
+//!                                                                    # checkpoints, overhead
 //! ```
 //!
 //! The programs of a comparison take turns on the same servers. Each figure is the median over all rounds. The variable
@@ -43,6 +44,10 @@ enum Program {
     Consumer {
         batch: usize,
         prefetch: Option<usize>,
+    },
+    /// Like `Consumer`, but resets the session between the handlers of a batch.
+    ResettingConsumer {
+        batch: usize,
     },
     BatchConsumer,
     SlowConsumer(Slow),
@@ -104,6 +109,14 @@ async fn main() {
     if is_wanted("loop") {
         compare(&setup, ROUNDS, 10_000, &loops(100)).await;
         compare(&setup, ROUNDS, 2_000, &loops(1)).await;
+    }
+    if is_wanted("reset") {
+        let batch = 100;
+        let programs = [
+            Program::Consumer { batch, prefetch: None },
+            Program::ResettingConsumer { batch },
+        ];
+        compare(&setup, FEW_ROUNDS, 10_000, &programs).await;
     }
     if is_wanted("checkpoints") {
         // Each run lasts for several checkpoints.
@@ -170,6 +183,10 @@ async fn compare(setup: &Setup, rounds: usize, messages: u32, programs: &[Progra
                 Program::Loop(batch) => by_hand::simple_loop(&work, batch).await,
                 Program::Pipeline(records) => by_hand::pipeline(&work, records).await,
                 Program::Consumer { batch, prefetch } => consumers::one_by_one(&work, batch, prefetch).await,
+                Program::ResettingConsumer { batch } => {
+                    work.reset_between_handlers();
+                    consumers::one_by_one(&work, batch, None).await
+                }
                 Program::BatchConsumer => consumers::whole_batches(&work).await,
                 Program::SlowConsumer(slow) => consumers::slow(&work, slow).await,
                 Program::WithoutCheckpoints(calls) => {

@@ -42,7 +42,9 @@ impl Setup {
             .execute(&pool)
             .await
             .unwrap();
-        let inbox = Inbox::new(PostgresInbox::new(pool.clone()), "billing").unwrap();
+        // The handwritten programs reset nothing either.
+        let store = PostgresInbox::builder(pool.clone()).share_settings_between_handlers();
+        let inbox = Inbox::new(store.build().unwrap(), "billing").unwrap();
         inbox.setup().await.unwrap();
         Self { context, pool, inbox }
     }
@@ -96,6 +98,11 @@ impl Setup {
 }
 
 impl Work {
+    pub(crate) fn reset_between_handlers(&mut self) {
+        let store = PostgresInbox::builder(self.pool.clone()).reset_between_handlers("");
+        self.inbox = Inbox::new(store.build().unwrap(), "billing").unwrap();
+    }
+
     pub(crate) async fn check_and_clear(self) {
         let rows: i64 = sqlx::query_scalar("SELECT count(*) FROM effects")
             .fetch_one(&self.pool)

@@ -58,16 +58,15 @@ fn effects_sql(name: &str) -> String {
 
 /// Defines the ledger of a store that uses sqlx. Its field is the server's URL.
 macro_rules! sqlx_ledger {
-    ($ledger:ident, $store:ident, $pool:ident) => {
+    ($ledger:ident, $store:ident, $pool:ident $(, $option:ident)?) => {
         pub struct $ledger(pub String);
 
         impl Ledger for $ledger {
             type Store = $store;
 
             async fn open(&self, name: &str) -> Result<$store> {
-                Ok($store::builder($pool::connect(&self.0).await?)
-                    .table(name)
-                    .build()?)
+                let builder = $store::builder($pool::connect(&self.0).await?).table(name);
+                Ok(builder$(.$option())?.build()?)
             }
 
             async fn create(&self, _: &$store, name: &str) -> Result {
@@ -96,7 +95,7 @@ macro_rules! sqlx_ledger {
     };
 }
 
-sqlx_ledger!(Postgres, PostgresInbox, PgPool);
+sqlx_ledger!(Postgres, PostgresInbox, PgPool, share_settings_between_handlers);
 sqlx_ledger!(MySql, MySqlInbox, MySqlPool);
 
 /// The folder of the databases.

@@ -95,6 +95,15 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().keep_open(tx.as_mut().ok_or_else(tx_still_in_use)?).await
     }
 
+    async fn isolate_handler(&self, tx: &mut Self::Tx) -> Result<()> {
+        let tx = tx.as_mut().ok_or_else(tx_still_in_use)?;
+        self.0.store().isolate_handler(tx).await
+    }
+
+    async fn check_handler_isolation(&self) -> Result<()> {
+        self.0.store().check_handler_isolation().await
+    }
+
     async fn commit(&self, tx: Self::Tx) -> Result<()> {
         self.0.store().commit(tx.ok_or_else(tx_still_in_use)?).await
     }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 
 use super::{pool, process, proxy};
 use crate::database::sqlx::Connection;
-use crate::database::{Database, ENQUEUED_ZZZZ, PoolOptions, Store, write_effect};
+use crate::database::{Database, ENQUEUED_ZZZZ, PoolOptions, Store, for_batches, write_effect};
 
 const SECOND: Duration = Duration::from_secs(1);
 const PATIENCE: Duration = Duration::from_mins(5);
@@ -162,7 +162,7 @@ async fn lock_that_the_server_does_not_end_is_named_and_holds_up_only_its_key() 
 /// The idle limit is 20 seconds.
 #[tokio::test]
 async fn batch_without_statements_may_outlast_the_idle_limit() {
-    let inbox = Database::new(3).await.inbox().await;
+    let inbox = Database::new(3).await.inbox_with(for_batches).await;
     let broker = MemoryBroker::new();
     for number in 0..13 {
         broker.publish("orders", &number.to_string(), "");

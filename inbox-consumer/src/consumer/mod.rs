@@ -19,7 +19,7 @@ use crate::broker::erased::erase;
 use crate::broker::none::NoBroker;
 use crate::engine::counts::{ConsumerCounts, LiveCounts};
 use crate::engine::options::rate::Rate;
-use crate::engine::options::{Checkpointing, Comparison, Options, Selector, Sources, YEAR};
+use crate::engine::options::{Checkpointing, Comparison, HandlerInput, Options, Selector, Sources, YEAR};
 use crate::engine::parts::{Parts, ShardStore};
 use crate::engine::run::Engine;
 use crate::engine::status::LiveStatus;
@@ -150,11 +150,10 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// If any route has a [step](crate::Routes::on_prepared), messages from the store, such as jobs and retries, run
     /// one per transaction, because one slow step would delay the whole batch.
     ///
-    /// **The messages in a batch share everything that lasts for a transaction:** the role, `SET LOCAL` settings,
-    /// `now()`, temporary tables, advisory locks and deferred constraints. A handler that sets no role runs with the
-    /// previous message's role, so row-level security can silently skip its writes. If any handler changes the role or
-    /// a setting, set them for every message in [`Routes::around`](crate::Routes::around). The guide's page
-    /// "PostgreSQL: roles and tenants in a batch" has a recipe. [`TestKit`](crate::TestKit) does not batch.
+    /// The messages in a batch share `now()`, temporary tables, advisory locks and deferred constraints. On PostgreSQL,
+    /// the store resets the role and `SET LOCAL` settings between handlers. If you opened the connection pool yourself,
+    /// the consumer starts only once the store's builder has `reset_between_handlers` or
+    /// `share_settings_between_handlers`. [`TestKit`](crate::TestKit) does not batch.
     pub fn batch(mut self, size: usize) -> Self {
         self.options.batch = size.max(1);
         self
@@ -519,7 +518,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// # Errors
     ///
     /// Errors and cancel safety are the same as for [`run`](Self::run).
-    pub async fn run_batches<H, E>(self, handler: H) -> Result<ConsumerCounts>
+    pub async fn run_batches<H, E>(mut self, handler: H) -> Result<ConsumerCounts>
     where
         H: AsyncFnOnce(&mut S::Tx, &[&Message]) -> Result<(), E> + Clone,
         E: Into<BoxError> + 'static,
@@ -531,6 +530,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
             handler,
             messages_per_call: usize::MAX,
         };
+        self.options.handler_input = HandlerInput::Batch;
         closures::run(self.start()?, &application).await
     }
 
@@ -552,7 +552,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// # Errors
     ///
     /// Errors and cancel safety are the same as for [`run`](Self::run).
-    pub async fn run_batches_parallel(self, handler: impl BatchHandler<S::Tx>) -> Result<ConsumerCounts> {
+    pub async fn run_batches_parallel(mut self, handler: impl BatchHandler<S::Tx>) -> Result<ConsumerCounts> {
+        self.options.handler_input = HandlerInput::Batch;
         erased::run(self.start()?, erased::batches(handler), Workers::Spawned).await
     }
 

@@ -120,6 +120,10 @@ pub(crate) async fn shard(parts: &Parts, extensions: &[Box<dyn Extension>], shar
     let durability = || with_store_timeout(inbox, require_durability(inbox.store()));
     health.retry(durability).await?;
     verify_rollback(shard, &parts.options).await?;
+    if parts.options.handlers_share_transactions() {
+        let check = || with_store_timeout(inbox, inbox.store().check_handler_isolation());
+        health.retry(check).await?;
+    }
     for extension in extensions {
         extension.check_shard(parts, shard_index).await?;
     }

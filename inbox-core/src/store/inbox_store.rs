@@ -79,6 +79,7 @@ use crate::{Transactions, Upkeep};
 /// | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) | Redis does not give records the consumer's retention as their TTL, so they can expire early, and effects repeat |
 /// | [`check`](Upkeep::check), [`ready`](Transactions::ready) | unsafe server settings are reported as healthy |
 /// | [`classify`](Transactions::classify) | a deadlock in a handler counts as a handler failure instead of being retried as a conflict |
+/// | [`isolate_handler`](Transactions::isolate_handler) | in a batch on PostgreSQL, a handler runs with an earlier message's role and settings |
 /// | [`close_if_stale`](Transactions::close_if_stale) | after a migration on PostgreSQL, valid messages can become dead letters |
 /// | [`pending`](Transactions::pending) | there are no dead letters, leases, ordering keys or outbox |
 /// | [`checkpoints`](Self::checkpoints) | commits lost in a failover or restore go unnoticed |

@@ -83,6 +83,32 @@ pub trait Transactions: InboxStore {
         Ok(())
     }
 
+    /// Keeps the next handler in `tx` from inheriting settings, such as a role, that an earlier handler has changed.
+    ///
+    /// If several handlers share a transaction, a consumer calls this before each of them, including the first. It does
+    /// not call this for a single message or a whole-batch handler. Must be cancel safe. The default implementation does
+    /// nothing, which is right if handlers cannot change settings for the rest of a transaction.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors, and those of [`check_handler_isolation`](Self::check_handler_isolation). The caller then
+    /// rolls back `tx`.
+    async fn isolate_handler(&self, tx: &mut Self::Tx) -> Result<()> {
+        let _ = tx;
+        Ok(())
+    }
+
+    /// Checks that the store can [isolate handlers](Self::isolate_handler). A consumer whose handlers can share a
+    /// transaction calls this at startup. The default implementation returns `Ok`.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return [`ErrorKind::InvalidInput`] if the application must configure the store first, and driver
+    /// errors.
+    async fn check_handler_isolation(&self) -> Result<()> {
+        Ok(())
+    }
+
     /// Commits the transaction.
     ///
     /// If this method returns `Ok`, the message is acknowledged, so everything must be stored on disk by then. **The
@@ -120,8 +146,8 @@ pub trait Transactions: InboxStore {
     /// A consumer calls this while more messages are ready, provided that [`can_begin_early`](Self::can_begin_early)
     /// returns `true`.
     ///
-    /// The new transaction must behave like a transaction from [`begin_limited`](Self::begin_limited), and be empty,
-    /// with no locks and no snapshot.
+    /// The new transaction must behave like a transaction from [`begin_limited`](Self::begin_limited). It must hold no
+    /// locks, and its first statement must see everything that is committed by then.
     ///
     /// Returning `None` means that no new transaction was begun, so the connection can go back to the pool. Do that
     /// every few transactions, and whenever other tasks may be waiting for a connection. The default implementation
@@ -270,7 +296,8 @@ pub trait Transactions: InboxStore {
     /// Returns whether a busy consumer should call [`begin`](Self::begin) while its previous transaction is still
     /// committing, to hide the round-trip latency.
     ///
-    /// Return `true` only if `begin` takes no lock and no snapshot. The default is `false`.
+    /// Return `true` only if `begin` takes no lock, and the transaction's first statement sees everything that is
+    /// committed by then. The consumer asks at each commit, so the result may change. The default is `false`.
     fn can_begin_early(&self) -> bool {
         false
     }

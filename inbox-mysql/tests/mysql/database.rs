@@ -18,6 +18,11 @@ use crate::sql::cancel::Promise;
 
 pub(crate) static WITHOUT_BINARY_LOG: LazyLock<Server> = LazyLock::new(Server::start_without_binary_log);
 
+/// Batches need no option on this store.
+pub(crate) const fn for_batches(builder: Builder) -> Builder {
+    builder
+}
+
 pub(crate) const ENQUEUE_ROUND_TRIPS: usize = 4;
 
 /// Counts the inserts of pending messages that have not ended.

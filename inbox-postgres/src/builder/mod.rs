@@ -23,7 +23,7 @@ use crate::driver::Pool;
 use crate::pending::PendingTableState;
 use crate::schema::Names;
 use crate::store::{Parts, PostgresInbox};
-use crate::transaction::{Database, Guard, Setups};
+use crate::transaction::{BetweenHandlers, Database, Guard, Setups};
 use crate::upkeep::UpkeepState;
 
 impl<P: Pool> PostgresInbox<P> {
@@ -43,6 +43,7 @@ impl<P: Pool> PostgresInbox<P> {
             is_pool_of_connect: connect::is_from_connect(&pool),
             #[cfg(not(feature = "sqlx"))]
             is_pool_of_connect: false,
+            between_handlers: BetweenHandlers::Undecided,
             chains_transactions: None,
             pool,
             schema: None,
@@ -73,6 +74,7 @@ pub struct Builder<#[cfg(feature = "sqlx")] P = PgPool, #[cfg(not(feature = "sql
     longest_wait: Duration,
     prepared: bool,
     is_pool_of_connect: bool,
+    between_handlers: BetweenHandlers,
     /// `None` unless the application has called `chained_transactions`.
     chains_transactions: Option<bool>,
     strictness: Strictness,
@@ -139,13 +141,47 @@ impl<P> Builder<P> {
         self
     }
 
-    /// Sets whether to protect against handlers that send their own `COMMIT` or `ROLLBACK`. The default is `false`.
+    /// Resets the role and all settings between the handlers of a batch, and then runs `restore`. Without a reset, a
+    /// handler's `SET LOCAL` would apply to the later messages in its transaction.
     ///
-    /// With `false`, a handler's `COMMIT` is only rejected if the transaction covers a batch of messages.
+    /// This is the default, with an empty `restore`, for the pool of `PostgresInbox::connect`. On any other pool, a
+    /// consumer that batches per-message handlers does not start until you call this method or
+    /// [`share_settings_between_handlers`](Self::share_settings_between_handlers).
     ///
-    /// With `true`, a handler's `COMMIT` terminates the connection, and any write after a handler's `ROLLBACK` fails.
-    /// The handler therefore cannot store anything that way, and a crash right afterward cannot lose or repeat an
-    /// effect. As a side effect, each commit closes all cursors on its connection.
+    /// **Pass the `SET` statements that your pool's hooks or your pooler run on a connection**, separated by semicolons,
+    /// or `""` if there are none. The reset can otherwise remove their settings for the rest of the session, because
+    /// PostgreSQL cannot list custom settings such as `app.region`. Settings from the URL, `ALTER ROLE` and
+    /// `ALTER DATABASE` need no statement.
+    ///
+    /// ```no_run
+    /// # fn f(pool: inbox_postgres::sqlx::PgPool) -> inbox_core::Result<()> {
+    /// # use inbox_postgres::PostgresInbox;
+    /// let store = PostgresInbox::builder(pool).reset_between_handlers("SET app.region = 'eu'").build()?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// The reset costs one round trip per batch. With sqlx and SeaORM, it costs another after each handler that used
+    /// the transaction. Single messages and whole-batch handlers need no reset.
+    pub fn reset_between_handlers(mut self, restore: impl Into<String>) -> Self {
+        self.between_handlers = BetweenHandlers::Reset(restore.into().into());
+        self
+    }
+
+    /// Lets the handlers of a batch share the role and settings, which saves the
+    /// [reset](Self::reset_between_handlers) between them. Of these two methods, the last call applies.
+    ///
+    /// **Use this only if no handler changes the role or a setting, or if every handler sets all of them.** Otherwise,
+    /// a handler runs as the previous message's tenant, and row-level security can silently skip its writes.
+    pub fn share_settings_between_handlers(mut self) -> Self {
+        self.between_handlers = BetweenHandlers::ShareSettings;
+        self
+    }
+
+    /// Sets whether to protect against handlers that send their own `ROLLBACK`. The default is `false`. A handler's
+    /// `COMMIT` stores nothing with either value.
+    ///
+    /// With `true`, any write after a handler's `ROLLBACK` fails. With `false`, such a write autocommits, and a crash
+    /// right afterward repeats it.
     ///
     /// **Do not use this with a pooler in transaction mode**, such as PgBouncer. The option sets
     /// `default_transaction_read_only` for the session, and after a failure, the pooler would pass the read-only
@@ -179,6 +215,7 @@ impl<P> Builder<P> {
     /// Chaining works only with sqlx. It is not used with any of the following:
     ///
     /// - [strict transactions](Self::strict_transactions)
+    /// - an isolation level above READ COMMITTED
     /// - synchronous standbys
     /// - a sharded consumer
     /// - steps (functions that run before the transaction opens, as with `Consumer::prepare`)
@@ -263,7 +300,7 @@ impl<P> Builder<P> {
             return Err(Error::invalid("number of partitions", &given, "use 1 to 256"));
         }
         let guard = match self.strictness {
-            Strictness::Off => Guard::NoMessage,
+            Strictness::Off => Guard::Declared,
             Strictness::On => Guard::Strict,
             Strictness::Unsupported => {
                 let message = "this driver cannot close connections, so strict transactions could leave read-only \
@@ -287,6 +324,10 @@ impl<P> Builder<P> {
             names: Arc::new(names),
             setups: Arc::new(Setups::new(self.longest_wait)),
             guard,
+            between_handlers: match self.between_handlers {
+                BetweenHandlers::Undecided if self.is_pool_of_connect => BetweenHandlers::Reset("".into()),
+                chosen => chosen,
+            },
             own_idle_limit: longest_call.saturating_add(IDLE_MARGIN),
             prepared: self.prepared,
             chains_transactions: self.chains_transactions.unwrap_or(chains_by_default),

@@ -25,6 +25,8 @@ use crate::diesel_async::{AnsiTransactionManager, AsyncPgConnection, SimpleAsync
 impl Pool for DieselPool<AsyncPgConnection> {
     type Connection = Object<AsyncPgConnection>;
 
+    const PIPELINES: bool = true;
+
     const KEEPS_BUFFERS: bool = true;
 
     async fn acquire(&self) -> Result<Self::Connection, BoxError> {

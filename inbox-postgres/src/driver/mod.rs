@@ -69,6 +69,11 @@ pub trait Pool: Clone + Send + Sync + 'static {
     /// transactions](crate::Builder::strict_transactions) require this.
     const ALWAYS_CLOSES: bool = true;
 
+    /// Whether polling the future of [`Connection::run`] once queues its statements ahead of all later ones, even if
+    /// the future is then dropped. The store then [resets settings](crate::Builder::reset_between_handlers) without
+    /// waiting for the response.
+    const PIPELINES: bool = false;
+
     /// Whether the driver implements `run_script`.
     #[doc(hidden)]
     #[deprecated(note = "the store no longer reads it")]
@@ -339,9 +344,13 @@ pub struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    pub(crate) fn new(sql: impl Into<String>, prepared: bool) -> Self {
+    /// Creates a query that runs on the primary.
+    ///
+    /// Pgpool-II sends reads to a standby until their transaction has written, unless they start with this comment. A
+    /// standby may lack recent commits. Requests with several statements always go to the primary.
+    pub(crate) fn new(sql: impl AsRef<str>, prepared: bool) -> Self {
         Self {
-            sql: sql.into(),
+            sql: ["/*NO LOAD BALANCE*/ ", sql.as_ref()].concat(),
             arguments: Vec::new(),
             prepared,
         }
@@ -349,7 +358,7 @@ impl<'a> Query<'a> {
 
     /// Creates a query that isn't kept as a prepared statement. Use this for rare queries, and for queries whose best
     /// plan depends on the arguments.
-    pub(crate) fn unprepared(sql: impl Into<String>) -> Self {
+    pub(crate) fn unprepared(sql: impl AsRef<str>) -> Self {
         Self::new(sql, false)
     }
 

@@ -30,6 +30,8 @@ impl Deref for PoolClient {
 impl Pool for deadpool_postgres::Pool {
     type Connection = PoolClient;
 
+    const PIPELINES: bool = true;
+
     const KEEPS_BUFFERS: bool = true;
 
     async fn acquire(&self) -> Result<PoolClient, BoxError> {

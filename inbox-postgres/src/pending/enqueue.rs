@@ -39,7 +39,8 @@ impl<P: Pool> PendingTable<'_, P> {
     fn cursor_for<T: Transaction>(&self, tx: &mut T, messages: &[Delayed<'_>]) -> Option<Cursor> {
         let statements = self.known_statements().filter(|_| !T::QUEUES_STATEMENTS)?;
         let sql = statements.enqueue.cached()?.for_count(messages.len());
-        let is_sent_on_first_poll = chunks(messages).ok()?.count() == 1 && tx.has_prepared(&self.state.size.tag(sql));
+        let query = self.db.query(self.state.size.tag(sql));
+        let is_sent_on_first_poll = chunks(messages).ok()?.count() == 1 && tx.has_prepared(&query.sql);
         is_sent_on_first_poll.then_some(Cursor::NotNeeded)
     }
 

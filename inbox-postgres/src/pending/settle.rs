@@ -17,9 +17,7 @@ impl<P: Pool> PendingTable<'_, P> {
             return Ok(None);
         };
         Identity::remember(tx.parts().1, &mut row)?;
-        let previous = state(&mut row, settled_row::STATE)?;
-        tx.add_messages((previous == PendingState::Running).into()).await?;
-        Ok(Some(previous))
+        state(&mut row, settled_row::STATE).map(Some)
     }
 
     pub(crate) async fn settle_all(
@@ -36,9 +34,6 @@ impl<P: Pool> PendingTable<'_, P> {
         let mut row = tx.row_with_identity(deletion).await?;
         let running: Vec<Uuid> = row.take(settled_batch_row::RUNNING)?;
         let acquired: Vec<Uuid> = row.take(settled_batch_row::LEASED)?;
-        // The transaction keeps count of the messages that it processes. Don't add those in the `leased` state, because
-        // they are counted when their deduplication record is inserted.
-        tx.add_messages(running.len()).await?;
         let mut states: HashMap<_, _> = running.into_iter().map(|id| (id, PendingState::Running)).collect();
         states.extend(acquired.into_iter().map(|id| (id, PendingState::Leased)));
         Ok(leases.iter().map(|lease| states.remove(&lease.id.as_uuid())).collect())

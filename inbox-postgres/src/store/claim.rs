@@ -14,13 +14,10 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
     /// Takes one round trip for a new message, and two for a duplicate.
     async fn try_claim(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
         let claim = self.parts.records.claim(tx, group, delivery).await;
-        let claim = tx.close_if_broken(claim)?;
-        tx.add_messages(claim.is_new().into()).await?;
-        Ok(claim)
+        tx.close_if_broken(claim)
     }
 
-    /// Takes one round trip if all messages are new, and usually two otherwise. Protecting the batch against a
-    /// handler's own `COMMIT` takes one more.
+    /// Takes one round trip if all messages are new, and usually two otherwise.
     async fn try_claim_batch(
         &self,
         tx: &mut PostgresTx<P>,
@@ -28,10 +25,7 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
         let claims = self.parts.records.claim_batch(tx, group, deliveries).await;
-        let claims = tx.close_if_broken(claims)?;
-        tx.add_messages(claims.iter().filter(|claim| claim.is_new()).count())
-            .await?;
-        Ok(claims)
+        tx.close_if_broken(claims)
     }
 
     async fn write_answer(&self, tx: &mut PostgresTx<P>, key: &Key, answer: &[u8]) -> Result<()> {

@@ -38,6 +38,15 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
         tx.keep_open().await
     }
 
+    /// See [`reset_between_handlers`](crate::Builder::reset_between_handlers).
+    async fn isolate_handler(&self, tx: &mut PostgresTx<P>) -> Result<()> {
+        self.db.isolate_handler(tx).await
+    }
+
+    async fn check_handler_isolation(&self) -> Result<()> {
+        self.db.check_handler_isolation().await
+    }
+
     async fn commit(&self, tx: PostgresTx<P>) -> Result<()> {
         tx.commit().await
     }
@@ -78,9 +87,7 @@ impl<P: Pool> Transactions for PostgresInbox<P> {
     }
 
     fn can_begin_early(&self) -> bool {
-        // To begin early means to begin while the previous transaction is still committing. A snapshot taken then would
-        // miss that commit. Strict transactions take a snapshot as they begin, because they declare a cursor.
-        !self.db.guard.is_declared()
+        self.db.can_begin_early()
     }
 
     fn pool_size(&self) -> Option<usize> {

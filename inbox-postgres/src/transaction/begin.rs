@@ -1,15 +1,15 @@
 //! [`Database`] begins transactions, both for handlers and for the store's internal queries.
 
 use std::panic::RefUnwindSafe;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::AtomicUsize;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{BoxError, Result};
 
-use super::idle_limit::ServerLimit;
-use super::{Chain, Guard, Identity, NO_STATEMENT, PostgresTx};
+use super::defaults::SessionDefaults;
+use super::{BetweenHandlers, Chain, Guard, Identity, NO_STATEMENT, PostgresTx};
 use crate::connection::{Borrowed, Spares};
 use crate::driver::{Connection, Pool, Query, Row};
 use crate::error;
@@ -29,9 +29,9 @@ pub(crate) struct Database<P> {
     pub(crate) spares: Arc<Spares>,
     pub(crate) names: Arc<Names>,
     pub(crate) setups: Arc<Setups>,
-    /// The state in which each handler's transaction starts. [`Guard`] tracks whether a `COMMIT` sent by the handler
-    /// itself is blocked.
+    /// The guard of each handler's transaction.
     pub(crate) guard: Guard,
+    pub(crate) between_handlers: BetweenHandlers,
     /// The `idle_in_transaction_session_timeout` for the store's internal transactions.
     pub(crate) own_idle_limit: Duration,
     pub(crate) prepared: bool,
@@ -42,6 +42,7 @@ pub(crate) struct Database<P> {
 /// which the store's commit and rollback expect to find.
 pub(crate) struct Setups {
     for_handlers: String,
+    lock_timeout: String,
     /// For internal transactions. Uses READ COMMITTED, so that each statement sees all earlier commits.
     pub(crate) read_committed: String,
     /// For internal transactions that change pending messages. Uses READ COMMITTED and forces index scans.
@@ -49,7 +50,7 @@ pub(crate) struct Setups {
     /// For internal transactions that must scan indexes in order, regardless of table statistics. Also disables
     /// sorting.
     pub(crate) in_index_order: String,
-    pub(super) server_limit: ServerLimit,
+    pub(super) defaults: SessionDefaults,
     /// A statement that applies the pooled connections' `search_path` and role to a connection outside the pool.
     pub(crate) session: OnceLock<String>,
 }
@@ -62,30 +63,38 @@ impl Setups {
     pub(crate) fn new(longest_wait: Duration) -> Self {
         // Use at least 1 ms, because PostgreSQL treats 0 as no timeout.
         let lock_timeout = longest_wait.as_millis().clamp(1, i32::MAX as u128);
-        let for_handlers = format!("SET LOCAL lock_timeout = {lock_timeout}; SAVEPOINT inbox");
+        let lock_timeout = format!("SET LOCAL lock_timeout = {lock_timeout}");
+        let for_handlers = format!("{lock_timeout}; SAVEPOINT inbox");
         let read_committed = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {for_handlers}");
         Self {
             in_index_order: format!("{read_committed}; {PLAN_WITH_INDEXES}; SET LOCAL enable_sort = off"),
             with_indexes: format!("{read_committed}; {PLAN_WITH_INDEXES}"),
             read_committed,
             for_handlers,
-            server_limit: ServerLimit::default(),
+            lock_timeout,
+            defaults: SessionDefaults::default(),
             session: OnceLock::new(),
         }
     }
 
     pub(super) fn for_chained(&self, idle_limit: Duration) -> String {
         self.statements(BeginOptions {
-            guard: Guard::NoMessage,
+            guard: Guard::Declared,
             idle_limit: Some(idle_limit),
             setup: &self.for_handlers,
         })
     }
 
+    /// Returns the statements that set the timeouts of a handler's transaction.
+    pub(super) fn timeouts(&self, idle_limit: Option<Duration>) -> String {
+        let limit = idle_limit.map(|limit| self.defaults.lower_to(limit));
+        limit.unwrap_or_default() + &self.lock_timeout
+    }
+
     /// Returns the statements to run after `BEGIN`. The idle timeout must precede `options.setup`, which creates a
     /// savepoint. Otherwise, a failed statement would revert the timeout, like any setting made after that savepoint.
     fn statements(&self, options: BeginOptions<'_>) -> String {
-        let limit = options.idle_limit.map(|limit| self.server_limit.lower_to(limit));
+        let limit = options.idle_limit.map(|limit| self.defaults.lower_to(limit));
         [&options.guard.begin(), &limit.unwrap_or_default(), options.setup].concat()
     }
 }
@@ -124,7 +133,7 @@ impl<P: Pool> Database<P> {
     /// start with one of the strings in [`Setups`], because those create a savepoint that commit and rollback need.
     pub(crate) async fn begin_with(&self, setup: &str) -> Result<PostgresTx<P>> {
         let options = BeginOptions {
-            guard: Guard::NoMessage,
+            guard: Guard::Absent,
             idle_limit: Some(self.own_idle_limit),
             setup,
         };
@@ -149,11 +158,13 @@ impl<P: Pool> Database<P> {
             spares: Arc::clone(&self.spares),
             broken: false,
             is_stale: false,
-            is_used: AtomicBool::new(false),
+            uses: AtomicUsize::new(0),
+            idle_limit: options.idle_limit,
+            reset: None,
             enqueues: UnfinishedEnqueues::default(),
         };
-        if options.idle_limit.is_some() && !self.setups.server_limit.is_current() {
-            Box::pin(self.begin_with_server_limit(tx.conn.get_mut(), options)).await?;
+        if options.idle_limit.is_some() && !self.setups.defaults.is_current() {
+            Box::pin(self.begin_and_read_defaults(tx.conn.get_mut(), options)).await?;
             return Ok((tx, false));
         }
         let statements = self.setups.statements(options);
@@ -165,23 +176,22 @@ impl<P: Pool> Database<P> {
             return Ok((tx, false));
         };
         Identity::remember(&mut tx.identity, &mut row)?;
-        tx.add_messages(1).await?;
         Ok((tx, true))
     }
 
-    /// Begins a transaction and refreshes the cached value of the server's idle timeout. We read the value inside the
-    /// transaction, where a pooler can't switch server connections.
-    async fn begin_with_server_limit(
+    /// Begins a transaction and refreshes the [`SessionDefaults`]. We read them inside the transaction, where a pooler
+    /// can't switch server connections.
+    async fn begin_and_read_defaults(
         &self,
         conn: &mut P::Connection,
         options: BeginOptions<'_>,
     ) -> Result<(), BoxError> {
         P::begin(conn, NO_STATEMENT).await?;
-        self.setups.server_limit.read(conn).await?;
+        self.setups.defaults.read(conn).await?;
         conn.run(&self.setups.statements(options)).await
     }
 
-    pub(crate) fn query<'a>(&self, sql: impl Into<String>) -> Query<'a> {
+    pub(crate) fn query<'a>(&self, sql: impl AsRef<str>) -> Query<'a> {
         Query::new(sql, self.prepared)
     }
 

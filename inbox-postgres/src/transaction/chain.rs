@@ -38,6 +38,14 @@ impl Chain {
 }
 
 impl<P: Pool> Database<P> {
+    /// Returns whether a handler's transaction may begin before a worker needs it.
+    ///
+    /// The [guard](Guard) takes a snapshot as the transaction begins. Only at READ COMMITTED does the handler still see
+    /// what is committed afterward, such as the previous message's writes.
+    pub(crate) fn can_begin_early(&self) -> bool {
+        self.guard == Guard::Declared && self.setups.defaults.is_read_committed()
+    }
+
     pub(crate) async fn commit_and_chain(
         &self,
         mut tx: PostgresTx<P>,
@@ -51,8 +59,8 @@ impl<P: Pool> Database<P> {
         let statements = format!("{}; BEGIN; {}", tx.guard.commit(), self.setups.for_chained(idle_limit));
         let result = tx.conn().run(&statements).await;
         let Err(error) = result.map_err(error::from_commit::<P::Connection>) else {
-            tx.guard = Guard::NoMessage;
-            *tx.is_used.get_mut() = false;
+            *tx.uses.get_mut() = 0;
+            (tx.idle_limit, tx.reset) = (Some(idle_limit), None);
             tx.chain.transactions += 1;
             return Ok(Some(tx));
         };
@@ -71,8 +79,8 @@ impl<P: Pool> Database<P> {
         // need to look up the outcome of a failed commit. If `identity` is unknown, we therefore commit normally.
         let needs_no_standby = tx.identity.is_some_and(|identity| !identity.has_standbys);
         let is_plain_commit =
-            needs_no_standby && tx.guard != Guard::Strict && !tx.broken && tx.enqueues.check().is_ok();
-        let is_plain_begin = self.setups.server_limit.is_current();
+            needs_no_standby && tx.guard == Guard::Declared && !tx.broken && tx.enqueues.check().is_ok();
+        let is_plain_begin = self.setups.defaults.is_current() && self.can_begin_early();
         self.chains_transactions
             && is_plain_commit
             && is_plain_begin

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use inbox_core::{BoxError, Error, ErrorKind, Result};
 
 use super::interrupt::{keep_cancelling, terminate_later};
-use super::{Identity, PostgresTx, replicas};
+use super::{Guard, Identity, PostgresTx, replicas};
 use crate::driver::{Connection, Pool, Query};
 use crate::error;
 
@@ -73,7 +73,7 @@ impl<P: Pool> PostgresTx<P> {
             // The server seems to have rejected the handler's changes at commit. But the error could also come from a
             // proxy, or from a statement that we sent after `COMMIT`. Ask the server whether it really rolled back.
             Err(error) if error.kind() == ErrorKind::Handler => Err(self.prove_rollback(error, identity).await),
-            Err(error) if self.guard.is_declared() => Err(error::from_guarded_end(error)),
+            Err(error) if self.guard != Guard::Absent => Err(error::from_guarded_end(error)),
             ended => ended,
         }
     }

@@ -1,4 +1,5 @@
-//! Blocks a `COMMIT` that a handler sends itself. Such a commit could mark messages as processed before they are.
+//! Blocks a `COMMIT` that a handler sends itself. Such a commit would mark the message as processed before it is. After
+//! a crash, the rest of the handler would never run.
 //!
 //! At commit, the server runs the query of every open `WITH HOLD` cursor. We declare such a cursor, the *guard*, with a
 //! query that terminates the session. The store closes the guard before its own commit, so only a handler's commit
@@ -6,6 +7,9 @@
 //!
 //! Raising an ordinary error would not be enough. The handler could ignore the error, and its later writes would then
 //! autocommit although the message is not marked as processed.
+//!
+//! Declaring a cursor takes a snapshot. Above READ COMMITTED, a handler's transaction therefore sees only what was
+//! committed before it began.
 
 /// Declares the guard, a cursor that terminates the session if a handler sends its own `COMMIT`.
 ///
@@ -23,16 +27,13 @@ SELECT ('handlers must not send COMMIT' || left(pg_catalog.set_config('exit_on_e
 const READ_ONLY_OUTSIDE: &str = "SET default_transaction_read_only = on; COMMIT AND CHAIN";
 
 /// Whether a transaction has the *guard*, a cursor that makes a `COMMIT` sent by the handler fail.
-///
-/// By default, we declare the guard once the transaction covers two messages. A `COMMIT` after the first message would
-/// then also mark the second as processed. With a single message, a `COMMIT` at the end of the handler is harmless.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Guard {
-    NoMessage,
-    OneMessage,
+    /// For the store's internal transactions, in which no handler runs.
+    Absent,
     Declared,
-    /// For `strict_transactions`. The cursor that blocks a handler's `COMMIT` is declared as soon as the transaction
-    /// begins. If the handler sends `ROLLBACK`, the session [becomes read-only](READ_ONLY_OUTSIDE).
+    /// For `strict_transactions`. In addition to the cursor, the session [becomes read-only](READ_ONLY_OUTSIDE) if the
+    /// handler sends `ROLLBACK`.
     Strict,
 }
 
@@ -42,15 +43,11 @@ pub(crate) enum Guard {
 // If a commit or rollback fails, we close the connection. A session that `Strict` made read-only therefore never
 // returns to the pool.
 impl Guard {
-    pub(crate) const fn is_declared(self) -> bool {
-        matches!(self, Self::Declared | Self::Strict)
-    }
-
     /// Returns the statements to run right after `BEGIN`, each ending in a semicolon. Put any `SET LOCAL` after them:
     /// for `Strict` they include `COMMIT AND CHAIN`, which would discard the setting.
     pub(crate) fn begin(self) -> String {
         match self {
-            Self::NoMessage | Self::OneMessage => String::new(),
+            Self::Absent => String::new(),
             Self::Declared => format!("{DECLARE_GUARD}; "),
             Self::Strict => format!("{READ_ONLY_OUTSIDE}; {DECLARE_GUARD}; "),
         }
@@ -59,20 +56,20 @@ impl Guard {
     /// Returns the statements that commit, after closing the cursor that blocks a handler's own `COMMIT`.
     ///
     /// - `RELEASE` reports an error if an earlier statement has failed. A bare `COMMIT` would roll back silently.
-    /// - `CLOSE ALL` works even if a rollback to a savepoint has already closed the cursor. Closing it by name would
-    ///   fail.
+    /// - We close the cursor by name. `CLOSE ALL` would also close the handler's cursors, including the one with which
+    ///   a canceled enqueue makes the commit fail.
     pub(crate) const fn commit(self) -> &'static str {
         match self {
-            Self::NoMessage | Self::OneMessage => "RELEASE SAVEPOINT inbox; COMMIT",
-            Self::Declared => "RELEASE SAVEPOINT inbox; CLOSE ALL; COMMIT",
-            Self::Strict => "RELEASE SAVEPOINT inbox; CLOSE ALL; RESET default_transaction_read_only; COMMIT",
+            Self::Absent => "RELEASE SAVEPOINT inbox; COMMIT",
+            Self::Declared => "RELEASE SAVEPOINT inbox; CLOSE inbox_guard; COMMIT",
+            Self::Strict => "RELEASE SAVEPOINT inbox; CLOSE inbox_guard; RESET default_transaction_read_only; COMMIT",
         }
     }
 
     /// Returns the statements that roll back and remove the guard.
     pub(crate) const fn rollback(self) -> &'static str {
         match self {
-            Self::NoMessage | Self::OneMessage | Self::Declared => "ROLLBACK TO SAVEPOINT inbox; ROLLBACK",
+            Self::Absent | Self::Declared => "ROLLBACK TO SAVEPOINT inbox; ROLLBACK",
             // Roll back, then commit the `RESET` that makes the session writable again. The final `ROLLBACK` ends an
             // empty transaction. It is there because drivers tell a rollback from a commit by the last statement.
             Self::Strict => {

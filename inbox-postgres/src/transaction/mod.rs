@@ -3,19 +3,21 @@
 mod begin;
 mod chain;
 mod commit;
+mod defaults;
 mod guard;
 mod identity;
-mod idle_limit;
 mod interrupt;
 mod leases;
 pub(crate) mod replicas;
+mod reset;
 mod session;
 
 use std::error::Error as StdError;
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{ErrorKind, Result};
@@ -26,6 +28,8 @@ pub(crate) use self::begin::{Database, Setups};
 use self::chain::Chain;
 pub(crate) use self::guard::{DECLARE_GUARD, Guard};
 pub(crate) use self::identity::{HAS_STANDBYS, IDENTITY, Identity, identity_row};
+pub(crate) use self::reset::BetweenHandlers;
+use self::reset::Reset;
 pub(crate) use self::session::COPY_SESSION;
 use crate::connection::{Borrowed, Spares, rows, run_statements, single_row};
 use crate::driver::{Column, Connection, Pool, Query, Row};
@@ -53,9 +57,9 @@ const MAX_BUFFER_BYTES: usize = 2 << 20;
 /// ```
 ///
 /// The transaction dereferences to your database driver's connection type, such as sqlx's `PgConnection`. To create a
-/// savepoint with sqlx, call `begin` on it. **Do not send `COMMIT` or `ROLLBACK`**, because the store does that. If a
-/// handler sends either, the store returns [`ErrorKind::TransactionEnded`]. In a batch, and with [strict
-/// transactions](crate::Builder::strict_transactions), a `COMMIT` stores nothing and terminates the connection.
+/// savepoint with sqlx, call `begin` on it. **Do not send `COMMIT` or `ROLLBACK`**, because the store does that. A
+/// handler's `COMMIT` stores nothing and terminates the connection. After its `ROLLBACK`, the store returns
+/// [`ErrorKind::TransactionEnded`].
 ///
 /// Dropping the transaction closes the connection, and the server then rolls back. Once a message has been claimed,
 /// dropping or rolling back the transaction also stops any statement that is still running.
@@ -70,9 +74,12 @@ pub struct PostgresTx<#[cfg(feature = "sqlx")] P: Pool = PgPool, #[cfg(not(featu
     broken: bool,
     /// Whether a migration has invalidated a prepared statement on this connection.
     is_stale: bool,
-    /// Whether anyone has accessed the connection since the transaction began. This is atomic because some drivers run
-    /// statements through a shared reference.
-    is_used: AtomicBool,
+    /// How often anyone has accessed the connection since the transaction began. This is atomic because some drivers
+    /// run statements through a shared reference.
+    uses: AtomicUsize,
+    idle_limit: Option<Duration>,
+    /// Set once the first of several handlers is about to run.
+    reset: Option<Box<Reset>>,
     pub(crate) enqueues: UnfinishedEnqueues,
 }
 
@@ -81,22 +88,8 @@ impl<P: Pool> PostgresTx<P> {
         self.run(NO_STATEMENT).await
     }
 
-    /// Records that committing this transaction will mark `count` more messages as processed. Once the total exceeds
-    /// one, declares the [guard] cursor, which makes a `COMMIT` sent by the handler fail.
-    pub(crate) async fn add_messages(&mut self, count: usize) -> Result<()> {
-        self.guard = match (self.guard, count) {
-            (Guard::Declared | Guard::Strict, _) | (_, 0) => return Ok(()),
-            (Guard::NoMessage, 1) => Guard::OneMessage,
-            _ => {
-                self.run(DECLARE_GUARD).await?;
-                Guard::Declared
-            }
-        };
-        Ok(())
-    }
-
     pub(crate) fn is_used(&self) -> bool {
-        self.is_used.load(Ordering::Relaxed)
+        self.uses.load(Ordering::Relaxed) > 0
     }
 
     /// Rolls back to the start of the transaction, which also recovers from a failed statement. Call this only if there
@@ -110,7 +103,7 @@ impl<P: Pool> PostgresTx<P> {
     }
 
     pub(crate) fn parts(&mut self) -> (&mut P::Connection, &mut Option<Identity>) {
-        *self.is_used.get_mut() = true;
+        *self.uses.get_mut() += 1;
         (self.conn.get_mut(), &mut self.identity)
     }
 
@@ -175,7 +168,7 @@ impl<P: Pool<Connection: Deref>> Deref for PostgresTx<P> {
     type Target = <P::Connection as Deref>::Target;
 
     fn deref(&self) -> &Self::Target {
-        self.is_used.store(true, Ordering::Relaxed);
+        self.uses.fetch_add(1, Ordering::Relaxed);
         self.conn.get()
     }
 }

@@ -16,7 +16,7 @@
 use inbox_core::store::internal::IDLE_MARGIN;
 use inbox_core::{Error, ErrorKind, Result};
 
-use super::idle_limit::lower_by_query;
+use super::defaults::lower_by_query;
 use crate::connection::{SingleQuery, Spares, columns, rows, run_statements, single_row};
 use crate::driver::{Connection, Query};
 use crate::schema::catalog::SERVER_START;

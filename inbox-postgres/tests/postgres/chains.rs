@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use inbox_consumer::Consumer;
-use inbox_core::{EarlyEnd, ErrorKind, Inbox, Result, Transactions};
+use inbox_core::{EarlyEnd, ErrorKind, Inbox, Message, Result, Transactions};
 use inbox_test_servers::{PgBouncer, Proxy, postgres_url, unique_name};
 use inbox_test_support::{Wait, eventually};
 use sqlx::raw_sql;
@@ -163,30 +163,30 @@ async fn request_that_waits_for_the_pool_gets_the_connection_at_the_next_commit(
 }
 
 #[tokio::test]
-async fn next_transaction_has_the_settings_but_no_snapshot() {
+async fn is_off_above_read_committed() {
     let database = Database::new(1).await;
-    database.inbox().await;
-    let role = &database.schema;
-    let url = database.application().await;
-    database
-        .run(&format!(
-            "ALTER ROLE {role} SET default_transaction_isolation = 'repeatable read'"
-        ))
-        .await;
-    let inbox = inbox(chaining(url.parse().unwrap(), 3).await);
+    let (url, role) = (database.application().await, &database.schema);
+    let alter = format!("ALTER ROLE {role} SET default_transaction_isolation = 'repeatable read'");
+    database.run(&alter).await;
+    assert_never_chains(&inbox(chaining(url.parse().unwrap(), 3).await)).await;
+}
+
+#[tokio::test]
+async fn next_transaction_has_the_settings_and_sees_later_commits() {
+    let (database, _proxy, inbox) = behind_proxy(3).await;
     let mut tx = chained(&inbox).await;
     database.run("INSERT INTO effects VALUES ('later')").await;
     let look = "SELECT concat_ws(', ', count(*), current_setting('transaction_isolation'), \
                 current_setting('lock_timeout'), current_setting('idle_in_transaction_session_timeout')) \
                 FROM effects WHERE id = 'later'";
     let seen: String = sqlx::query_scalar(look).fetch_one(&mut *tx).await.unwrap();
-    assert_eq!(seen, "1, repeatable read, 5s, 2min");
+    assert_eq!(seen, "1, read committed, 5s, 2min");
 }
 
 #[tokio::test]
 async fn handler_that_ends_its_transaction_is_noticed() {
     for (statement, end, stored) in [
-        ("COMMIT", EarlyEnd::Committed, 1),
+        ("CLOSE ALL; COMMIT", EarlyEnd::Committed, 1),
         ("ROLLBACK; BEGIN", EarlyEnd::RolledBack, 0),
         ("SELECT 1 / 0", EarlyEnd::RolledBack, 0),
     ] {
@@ -197,18 +197,9 @@ async fn handler_that_ends_its_transaction_is_noticed() {
 }
 
 #[tokio::test]
-async fn batch_after_a_batch_has_its_own_guard() {
+async fn next_transaction_has_its_own_guard() {
     let (database, _proxy, inbox) = behind_proxy(3).await;
-    let as_batch = async |mut tx: PostgresTx| {
-        assert!(inbox.try_claim(&mut tx, id(unique_name())).await.unwrap().is_new());
-        tx
-    };
-    let first = async || {
-        process_in(&inbox, as_batch(begin(&inbox).await).await, ";")
-            .await
-            .unwrap()
-    };
-    let second = as_batch(Wait::seconds(180).find(first).await).await;
+    let second = chained(&inbox).await;
     let before = database.counts().await;
     process_in(&inbox, second, "COMMIT").await.unwrap_err();
     assert_eq!(database.counts().await, before);
@@ -232,6 +223,28 @@ async fn failure_after_the_commit_is_no_rollback() {
         let (error, counts) = failure(";", |proxy| proxy.rewrite_statement(setting, &raise)).await;
         assert_eq!((error.kind(), counts), (ErrorKind::OutcomeUnknown, (1, 1)), "{error}");
     }
+}
+
+/// `now()` is the time at which a transaction began. With few keys, a chained transaction often finds no message at
+/// once, and is still unused when a newer transaction has processed one.
+#[tokio::test(flavor = "multi_thread")]
+async fn now_never_goes_backward_within_an_ordering_key() {
+    const COUNT: i64 = 3_000;
+    let database = Database::new(1).await;
+    database.inbox().await;
+    let columns = "ALTER TABLE effects ADD position serial, ADD began timestamptz DEFAULT now()";
+    database.run(columns).await;
+    let broker = broker(COUNT.try_into().unwrap());
+    let key = |message: &Message| (message.id.as_uuid().as_u128() % 12).to_string();
+    let consumer = Consumer::new(broker.clone(), inbox(chaining(database.options(), 20).await));
+    let consumer = consumer.concurrency(8).in_order_of(key);
+    let run = consumer.run(async |tx, message| write_effect(tx, &key(message)).await);
+    run_during(run, broker.drained()).await;
+
+    assert_eq!(database.counts().await, (COUNT, COUNT));
+    let backward = "SELECT count(*) FROM (SELECT began < lag(began) OVER (PARTITION BY id ORDER BY position) AS is_back \
+                    FROM effects) steps WHERE is_back";
+    assert_eq!(database.number(backward).await, 0);
 }
 
 #[tokio::test]

@@ -7,9 +7,9 @@ use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{Inbox, PendingState};
 use inbox_test_support::eventually;
 use sqlx::raw_sql;
-use tokio::sync::Barrier;
+use tokio::sync::{Barrier, Notify};
 
-use crate::database::{Database, Server, Store, id, process, write_effect};
+use crate::database::{Database, Server, Store, for_batches, id, process, write_effect};
 
 /// Returns a broker with messages whose ids are the numbers below `count`.
 pub(crate) fn broker(count: usize) -> MemoryBroker {
@@ -57,9 +57,10 @@ async fn ignored_error_leaves_no_dead_letter_for_a_message_that_another_consumer
 #[tokio::test]
 async fn handler_that_commits_and_fails_is_the_only_dead_letter_of_its_batch() {
     let database = Database::new(3).await;
-    let (inbox, broker) = (database.inbox().await, broker(6));
+    let (inbox, broker) = (database.inbox_with(for_batches).await, broker(6));
     let consumer = Consumer::new(broker.clone(), inbox.clone())
         .batch(6)
+        .attempts(1)
         .run(async |tx, message| {
             if message.original_id == "2" {
                 raw_sql("COMMIT; SELECT 1 / 0").execute(&mut **tx).await?;
@@ -72,10 +73,50 @@ async fn handler_that_commits_and_fails_is_the_only_dead_letter_of_its_batch() {
     assert_eq!(database.number("SELECT count(DISTINCT id) FROM effects").await, 5);
 }
 
+/// The consumer stops between a transfer's two writes, as in a crash.
+#[tokio::test]
+async fn commit_of_a_single_message_cannot_split_its_effects() {
+    let database = Database::new(3).await;
+    let inbox = database.inbox().await;
+    let interrupted = Notify::new();
+    let first = Consumer::new(broker(1), inbox.clone()).run(async |tx, _| {
+        write_effect(tx, "debit").await?;
+        let _ = raw_sql("COMMIT").execute(&mut **tx).await;
+        interrupted.notify_one();
+        std::future::pending::<sqlx::Result<()>>().await
+    });
+    run_during(first, interrupted.notified()).await;
+    assert_eq!(database.counts().await, (0, 0));
+
+    let redelivery = broker(1);
+    let second = Consumer::new(redelivery.clone(), inbox).run(async |tx, _| {
+        write_effect(tx, "debit").await?;
+        write_effect(tx, "credit").await
+    });
+    run_during(second, finished(&redelivery, &database)).await;
+    assert_eq!(database.counts().await, (1, 2));
+}
+
+#[tokio::test]
+async fn handler_that_always_commits_becomes_a_dead_letter_that_names_the_cause() {
+    let database = Database::new(3).await;
+    let (inbox, broker) = (database.inbox().await, broker(1));
+    let consumer = Consumer::new(broker.clone(), inbox.clone())
+        .attempts(1)
+        .run(async |tx, _| {
+            write_effect(tx, "debit").await?;
+            raw_sql("COMMIT").execute(&mut **tx).await.map(drop)
+        });
+    run_during(consumer, finished(&broker, &database)).await;
+    let dead = inbox.list_pending(PendingState::Dead, None, 10).await.unwrap();
+    assert!(dead[0].error.contains("must not send COMMIT"), "{}", dead[0].error);
+    assert_eq!(database.counts().await, (1, 0));
+}
+
 #[tokio::test]
 async fn query_that_hangs_does_not_hold_up_its_batch() {
     let database = Database::new(3).await;
-    let (inbox, broker) = (database.inbox().await, broker(10));
+    let (inbox, broker) = (database.inbox_with(for_batches).await, broker(10));
     let consumer = Consumer::new(broker.clone(), inbox)
         .batch(10)
         .handler_timeout(Duration::from_secs(1));
@@ -122,7 +163,7 @@ async fn leases_are_renewed_while_the_pool_is_exhausted() {
 async fn blocked_long_key_keeps_its_order_beside_handlers_that_change_the_search_path() {
     let database = Database::new(4).await;
     database.run("ALTER TABLE effects ADD position serial").await;
-    let (inbox, broker) = (database.inbox().await, broker(10));
+    let (inbox, broker) = (database.inbox_with(for_batches).await, broker(10));
     let keys: [String; 2] = [(0..100).map(|n| id(n.to_string()).to_string()).collect(), "odd".into()];
     let consumer = Consumer::new(broker.clone(), inbox)
         .batch(4)
@@ -176,7 +217,7 @@ async fn consumer_waits_while_the_database_refuses_connections() {
 async fn comparing_payloads_leaves_no_dead_row_per_message_and_needs_one_connection() {
     for batch in [1, 20] {
         let database = Database::new(1).await;
-        let inbox = database.inbox().await;
+        let inbox = database.inbox_with(for_batches).await;
         // No rollback undoes a sequence, so it counts dead rows too.
         database
             .run("ALTER TABLE inbox_events ADD COLUMN number bigserial")

@@ -35,6 +35,15 @@ pub(crate) fn set_idle_seconds(seconds: i64) -> String {
     format!("SET idle_in_transaction_session_timeout = '{seconds}s'")
 }
 
+/// Lets a consumer batch per-message handlers on a test's own pool.
+pub(crate) fn for_batches(builder: Builder) -> Builder {
+    builder.reset_between_handlers("")
+}
+
+pub(crate) fn store_for_batches(pool: Pool) -> Store {
+    for_batches(Store::builder(pool)).build().unwrap()
+}
+
 pub(crate) struct Database {
     pub(crate) schema: String,
     pub(crate) pool: Pool,

@@ -51,7 +51,7 @@ mod others {
         let error = process("a", "SELECT 1 / 0").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Handler, "{error}");
         assert!(format!("{error:#}").contains("division by zero"), "{error:#}");
-        let error = process("a", "COMMIT").await.unwrap_err();
+        let error = process("a", "CLOSE ALL; COMMIT").await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TransactionEnded, "{error}");
 
         // Simulates a failover: this connection still leads to the old primary, which is read-only.

@@ -94,12 +94,13 @@ async fn record_of_another_consumer_is_no_proof_of_a_commit<D: Driver>(scene: Sc
     assert_eq!(scene.database.counts().await, (2, 2));
 }
 
+/// A handler can commit only after it has closed the guard.
 async fn early_end_says_what_is_stored<D: Driver>(scene: Scene<D>) {
     let store = scene.inbox.store();
     for (sql, expected, effects) in [
-        ("COMMIT", EarlyEnd::Committed, 2),
-        ("COMMIT; BEGIN", EarlyEnd::PartlyCommitted, 1),
-        ("COMMIT; BEGIN; SELECT 1 / 0", EarlyEnd::PartlyCommitted, 1),
+        ("CLOSE ALL; COMMIT", EarlyEnd::Committed, 2),
+        ("CLOSE ALL; COMMIT; BEGIN", EarlyEnd::PartlyCommitted, 1),
+        ("CLOSE ALL; COMMIT; BEGIN; SELECT 1 / 0", EarlyEnd::PartlyCommitted, 1),
         ("ROLLBACK", EarlyEnd::PartlyRolledBack, 1),
         ("ROLLBACK; BEGIN", EarlyEnd::RolledBack, 0),
     ] {
@@ -123,13 +124,19 @@ async fn early_end_says_what_is_stored<D: Driver>(scene: Scene<D>) {
 }
 
 /// Nothing is stored before the store ends the transaction, so a crash at that moment loses nothing.
-async fn commit_in_a_batch_stores_nothing<D: Driver>(scene: Scene<D>) {
+async fn commit_stores_nothing<D: Driver>(scene: Scene<D>) {
     let (store, other) = (scene.inbox.store(), scene.database.inbox().await);
     let mut retries = Vec::new();
     for id in [id("x"), id("y")] {
         retries.push(Delivery::new(id).with_lease(lease(&other, id).await));
     }
-    for batch in [ids("a", 2), vec![retries[0], id("a").into()], retries] {
+    for batch in [
+        ids("a", 1),
+        vec![retries[0]],
+        ids("a", 2),
+        vec![retries[0], id("a").into()],
+        retries,
+    ] {
         let (mut tx, _) = for_consumers::begin(&scene.inbox, &batch).await.unwrap();
         D::run(&mut tx, EFFECT).await.unwrap();
         D::run(&mut tx, "COMMIT").await.unwrap_err();
@@ -155,14 +162,16 @@ async fn handler_enqueues_after_it_has_changed_the_search_path<D: Driver>(scene:
 
 async fn early_commit_is_proven_for_single_messages_and_retries<D: Driver>(scene: Scene<D>) {
     let (inbox, store) = (&scene.inbox, scene.inbox.store());
-    let single = inbox.process(id("a"), async |tx| D::run(tx, "COMMIT").await).await;
+    let single = inbox
+        .process(id("a"), async |tx| D::run(tx, "CLOSE ALL; COMMIT").await)
+        .await;
     assert_eq!(single.unwrap_err().early_end(), Some(EarlyEnd::Committed));
 
     let token = lease(&scene.database.inbox().await, id("b")).await;
     let mut tx = store.begin().await.unwrap();
     let settled = store.settle(&mut tx, &inbox.key(id("b")), token).await;
     assert_eq!(settled.unwrap(), Some(PendingState::Running));
-    D::run(&mut tx, "COMMIT").await.unwrap();
+    D::run(&mut tx, "CLOSE ALL; COMMIT").await.unwrap();
     assert_eq!(
         store.rollback(tx).await.unwrap_err().early_end(),
         Some(EarlyEnd::Committed)
@@ -225,7 +234,7 @@ macro_rules! tests {
             $module, $driver, $route:
             record_of_another_consumer_is_no_proof_of_a_commit,
             early_end_says_what_is_stored,
-            commit_in_a_batch_stores_nothing,
+            commit_stores_nothing,
             handler_enqueues_after_it_has_changed_the_search_path,
             early_commit_is_proven_for_single_messages_and_retries,
             rollback_and_drop_stop_a_running_statement,

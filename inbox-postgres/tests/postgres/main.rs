@@ -39,6 +39,7 @@ mod privileges;
 mod purge;
 mod released;
 mod requests;
+mod reset;
 mod roles;
 mod settings;
 mod settle;

@@ -1,11 +1,12 @@
-//! PgBouncer in transaction mode.
+//! PgBouncer in transaction mode, and what Pgpool-II needs from the store.
 
-use inbox_core::{Inbox, Outcome, Upkeep};
+use inbox_core::{Inbox, Outcome, PendingState, Upkeep};
 use inbox_postgres::{PostgresInbox, PostgresTx, sqlx};
 use inbox_test_servers::PgBouncer;
 use sqlx::AssertSqlSafe;
 
-use crate::database::{Database, id, pool};
+use crate::database::{Database, id, pool, proxy};
+use crate::requests::statements;
 
 async fn inbox(database: &Database, bouncer: &PgBouncer, prepared: bool) -> Inbox<PostgresInbox> {
     let builder = PostgresInbox::builder(pool(bouncer.url().parse().unwrap(), 6).await);
@@ -69,5 +70,26 @@ async fn lost_prepared_statements_are_retryable_and_name_the_setting() {
             error.is_retryable() && error.to_string().contains("max_prepared_statements"),
             "{error:?}"
         );
+    }
+}
+
+/// Without the comment, Pgpool-II sends a transaction's first reads to a standby, which may lack recent commits.
+#[tokio::test]
+async fn lookups_tell_pgpool_to_use_the_primary() {
+    let database = Database::new(1).await;
+    database.inbox().await;
+    let (proxy, options) = proxy(&database);
+    let inbox = Inbox::new(PostgresInbox::new(pool(options, 1).await), "billing").unwrap();
+    proxy.requests();
+    inbox.store().find(&inbox.key(id("a"))).await.unwrap();
+    inbox.count_pending().await.unwrap();
+    inbox.list_pending(PendingState::Dead, None, 1).await.unwrap();
+
+    // A request that starts with `P` prepares a statement.
+    let mut prepared = statements(&proxy);
+    prepared.retain(|request| request.starts_with('P'));
+    assert!(prepared.len() >= 3, "{prepared:?}");
+    for request in prepared {
+        assert!(request.contains("\0/*NO LOAD BALANCE*/"), "{request}");
     }
 }

@@ -10,7 +10,7 @@ use inbox_test_support::{Wait, eventually};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 
 use crate::consumer::broker;
-use crate::database::{Database, PoolOptions, Server, Store, write_effect};
+use crate::database::{Database, PoolOptions, Server, Store, store_for_batches, write_effect};
 use crate::support::driver::{Driver, Sqlx};
 
 const LOGIN: &str = "LOGIN";
@@ -96,7 +96,7 @@ impl<'a> Case<'a> {
             cause,
             severity,
             operator,
-            inbox: Inbox::new(Store::new(pool), database.schema.as_str()).unwrap(),
+            inbox: Inbox::new(store_for_batches(pool), database.schema.as_str()).unwrap(),
             database,
             broker: broker(0),
         };

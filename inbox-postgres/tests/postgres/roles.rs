@@ -6,7 +6,7 @@ use inbox_postgres::PostgresInbox;
 use inbox_test_servers::postgres_url;
 
 use crate::consumer::{broker, dead_letters, finished, run_during};
-use crate::database::{Database, Store, id, write_effect};
+use crate::database::{Database, Store, id, store_for_batches, write_effect};
 use crate::support::driver::{Driver, Sqlx, for_each_driver};
 use crate::support::fixture::url_of;
 
@@ -22,8 +22,8 @@ async fn login(database: &Database) -> String {
 
 /// In a batch of six, the handler runs `first` for each message. For one, it also commits and ignores the error.
 async fn assert_commit_repeats_no_effect(database: &Database, pool: Sqlx, first: &str) {
-    let (inbox, broker) = (Inbox::new(Store::new(pool), "billing").unwrap(), broker(6));
-    let consumer = Consumer::new(broker.clone(), inbox.clone()).batch(6);
+    let (inbox, broker) = (Inbox::new(store_for_batches(pool), "billing").unwrap(), broker(6));
+    let consumer = Consumer::new(broker.clone(), inbox.clone()).batch(6).attempts(1);
     let consumer = consumer.run(async |tx, message| {
         Sqlx::run(tx, first).await?;
         if message.original_id == "2" {
@@ -32,8 +32,13 @@ async fn assert_commit_repeats_no_effect(database: &Database, pool: Sqlx, first:
         Ok::<_, inbox_core::BoxError>(write_effect(tx, &message.original_id).await?)
     });
     run_during(consumer, finished(&broker, database)).await;
-    assert_eq!(dead_letters(&inbox).await, [""; 0], "{first}");
-    assert_eq!(database.counts().await, (6, 6), "{first}");
+    assert_eq!(dead_letters(&inbox).await, ["2"], "{first}");
+    assert_eq!(database.counts().await, (6, 5), "{first}");
+    assert_eq!(
+        database.number("SELECT count(DISTINCT id) FROM effects").await,
+        5,
+        "{first}"
+    );
 }
 
 #[tokio::test]

@@ -55,16 +55,21 @@ async fn limit_works_through_a_pooler_and_reaches_no_other_client() {
     assert_claim_is_freed(inbox.store().clone(), &rival, "a").await;
 }
 
-/// Otherwise, a transaction that begins early would miss the commit before it.
-async fn limit_takes_no_snapshot<D: Driver>() {
+/// Above READ COMMITTED, a transaction that begins early would miss the commit before it.
+async fn transactions_begin_early_only_at_read_committed<D: Driver>() {
     let database = Database::new(1).await;
-    let options = [
-        database.search_path(),
-        "default_transaction_isolation=serializable".into(),
-    ];
-    let store = PostgresInbox::new(D::connect(&postgres_url(), &options, 1).await.unwrap());
+    let open = async |options: &[String]| PostgresInbox::new(D::connect(&postgres_url(), options, 1).await.unwrap());
+
+    let serializable = open(&["default_transaction_isolation=serializable".into()]).await;
+    let (tx, _) = serializable.begin_limited(20 * LIMIT, None).await.unwrap();
+    serializable.rollback(tx).await.unwrap();
+    assert!(!serializable.can_begin_early());
+
+    let store = open(&[database.search_path()]).await;
+    assert!(!store.can_begin_early(), "the level is still unknown");
     for name in ["first", "second"] {
         let (mut tx, _) = store.begin_limited(20 * LIMIT, None).await.unwrap();
+        assert!(store.can_begin_early());
         database.run(&format!("INSERT INTO effects VALUES ('{name}')")).await;
         let fails_without_it = format!("SELECT 1 / count(*) FROM effects WHERE id = '{name}'");
         D::run(&mut tx, &fails_without_it).await.unwrap();
@@ -72,7 +77,7 @@ async fn limit_takes_no_snapshot<D: Driver>() {
     }
 }
 
-for_each_driver!(limit_takes_no_snapshot);
+for_each_driver!(transactions_begin_early_only_at_read_committed);
 
 #[tokio::test]
 async fn commit_may_wait_for_a_standby_beyond_the_limit() {

@@ -112,7 +112,8 @@ async fn start<D: Driver>(connections: u32) -> (Database, Inbox<PostgresInbox<D>
     let database = Database::new(1).await;
     database.run(TABLES).await;
     let pool = D::connect(&database.application().await, &[database.search_path()], connections).await;
-    let inbox = Inbox::new(PostgresInbox::new(pool.unwrap()), "billing").unwrap();
+    let store = PostgresInbox::builder(pool.unwrap()).reset_between_handlers("");
+    let inbox = Inbox::new(store.build().unwrap(), "billing").unwrap();
     (database, inbox)
 }
 

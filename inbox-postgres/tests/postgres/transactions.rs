@@ -26,11 +26,11 @@ async fn handler_that_ends_the_transaction_is_reported() {
     let database = Database::new(1).await;
     let inbox = database.inbox().await;
     for sql in [
-        "COMMIT",
+        "CLOSE ALL; COMMIT",
         "ROLLBACK",
-        "COMMIT; BEGIN",
+        "CLOSE ALL; COMMIT; BEGIN",
         "ROLLBACK; BEGIN; INSERT INTO effects VALUES ('lost')",
-        "COMMIT AND CHAIN",
+        "CLOSE ALL; COMMIT AND CHAIN",
     ] {
         for fails in [false, true] {
             let outcome = inbox.process(id(format!("{sql} {fails}")), async |tx| {

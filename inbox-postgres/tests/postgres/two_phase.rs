@@ -6,7 +6,7 @@ use inbox_consumer::Consumer;
 use inbox_core::{ErrorKind, Inbox, Outcome, Upkeep};
 
 use crate::consumer::{broker, finished, run_during};
-use crate::database::{Database, Store, id, process, write_effect};
+use crate::database::{Database, Store, id, process, store_for_batches, write_effect};
 use crate::support::driver::{Driver, Sqlx};
 use crate::support::two_phase::recipe_without_citus;
 
@@ -24,7 +24,10 @@ async fn with_triggers() -> (Database, Inbox<Store>) {
     let recipe = recipe_without_citus(&database.schema, &database.schema);
     database.run(&format!("{recipe}; {OBSERVE}")).await;
     let pool = <Sqlx as Driver>::connect(&url, &[database.search_path()], 3).await;
-    (database, Inbox::new(Store::new(pool.unwrap()), "billing").unwrap())
+    (
+        database,
+        Inbox::new(store_for_batches(pool.unwrap()), "billing").unwrap(),
+    )
 }
 
 async fn assert_each_effect_committed_with_a_trigger(database: &Database, effects: i64) {

@@ -2,11 +2,10 @@
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::Inbox;
-use inbox_postgres::PostgresInbox;
 use inbox_test_support::Logs;
 
 use crate::consumer::{dead_letters, finished, run_during};
-use crate::database::{Database, Store, pool, write_effect};
+use crate::database::{Database, Store, for_batches, pool, store_for_batches, write_effect};
 
 async fn assert_works_and_warns(database: &Database, inbox: Inbox<Store>) {
     let (warnings, _collecting) = Logs::warnings();
@@ -30,7 +29,7 @@ async fn table_without_the_column() {
                           consumer_group text NOT NULL, processed_at timestamptz NOT NULL DEFAULT now(), \
                           UNIQUE (event_id, consumer_group))";
     database.run(of_nats_outbox).await;
-    assert_works_and_warns(&database, database.inbox().await).await;
+    assert_works_and_warns(&database, database.inbox_with(for_batches).await).await;
 }
 
 #[tokio::test]
@@ -45,7 +44,7 @@ async fn role_that_may_not_write_the_column() {
          GRANT INSERT (event_id, consumer_group) ON inbox_events TO {role}"
     );
     database.run(&grants).await;
-    let store = PostgresInbox::new(pool(database.options().username(&role), 3).await);
+    let store = store_for_batches(pool(database.options().username(&role), 3).await);
     assert_works_and_warns(&database, Inbox::new(store, "billing").unwrap()).await;
     database.run(&format!("DROP OWNED BY {role}; DROP ROLE {role}")).await;
 }

@@ -231,6 +231,14 @@ impl Transactions for Shards {
         self.single_store()?.keep_open(tx).await
     }
 
+    async fn isolate_handler(&self, tx: &mut RedisTx) -> Result<()> {
+        self.single_store()?.isolate_handler(tx).await
+    }
+
+    async fn check_handler_isolation(&self) -> Result<()> {
+        self.stores()[0].check_handler_isolation().await
+    }
+
     async fn commit(&self, tx: RedisTx) -> Result<()> {
         self.single_store()?.commit(tx).await
     }

@@ -93,7 +93,8 @@ async fn run() {
 }
 
 async fn consume(broker: impl Broker, database: &str, killer: &str) {
-    let store = PostgresInbox::new(PgPool::connect_lazy(database).unwrap());
+    let store = PostgresInbox::builder(PgPool::connect_lazy(database).unwrap());
+    let store = store.reset_between_handlers("").build().unwrap();
     let (input, closed) = tokio::sync::oneshot::channel();
     std::thread::spawn(|| input.send(std::io::stdin().lines().count()));
     println!("{CONNECTED}");

@@ -112,7 +112,8 @@ async fn assert_waits(broker: impl Broker, publisher: impl Publisher, subject: &
         .max_connections(CONNECTIONS)
         .acquire_timeout(Duration::from_secs(8));
     let pool = pool.connect(&server.url()).await.unwrap();
-    let inbox = Inbox::new(PostgresInbox::new(pool.clone()), "billing").unwrap();
+    let store = PostgresInbox::builder(pool.clone()).reset_between_handlers("");
+    let inbox = Inbox::new(store.build().unwrap(), "billing").unwrap();
     inbox.setup().await.unwrap();
     let (seen, (block, is_blocked)) = (Arc::<Seen>::default(), watch::channel(false));
     let watched = Watched {

@@ -40,6 +40,8 @@ pub(crate) struct JobState {
     pub(crate) shard: usize,
     /// A sequence number that orders jobs by arrival. Assigned by the scheduler.
     pub(crate) arrival: u64,
+    /// When the consumer got the message from the broker or the store.
+    pub(crate) received_at: Instant,
     pub(crate) task: Task,
     pub(crate) batch_limit: BatchLimit,
     /// Neither this job nor later jobs with its ordering key may start before this time.
@@ -268,6 +270,7 @@ impl JobState {
             late_id: None,
             shard: 0,
             arrival: 0,
+            received_at: Instant::now(),
             task: Task::Handle,
             batch_limit: BatchLimit::AtMost(batch),
             not_before: None,

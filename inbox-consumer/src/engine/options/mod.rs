@@ -39,6 +39,7 @@ pub(crate) struct Options {
     pub(crate) sources: Sources,
     pub(crate) group: GroupKind,
     pub(crate) batch: usize,
+    pub(crate) handler_input: HandlerInput,
     pub(crate) concurrency: usize,
     pub(crate) prefetch: Option<usize>,
     pub(crate) prefetch_bytes: usize,
@@ -94,6 +95,13 @@ pub(crate) enum Sources {
     Store,
 }
 
+/// What one call of the handler gets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HandlerInput {
+    Message,
+    Batch,
+}
+
 /// What runs before the transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StepMode {
@@ -145,6 +153,7 @@ impl Default for Options {
             sources: Sources::BrokerAndStore,
             group: GroupKind::Handlers,
             batch: 1,
+            handler_input: HandlerInput::Message,
             concurrency: 1,
             prefetch: None,
             prefetch_bytes: 64 << 20,
@@ -254,6 +263,15 @@ impl Options {
     /// delay the whole batch.
     pub(crate) fn store_batch(&self) -> usize {
         if self.step == StepMode::None { self.batch } else { 1 }
+    }
+
+    /// Returns whether one transaction can run several handler calls.
+    pub(crate) fn handlers_share_transactions(&self) -> bool {
+        let batch = match self.sources {
+            Sources::BrokerAndStore => self.batch,
+            Sources::Store => self.store_batch(),
+        };
+        batch > 1 && self.group == GroupKind::Handlers && self.handler_input == HandlerInput::Message
     }
 
     /// Returns how many messages one request normally dequeues from the store. A request can be larger if many workers

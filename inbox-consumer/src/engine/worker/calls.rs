@@ -6,7 +6,7 @@
 use std::pin::pin;
 use std::time::Duration;
 
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use inbox_core::for_consumers::{self, Cancels, meter};
 use inbox_core::{BoxError, FailedAt, Message, MessageId, Transactions};
 use tokio::time::Instant;
@@ -17,7 +17,7 @@ use super::idle::IdleTime;
 use super::transaction::{Abort, claimed};
 use crate::engine::job::{Job, Origin, Progress, Stepped};
 use crate::engine::parts::{Parts, Shard};
-use crate::engine::store::{AnyInbox, AnyTx};
+use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 use crate::engine::worker::guard::{TIMEOUT_HINT, classify, guarded};
 
 /// The application's code: its handlers, and its steps (hooks that run before the transaction).
@@ -95,9 +95,14 @@ pub(super) async fn run_handlers(
 ) -> Result<(), Abort> {
     let cancels = Cancels::default();
     let mut idle_time = IdleTime::default();
-    for jobs in claimed(jobs).chunks_mut(application.messages_per_call()) {
+    let mut jobs = claimed(jobs);
+    let is_shared = jobs.len() > application.messages_per_call();
+    for jobs in jobs.chunks_mut(application.messages_per_call()) {
         if idle_time.needs_reset() {
             idle_time.reset(inbox, tx).await?;
+        }
+        if is_shared {
+            isolate_handler(inbox, tx).await?;
         }
         let call = HandlerCall::new(parts, inbox, &cancels, tx, jobs)?;
         let _time = meter::time(inbox.group(), "handle");
@@ -113,6 +118,13 @@ pub(super) async fn run_handlers(
         record_result(inbox, jobs, result)?;
     }
     Ok(())
+}
+
+fn isolate_handler<'a>(inbox: &'a AnyInbox, tx: &'a mut AnyTx) -> BoxFuture<'a, Result<(), Abort>> {
+    Box::pin(async move {
+        let result = with_store_timeout(inbox, inbox.store().isolate_handler(tx)).await;
+        result.map_err(|error| Abort::between_handlers(inbox, error))
+    })
 }
 
 struct HandlerCall<'j> {

@@ -57,7 +57,7 @@ pub(super) async fn restore_collision_ids(
     if candidates.is_empty() {
         return Ok(());
     }
-    let tx = match next.take().await {
+    let tx = match next.take(&[]).await {
         Some(tx) => tx?,
         None => begin_own(inbox).await?,
     };

@@ -11,7 +11,6 @@ use inbox_core::Transactions;
 use inbox_core::store::internal::IDLE_MARGIN;
 use tokio::time::Instant;
 
-use super::guard::classify;
 use super::transaction::Abort;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
@@ -32,10 +31,7 @@ impl IdleTime {
         self.since = Some(Instant::now());
         Box::pin(async move {
             let result = with_store_timeout(inbox, inbox.store().keep_open(tx)).await;
-            // Handlers have already run, and one of them may have sent its own `COMMIT` or `ROLLBACK`. Our rollback
-            // reports that only for `Abort::Application`, so use that variant even though the error came from the
-            // store.
-            result.map_err(|error| Abort::Application(classify(inbox, error.into())))
+            result.map_err(|error| Abort::between_handlers(inbox, error))
         })
     }
 }

@@ -10,6 +10,7 @@ use inbox_core::for_consumers::{self, is_early_end};
 use inbox_core::{Claim, Delivery, Error, ErrorKind, PendingMessage, PendingState, Result, Transactions};
 
 use super::duplicates;
+use super::guard::classify;
 use super::id_collision::{assign_collision_id, dead_letter_error, restore_collision_ids};
 use crate::broker::aliases;
 use crate::engine::job::conflicts::is_contention;
@@ -35,6 +36,14 @@ pub(super) enum Abort {
 }
 
 impl Abort {
+    /// Converts the error of a store request between two handlers.
+    ///
+    /// An earlier handler may have sent its own `COMMIT` or `ROLLBACK`. [`roll_back`] reports that only for
+    /// `Application`, so we use that variant even though the error came from the store.
+    pub(super) fn between_handlers(inbox: &AnyInbox, error: Error) -> Self {
+        Self::Application(classify(inbox, error.into()))
+    }
+
     /// Returns the error if the abort was caused by contention with another transaction, and a rerun is safe.
     pub(super) fn conflict(&self) -> Option<&Error> {
         match self {
@@ -70,7 +79,7 @@ pub(super) async fn begin_and_claim(
         Box::pin(restore_collision_ids(shard, options, next, to_look_up)).await?;
     }
     let deliveries = deliveries(reused_ids, jobs);
-    let (tx, mut claims) = match next.take().await {
+    let (tx, mut claims) = match next.take(jobs).await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
         None => for_consumers::begin_limited(inbox, &deliveries, max_handler_timeout(options, jobs)).await?,
     };
@@ -239,7 +248,7 @@ pub(super) async fn commit(inbox: &AnyInbox, next: &NextTransactions, tx: AnyTx,
         .iter()
         .any(|job| matches!(job.progress, Progress::Handled | Progress::Parked(_)))
     {
-        return Ok(next.commit(inbox, tx).await?);
+        return Ok(next.commit(inbox, tx, jobs).await?);
     }
     // No message was handled or stored, so there is nothing to commit. The duplicates are still safe to ack, because
     // the records that they matched were committed by earlier transactions.

@@ -105,6 +105,8 @@ forward! {
         begin_limited(idle_limit: Duration, claim: Option<(&ConsumerGroup, Delivery)>) -> (AnyTx, bool)
             => |(tx, is_new)| (AnyTx::new(tx), is_new);
         keep_open(tx.get: &mut AnyTx) -> ();
+        isolate_handler(tx.get: &mut AnyTx) -> ();
+        check_handler_isolation() -> ();
         ready() -> ();
         enqueue(tx.get: &mut AnyTx, message: &PendingMessage, delay: Duration) -> Enqueued;
         enqueue_batch(tx.get: &mut AnyTx, messages: &[(&PendingMessage, Duration)]) -> Vec<Result<Enqueued>>;

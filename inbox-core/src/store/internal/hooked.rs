@@ -167,6 +167,8 @@ forward! {
         Plain begin_with_claim(group: &ConsumerGroup, delivery: Delivery) -> (S::Tx, bool);
         Plain begin_limited(idle_limit: Duration, claim: Option<(&ConsumerGroup, Delivery)>) -> (S::Tx, bool);
         Plain keep_open(tx: &mut S::Tx) -> ();
+        Plain isolate_handler(tx: &mut S::Tx) -> ();
+        Plain check_handler_isolation() -> ();
         Plain enqueue(tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> Enqueued;
         Plain enqueue_batch(tx: &mut S::Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<Result<Enqueued>>;
         Plain rollback(tx: S::Tx) -> ();

@@ -23,7 +23,7 @@ use crate::connection::columns;
 use crate::driver::{Pool, Row};
 use crate::error;
 use crate::transaction::replicas::{self, CAN_READ_STANDBY_LSNS, COMMITS_WAIT};
-use crate::transaction::{HAS_STANDBYS, PostgresTx};
+use crate::transaction::{Guard, HAS_STANDBYS, PostgresTx};
 
 /// A configuration problem to warn about if the SQL `condition` is true.
 struct Rule {
@@ -111,10 +111,10 @@ impl<P: Pool> Maintenance<'_, P> {
     /// Runs the health check, including a test claim made through `store` as an application would make it.
     pub(crate) async fn check(&self, store: &(impl Pending<Tx = PostgresTx<P>> + Transactions)) -> Result<Health> {
         let mut health = Health::new();
-        if !self.db.guard.is_declared() {
+        if self.db.guard != Guard::Strict {
             health.note(
-                "unless the application sets `strict_transactions`, a handler that sends its own COMMIT or ROLLBACK can \
-                 lose or repeat effects; set that option, or use only savepoints in handlers",
+                "unless the application sets `strict_transactions`, a handler that sends its own ROLLBACK can repeat \
+                 effects; set that option, or use only savepoints in handlers",
             );
         }
         self.check_language(&mut health).await?;

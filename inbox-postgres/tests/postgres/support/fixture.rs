@@ -198,8 +198,12 @@ impl<D: Driver> Fixture for Schema<D> {
     }
 
     async fn end_in_handler(&self, _store: &PostgresInbox<D>, tx: &mut PostgresTx<D>) -> Result<bool> {
-        // In a strict transaction, a commit would end the connection instead.
-        let end = if self.setting.is_strict { "ROLLBACK" } else { "COMMIT" };
+        // A commit would end the connection instead, unless the handler closes the guard.
+        let end = if self.setting.is_strict {
+            "ROLLBACK"
+        } else {
+            "CLOSE ALL; COMMIT"
+        };
         D::run(tx, end).await.map(|()| true).map_err(failed)
     }
 
@@ -217,8 +221,12 @@ impl<D: Driver> Fixture for Schema<D> {
 
     async fn begin_at(&self, store: &PostgresInbox<D>, level: &str) -> Result<PostgresTx<D>> {
         let mut tx = store.begin().await?;
-        // The isolation level can only be set before the transaction's first savepoint.
-        let sql = format!("ROLLBACK AND CHAIN; SET TRANSACTION ISOLATION LEVEL {level}; SAVEPOINT inbox");
+        // The isolation level can only be set before the transaction's first savepoint. The store's commit expects the
+        // cursor and the savepoint.
+        let sql = format!(
+            "ROLLBACK AND CHAIN; SET TRANSACTION ISOLATION LEVEL {level}; DECLARE inbox_guard CURSOR FOR SELECT; \
+             SAVEPOINT inbox"
+        );
         D::run(&mut tx, &sql).await.map_err(failed)?;
         Ok(tx)
     }

@@ -108,7 +108,7 @@ impl Ledger for PostgresInbox {
         }
         let login = url.parse::<PgConnectOptions>()?.username("service");
         let builder = Self::builder(pool.connect_with(login).await?).prepared_statements(!settings.is_behind_pooler);
-        let builder = builder.chained_transactions(true);
+        let builder = builder.chained_transactions(true).reset_between_handlers("");
         Ok(vec![builder.strict_transactions(is_strict).build()?])
     }
 

@@ -15,23 +15,38 @@ use crate::engine::store::{AnyInbox, AnyTx};
 /// can be twice as long.
 const UNUSED_TTL: Duration = Duration::from_millis(10);
 
+struct Unused {
+    tx: AnyTx,
+    /// When we sent the request that began the transaction.
+    requested_at: Instant,
+    added_at: Instant,
+}
+
 #[derive(Default)]
 pub(super) struct Chained {
-    /// The open transactions and when each was added, oldest first.
-    unused: Mutex<Vec<(Instant, AnyTx)>>,
+    /// The open transactions, in the order in which they were added.
+    unused: Mutex<Vec<Unused>>,
     added: Notify,
 }
 
 impl Chained {
-    pub(super) fn add(&self, tx: AnyTx) {
-        self.unused.lock().push((Instant::now(), tx));
+    pub(super) fn add(&self, tx: AnyTx, requested_at: Instant) {
+        self.unused.lock().push(Unused {
+            tx,
+            requested_at,
+            added_at: Instant::now(),
+        });
         self.added.notify_one();
     }
 
-    /// Removes and returns the newest transaction. If we hold more transactions than the workers need, the oldest then
-    /// stay unused and expire.
-    pub(super) fn take(&self) -> Option<AnyTx> {
-        self.unused.lock().pop().map(|(_, tx)| tx)
+    /// Removes and returns the newest transaction that did not begin before `earliest`. If we hold more transactions
+    /// than the workers need, the oldest then stay unused and expire.
+    pub(super) fn take(&self, earliest: Option<Instant>) -> Option<AnyTx> {
+        let mut unused = self.unused.lock();
+        let index = unused
+            .iter()
+            .rposition(|unused| Some(unused.requested_at) >= earliest)?;
+        Some(unused.remove(index).tx)
     }
 
     pub(super) fn clear(&self) {
@@ -54,7 +69,7 @@ impl Chained {
 
     fn take_added_until(&self, time: Instant) -> Vec<AnyTx> {
         let mut unused = self.unused.lock();
-        let count = unused.partition_point(|(added, _)| *added <= time);
-        unused.drain(..count).map(|(_, tx)| tx).collect()
+        let count = unused.partition_point(|unused| unused.added_at <= time);
+        unused.drain(..count).map(|unused| unused.tx).collect()
     }
 }

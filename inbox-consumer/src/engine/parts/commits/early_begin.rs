@@ -6,7 +6,7 @@ use inbox_core::for_consumers::roll_back;
 use inbox_core::{Result, Transactions};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
@@ -19,8 +19,8 @@ type TxSender = oneshot::Sender<Result<AnyTx>>;
 #[derive(Default)]
 pub(super) struct EarlyBegin {
     start_requested: Notify,
-    /// The channel through which a worker asks for the transaction. Set as soon as the transaction starts to open.
-    offer: Mutex<Option<oneshot::Sender<TxSender>>>,
+    /// When the transaction started to open, and the channel through which a worker asks for it.
+    offer: Mutex<Option<(Instant, oneshot::Sender<TxSender>)>>,
 }
 
 impl EarlyBegin {
@@ -30,8 +30,14 @@ impl EarlyBegin {
     }
 
     /// Returns the transaction that was opened early, if any, waiting for it to finish opening.
-    pub(super) async fn take(&self) -> Option<Result<AnyTx>> {
-        let offer = self.offer.lock().take()?;
+    ///
+    /// A transaction that may have begun before `earliest` is rolled back instead, because the caller may need its
+    /// connection.
+    pub(super) async fn take(&self, earliest: Option<Instant>) -> Option<Result<AnyTx>> {
+        let (requested_at, offer) = self.offer.lock().take()?;
+        if Some(requested_at) < earliest {
+            return None;
+        }
         let (tx_sender, tx) = oneshot::channel();
         offer.send(tx_sender).ok()?;
         tx.await.ok()
@@ -42,7 +48,7 @@ impl EarlyBegin {
         loop {
             self.start_requested.notified().await;
             let (offer, tx_sender) = oneshot::channel();
-            *self.offer.lock() = Some(offer);
+            *self.offer.lock() = Some((Instant::now(), offer));
             let result = with_store_timeout(inbox, inbox.store().begin_limited(idle_limit, None)).await;
             let tx = result.map(|(tx, _)| tx);
             let unused = match timeout(UNUSED_TTL, tx_sender).await {

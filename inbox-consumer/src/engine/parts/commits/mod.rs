@@ -5,6 +5,7 @@
 
 mod chained;
 mod early_begin;
+mod key_commits;
 mod next;
 
 use std::sync::atomic::{AtomicUsize, Ordering};

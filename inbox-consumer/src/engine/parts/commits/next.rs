@@ -7,6 +7,7 @@
 //! - Otherwise, we begin the next transaction on a second connection during the commit.
 //!
 //! The new transaction stays empty until a worker uses it, so its handler still sees all earlier commits.
+//! [`KeyCommits`] decides whether the transaction is recent enough for messages with an ordering key.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,9 +16,12 @@ use std::time::Duration;
 use futures_util::future::join;
 use inbox_core::store::internal::idle_limit;
 use inbox_core::{Result, Transactions, for_consumers};
+use tokio::time::Instant;
 
 use super::chained::Chained;
 use super::early_begin::EarlyBegin;
+use super::key_commits::KeyCommits;
+use crate::engine::job::Job;
 use crate::engine::options::{Options, StepMode};
 use crate::engine::store::{AnyInbox, AnyTx};
 
@@ -31,6 +35,7 @@ pub(crate) struct NextTransactions {
     store_chains: AtomicBool,
     chained: Chained,
     early_begin: EarlyBegin,
+    key_commits: KeyCommits,
 }
 
 impl NextTransactions {
@@ -42,9 +47,7 @@ impl NextTransactions {
         //   connection pooler may have none left.
         let is_used_at_once = options.step == StepMode::None && !options.looks_up_before_claim();
         let idle_limit = match shards {
-            [only] if is_used_at_once && only.store().can_begin_early() => {
-                Some(idle_limit(only.store(), options.max_timeout()))
-            }
+            [only] if is_used_at_once => Some(idle_limit(only.store(), options.max_timeout())),
             _ => None,
         };
         Self {
@@ -53,6 +56,7 @@ impl NextTransactions {
             store_chains: AtomicBool::new(false),
             chained: Chained::default(),
             early_begin: EarlyBegin::default(),
+            key_commits: KeyCommits::default(),
         }
     }
 
@@ -62,13 +66,16 @@ impl NextTransactions {
     }
 
     /// Returns the idle timeout for the next transaction, or `None` if we should not begin that transaction in advance.
-    fn wanted(&self) -> Option<Duration> {
-        self.idle_limit.filter(|_| self.is_wanted.load(Ordering::Relaxed))
+    fn wanted(&self, inbox: &AnyInbox) -> Option<Duration> {
+        self.idle_limit
+            .filter(|_| self.is_wanted.load(Ordering::Relaxed) && inbox.store().can_begin_early())
     }
 
-    /// Commits `tx`. If another batch is ready to run, also tries to begin that batch's transaction.
-    pub(crate) async fn commit(&self, inbox: &AnyInbox, tx: AnyTx) -> Result<()> {
-        let Some(idle_limit) = self.wanted() else {
+    /// Commits `tx`, the transaction of `jobs`. If another batch is ready, also tries to begin its transaction.
+    pub(crate) async fn commit(&self, inbox: &AnyInbox, tx: AnyTx, jobs: &[Job]) -> Result<()> {
+        let now = Instant::now();
+        self.key_commits.record(jobs, now);
+        let Some(idle_limit) = self.wanted(inbox) else {
             return for_consumers::commit(inbox, tx).await;
         };
         if !self.store_chains.load(Ordering::Relaxed) {
@@ -76,7 +83,7 @@ impl NextTransactions {
         }
         if let Some(next) = for_consumers::commit_and_chain(inbox, tx, idle_limit).await? {
             self.store_chains.store(true, Ordering::Relaxed);
-            self.chained.add(next);
+            self.chained.add(next, now);
         }
         Ok(())
     }
@@ -84,17 +91,18 @@ impl NextTransactions {
     /// Rolls back `tx`, whose messages all turned out to be duplicates. If another batch is ready to run, tries to
     /// begin that batch's transaction meanwhile.
     pub(crate) async fn roll_back(&self, inbox: &AnyInbox, tx: AnyTx) -> Result<()> {
-        if self.wanted().is_some() {
+        if self.wanted(inbox).is_some() {
             self.early_begin.start();
         }
         for_consumers::roll_back(inbox, tx).await
     }
 
-    /// Returns an empty transaction, if one was prepared.
-    pub(crate) async fn take(&self) -> Option<Result<AnyTx>> {
-        match self.chained.take() {
+    /// Returns an empty transaction, if one was prepared that suits `jobs`.
+    pub(crate) async fn take(&self, jobs: &[Job]) -> Option<Result<AnyTx>> {
+        let earliest = self.key_commits.earliest_begin(jobs);
+        match self.chained.take(earliest) {
             Some(tx) => Some(Ok(tx)),
-            None => self.early_begin.take().await,
+            None => self.early_begin.take(earliest).await,
         }
     }
 

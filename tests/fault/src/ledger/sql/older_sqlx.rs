@@ -32,7 +32,7 @@ impl Ledger for PostgresInbox<PgPool> {
             pool = pool.after_connect(|conn, _| Box::pin(async { conn.execute(SET_ROLE).await.map(drop) }));
         }
         let login = url.parse::<PgConnectOptions>()?.username("service");
-        let builder = Self::builder(pool.connect_with(login).await?);
+        let builder = Self::builder(pool.connect_with(login).await?).reset_between_handlers("");
         Ok(vec![builder.strict_transactions(is_strict).build()?])
     }
 

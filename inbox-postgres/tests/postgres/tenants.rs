@@ -1,22 +1,20 @@
-//! Messages in a batch share the transaction's role and settings. These tests run the guide's recipe for that, under
-//! row-level security.
-
-mod recipe;
+//! Row-level security in batches, on the pool that the store opens. Only tenants' handlers set a role.
 
 use std::time::Duration;
 
-use inbox_consumer::{Consumer, MemoryBroker, Routes};
-use inbox_core::{BoxError, Headers, Inbox, Message, NewMessage};
-use inbox_postgres::{PostgresTx, sqlx};
+use inbox_consumer::{Consumer, Failed, MemoryBroker, Routes};
+use inbox_core::{BoxError, Error, Headers, Inbox, Message, NewMessage};
+use inbox_postgres::PostgresTx;
+use inbox_test_servers::PgBouncer;
 use inbox_test_support::eventually;
 
 use crate::consumer::{dead_letters, run_during};
-use crate::database::{Database, Pool, Store};
+use crate::database::{Database, Options, Pool, Store};
+use crate::support::driver::{Driver, Sqlx};
 use crate::support::fixture::url_of;
 
 const BATCH: i64 = 100;
 const MESSAGES: i64 = 200;
-const ADMIN_MESSAGES: i64 = 50;
 
 /// The owner of each message, by its number modulo 4. The empty name stands for an admin message.
 const TENANTS: [&str; 4] = ["a", "b", "c", ""];
@@ -41,7 +39,8 @@ const TABLES: &str = "
     CREATE POLICY own_rows ON accounts TO billing_tenant USING (owner = current_setting('app.tenant'));
     CREATE TABLE notes (
         id bigint, role text DEFAULT current_user, tenant text DEFAULT current_setting('app.tenant', true),
-        transaction bigint DEFAULT txid_current()
+        transaction bigint DEFAULT txid_current(),
+        session text DEFAULT concat_ws(' ', timestamptz '2030-01-01 23:00Z', current_setting('application_name'))
     );
     CREATE SCHEMA tenant_a CREATE TABLE notes () INHERITS (public.notes);
     CREATE SCHEMA tenant_b CREATE TABLE notes () INHERITS (public.notes);
@@ -54,36 +53,64 @@ const TABLES: &str = "
 /// Counts the notes that were written with the role, the tenant and the schema of their message.
 const NOTES_IN_PLACE: &str = "
     SELECT count(*) FROM notes JOIN accounts USING (id) JOIN pg_class ON pg_class.oid = notes.tableoid
-    WHERE (role, tenant, relnamespace::regnamespace::text) = (
+    WHERE (role, coalesce(tenant, ''), relnamespace::regnamespace::text) = (
         CASE owner WHEN '' THEN 'billing' ELSE 'billing_tenant' END, owner,
         CASE owner WHEN '' THEN 'public' ELSE 'tenant_' || owner END)";
 
 const LARGEST_BATCH: &str = "SELECT count(*) FROM notes GROUP BY transaction ORDER BY 1 DESC LIMIT 1";
+
+/// sqlx asks for UTC and ISO dates when it connects.
+const SESSIONS_IN_PLACE: &str = "SELECT count(*) FROM notes WHERE session = '2030-01-01 23:00:00+00 shop'";
+
+#[derive(Clone, Copy)]
+enum Route {
+    Direct,
+    PgBouncer,
+}
 
 /// A service that logs in as `billing`, with its own database.
 struct Service {
     database: Database,
     inbox: Inbox<Store>,
     broker: MemoryBroker,
+    _pooler: Option<PgBouncer>,
 }
 
 type Mails = Inbox<Store>;
 
 impl Service {
-    async fn with_backlog() -> Self {
+    async fn with_backlog(route: Route) -> Self {
         let (operator, url) = Database::isolated(1).await;
+        let name = url.rsplit_once('/').unwrap().1;
         operator.run(ROLES).await;
+        for default in ["TimeZone = 'Pacific/Auckland'", "DateStyle = German"] {
+            operator.run(&format!("ALTER DATABASE {name} SET {default}")).await;
+        }
+        let url = url_of("billing", &url);
         let database = Database {
             schema: "public".into(),
-            pool: Pool::connect(&url_of("billing", &url)).await.unwrap(),
+            pool: Pool::connect(&url).await.unwrap(),
         };
-        let inbox = database.inbox().await;
+        database.inbox().await;
         database.run(TABLES).await;
+        let connect = async |url: &str| Store::connect(&format!("{url}?application_name=shop")).await.unwrap();
+        let (store, pooler) = match route {
+            Route::Direct => (connect(&url).await, None),
+            Route::PgBouncer => {
+                let server: Options = url.parse().unwrap();
+                let pooler = PgBouncer::as_role("billing", server.get_host(), server.get_port(), 3, None);
+                let url = format!("{}/{name}", pooler.url().rsplit_once('/').unwrap().0);
+                let builder = Store::builder(connect(&url).await.pool().clone());
+                (builder.prepared_statements(false).build().unwrap(), Some(pooler))
+            }
+        };
+        let inbox = Inbox::new(store, "billing").unwrap();
         let broker = MemoryBroker::with_ack_deadline(Duration::from_hours(1));
         let service = Self {
             database,
             inbox,
             broker,
+            _pooler: pooler,
         };
         for (number, tenant) in (0..MESSAGES).zip(TENANTS.into_iter().cycle()) {
             match tenant {
@@ -114,10 +141,12 @@ impl Service {
     }
 
     async fn assert_every_effect_is_in_place(&self) {
+        assert_eq!(dead_letters(&self.inbox).await, [""; 0]);
         for count in [
             "SELECT count(*) FROM accounts WHERE updates = 1",
             "SELECT count(*) FROM notes",
             NOTES_IN_PLACE,
+            SESSIONS_IN_PLACE,
             "SELECT count(*) FROM inbox_pending WHERE consumer_group = 'mails'",
         ] {
             assert_eq!(self.database.number(count).await, MESSAGES, "{count}");
@@ -127,80 +156,65 @@ impl Service {
 
 /// Also enqueues a job, so that the store's own statements run with the message's role and `search_path`.
 async fn write(tx: &mut PostgresTx, number: String, mails: &Mails, _: &Message) -> Result<(), BoxError> {
-    for sql in [
-        "UPDATE accounts SET updates = updates + 1 WHERE id = $1",
-        "INSERT INTO notes (id) VALUES ($1)",
-    ] {
-        sqlx::query(sql).bind(number.parse::<i64>()?).execute(&mut **tx).await?;
-    }
+    let update = format!("UPDATE accounts SET updates = updates + 1 WHERE id = {number}");
+    Sqlx::run(tx, &format!("{update}; INSERT INTO notes (id) VALUES ({number})")).await?;
     mails.enqueue(tx, NewMessage::new(number, "")?).await?;
     Ok(())
 }
 
-#[tokio::test]
-async fn recipe_gives_every_message_of_a_batch_its_role_tenant_and_schema() {
-    let service = Service::with_backlog().await;
-    let routes = service.routes().on("orders.placed", write).on("admin.adjust", write);
-    service.drain(routes.around(recipe::set_scope)).await;
-
-    assert_eq!(service.database.number(LARGEST_BATCH).await, BATCH);
-    assert_eq!(dead_letters(&service.inbox).await, [""; 0]);
-    service.assert_every_effect_is_in_place().await;
+async fn as_tenant(tx: &mut PostgresTx, number: String, mails: &Mails, message: &Message) -> Result<(), BoxError> {
+    let tenant = message.headers.get("Tenant").ok_or("no tenant")?;
+    let set = format!(
+        "SET LOCAL ROLE billing_tenant; SET LOCAL app.tenant = '{tenant}'; \
+         SET LOCAL search_path = tenant_{tenant}, public"
+    );
+    Sqlx::run(tx, &set).await?;
+    write(tx, number, mails, message).await
 }
 
-/// After a failure, the store parks, dequeues and dead-letters messages on the connections that the handlers used.
-#[tokio::test]
-async fn recipe_survives_retries_and_rejects_messages_without_a_known_tenant() {
-    async fn fail_some(tx: &mut PostgresTx, number: String, mails: &Mails, message: &Message) -> Result<(), BoxError> {
-        let fails = message.attempt == 1 && number.parse::<i64>()? % 25 == 0;
-        write(tx, number, mails, message).await?;
-        if fails { Err("test failure".into()) } else { Ok(()) }
-    }
-
-    let service = Service::with_backlog().await;
-    service.publish("orders.placed", MESSAGES + 1, None);
-    service.publish("orders.placed", MESSAGES + 2, Some("unknown"));
-    let routes = service.routes().on(">", fail_some);
-    service.drain(routes.around(recipe::set_scope)).await;
-
-    let mut dead = dead_letters(&service.inbox).await;
-    dead.sort();
-    assert_eq!(dead, ["201", "202"]);
-    service.assert_every_effect_is_in_place().await;
-}
-
-#[tokio::test]
-async fn without_the_recipe_admin_messages_run_as_the_previous_tenant() {
-    async fn as_tenant(tx: &mut PostgresTx, number: String, mails: &Mails, message: &Message) -> Result<(), BoxError> {
-        let tenant = message.headers.get("Tenant").ok_or("no tenant")?;
-        let set = format!(
-            "SET LOCAL ROLE billing_tenant; SET LOCAL app.tenant = '{tenant}'; \
-             SET LOCAL search_path = tenant_{tenant}, public"
-        );
-        sqlx::query(sqlx::AssertSqlSafe(format!("DO $$ BEGIN {set}; END $$")))
-            .execute(&mut **tx)
-            .await?;
-        write(tx, number, mails, message).await
-    }
-
-    let service = Service::with_backlog().await;
+async fn assert_admin_messages_run_without_a_tenant(route: Route) {
+    let service = Service::with_backlog(route).await;
     let routes = service.routes().on("orders.placed", as_tenant);
     service.drain(routes.on("admin.adjust", write)).await;
 
-    assert_eq!(dead_letters(&service.inbox).await, [""; 0]);
-    for (count, expected) in [
-        (LARGEST_BATCH, BATCH),
-        ("SELECT count(*) FROM notes", MESSAGES),
-        ("SELECT count(*) FROM accounts WHERE updates = 0", ADMIN_MESSAGES),
-        ("SELECT sum(updates) FROM accounts WHERE owner = ''", 0),
-        ("SELECT count(*) FROM tenant_c.notes WHERE id % 4 = 3", ADMIN_MESSAGES),
-    ] {
-        assert_eq!(service.database.number(count).await, expected, "{count}");
-    }
+    assert_eq!(service.database.number(LARGEST_BATCH).await, BATCH);
+    service.assert_every_effect_is_in_place().await;
 }
 
-#[test]
-fn guide_shows_the_tested_recipe() {
-    let (_, recipe) = include_str!("recipe.rs").split_once("pub(super) ").unwrap();
-    assert!(include_str!("../../../../docs/src/stores/postgres-tenants.md").contains(recipe));
+#[tokio::test]
+async fn message_does_not_inherit_the_role_tenant_or_schema() {
+    assert_admin_messages_run_without_a_tenant(Route::Direct).await;
+}
+
+#[tokio::test]
+async fn message_through_pgbouncer_inherits_nothing_and_keeps_its_time_zone() {
+    assert_admin_messages_run_without_a_tenant(Route::PgBouncer).await;
+}
+
+/// Some tenants' messages succeed as retries, and admin messages in their failure handler.
+#[tokio::test]
+async fn retries_and_failure_handlers_inherit_nothing() {
+    async fn fail_some(tx: &mut PostgresTx, number: String, mails: &Mails, message: &Message) -> Result<(), BoxError> {
+        let fails = message.attempt == 1 && number.parse::<i64>()? % 25 == 0;
+        as_tenant(tx, number, mails, message).await?;
+        if fails { Err("test failure".into()) } else { Ok(()) }
+    }
+
+    async fn reject(_: &mut PostgresTx, _: String) -> Result<(), Error> {
+        Err(Error::poison("test failure"))
+    }
+
+    async fn repair(
+        tx: &mut PostgresTx,
+        failed: Failed<String>,
+        mails: &Mails,
+        message: &Message,
+    ) -> Result<(), BoxError> {
+        write(tx, failed.payload, mails, message).await
+    }
+
+    let service = Service::with_backlog(Route::Direct).await;
+    let routes = service.routes().on("orders.placed", fail_some);
+    service.drain(routes.on("admin.adjust", reject).or_else(repair)).await;
+    service.assert_every_effect_is_in_place().await;
 }

@@ -1,0 +1,42 @@
+//! [`KeyCommits`]: keeps transaction timestamps from going backward within an ordering key.
+//!
+//! A database fixes `now()` when a transaction begins. A transaction that we began in advance can be older than the one
+//! that processed a message's predecessor, and must then not be used for that message.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::engine::job::Job;
+
+/// Keys share this many buckets, which bounds the memory. A collision costs only a newly begun transaction.
+const BUCKETS: u64 = 4096;
+
+/// When this consumer last started to commit a message, for each bucket of ordering keys.
+#[derive(Default)]
+pub(super) struct KeyCommits(Mutex<HashMap<u64, Instant>>);
+
+impl KeyCommits {
+    /// Records that the commit of `jobs` starts at `now`.
+    pub(super) fn record(&self, jobs: &[Job], now: Instant) {
+        let buckets = jobs.iter().filter_map(|job| job.key()).map(bucket);
+        self.0.lock().extend(buckets.map(|bucket| (bucket, now)));
+    }
+
+    /// Returns the earliest time at which a transaction for `jobs` may have begun, or `None` if no job has a key.
+    ///
+    /// A predecessor either ran in this consumer, or was committed by another before we received the message.
+    pub(super) fn earliest_begin(&self, jobs: &[Job]) -> Option<Instant> {
+        let commits = self.0.lock();
+        let earliest = |job: &Job| commits.get(&bucket(job.key()?)).copied().max(Some(job.received_at));
+        jobs.iter().filter_map(earliest).max()
+    }
+}
+
+fn bucket(key: &str) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    key.hash(&mut hasher);
+    hasher.finish() % BUCKETS
+}
