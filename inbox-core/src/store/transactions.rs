@@ -86,8 +86,8 @@ pub trait Transactions: InboxStore {
     /// Keeps the next handler in `tx` from inheriting settings, such as a role, that an earlier handler has changed.
     ///
     /// If several handlers share a transaction, a consumer calls this before each of them, including the first. It does
-    /// not call this for a single message or a whole-batch handler. Must be cancel safe. The default implementation does
-    /// nothing, which is right if handlers cannot change settings for the rest of a transaction.
+    /// not call this for a single message or a whole-batch handler. Must be cancel safe. The default implementation
+    /// does nothing, which is right if handlers cannot change settings for the rest of a transaction.
     ///
     /// # Errors
     ///

@@ -148,10 +148,10 @@ impl<P> Builder<P> {
     /// consumer that batches per-message handlers does not start until you call this method or
     /// [`share_settings_between_handlers`](Self::share_settings_between_handlers).
     ///
-    /// **Pass the `SET` statements that your pool's hooks or your pooler run on a connection**, separated by semicolons,
-    /// or `""` if there are none. The reset can otherwise remove their settings for the rest of the session, because
-    /// PostgreSQL cannot list custom settings such as `app.region`. Settings from the URL, `ALTER ROLE` and
-    /// `ALTER DATABASE` need no statement.
+    /// **Pass the `SET` statements that your pool's hooks or your pooler run on a connection**, separated by
+    /// semicolons, or `""` if there are none. The reset can otherwise remove their settings for the rest of the
+    /// session, because PostgreSQL cannot list custom settings such as `app.region`. Settings from the URL,
+    /// `ALTER ROLE` and `ALTER DATABASE` need no statement.
     ///
     /// ```no_run
     /// # fn f(pool: inbox_postgres::sqlx::PgPool) -> inbox_core::Result<()> {

@@ -1,5 +1,6 @@
 //! [`SessionDefaults`] caches the settings with which the pool's connections begin a transaction. We use them to lower
-//! `idle_in_transaction_session_timeout`, so that the server aborts a transaction whose client is frozen or unreachable.
+//! `idle_in_transaction_session_timeout`, so that the server aborts a transaction whose client is frozen or
+//! unreachable.
 
 use std::time::{Duration, Instant};
 

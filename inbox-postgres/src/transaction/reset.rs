@@ -1,9 +1,9 @@
 //! Resets the role and settings between the handlers of a batch.
 //!
 //! `SET LOCAL` lasts until the transaction ends, so a handler would inherit the previous message's role or tenant.
-//! PostgreSQL cannot list custom settings such as `app.tenant`, which leaves only `RESET ALL`. That statement returns to
-//! the values from the connection's startup packet, `ALTER ROLE` and `ALTER DATABASE`. It also removes, for the rest of
-//! the session, whatever was set with `SET` before the transaction. We therefore restore:
+//! PostgreSQL cannot list custom settings such as `app.tenant`, which leaves only `RESET ALL`. That statement returns
+//! to the values from the connection's startup packet, `ALTER ROLE` and `ALTER DATABASE`. It also removes, for the rest
+//! of the session, whatever was set with `SET` before the transaction. We therefore restore:
 //!
 //! - The role and the built-in settings, which we read before the first handler. For example, PgBouncer applies a
 //!   client's `TimeZone` with `SET`. We read them in each batch, because they can differ between connections.
@@ -30,7 +30,8 @@ use crate::driver::Pool;
 const READ_SESSION: &str = "\
 SELECT format('SELECT pg_catalog.set_config(''session_authorization'', %1$L, false) WHERE session_user <> %1$L',
               session_user),
-       coalesce('SELECT ' || string_agg(format('pg_catalog.set_config(%L, %L, false)', name, current_setting(name)), ', '), ''),
+       coalesce('SELECT ' || string_agg(format('pg_catalog.set_config(%L, %L, false)', name, current_setting(name)),
+                                        ', '), ''),
        format('SET ROLE %L', current_setting('role'))
 FROM pg_catalog.pg_settings
 WHERE source = 'session' AND name NOT IN ('lock_timeout', 'idle_in_transaction_session_timeout',
@@ -56,10 +57,10 @@ impl BetweenHandlers {
             Self::ShareSettings => Ok(None),
             Self::Undecided => Err(Error::new(
                 ErrorKind::InvalidInput,
-                "in a batch, a handler's role and `SET LOCAL` settings would leak to later messages, and resetting them \
-                 could remove what your connection pool has set; on `PostgresInbox::builder`, call \
-                 `reset_between_handlers` with the `SET` statements of the pool's hooks, or with \"\" if there are none; \
-                 if no handler changes the role or a setting, call `share_settings_between_handlers` instead",
+                "in a batch, a handler's role and `SET LOCAL` settings would leak to later messages, and resetting \
+                 them could remove what your connection pool has set; on `PostgresInbox::builder`, call \
+                 `reset_between_handlers` with the `SET` statements of the pool's hooks, or with \"\" if there are \
+                 none; if no handler changes the role or a setting, call `share_settings_between_handlers` instead",
             )),
         }
     }

@@ -242,8 +242,8 @@ async fn now_never_goes_backward_within_an_ordering_key() {
     run_during(run, broker.drained()).await;
 
     assert_eq!(database.counts().await, (COUNT, COUNT));
-    let backward = "SELECT count(*) FROM (SELECT began < lag(began) OVER (PARTITION BY id ORDER BY position) AS is_back \
-                    FROM effects) steps WHERE is_back";
+    let backward = "SELECT count(*) FROM (SELECT began < lag(began) OVER (PARTITION BY id ORDER BY position) \
+                    AS is_back FROM effects) steps WHERE is_back";
     assert_eq!(database.number(backward).await, 0);
 }
 
