@@ -15,6 +15,8 @@ use crate::driver::{Connection, Pool, Query, Row};
 use crate::error;
 use crate::schema::Names;
 
+const READ_COMMITTED: &str = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED";
+
 /// Planner settings that force index scans, for transactions that change pending messages. The pending table can grow
 /// faster than its statistics are updated, so the planner may wrongly treat it as small. An ordered index scan performs
 /// well at every table size.
@@ -65,7 +67,7 @@ impl Setups {
         let lock_timeout = longest_wait.as_millis().clamp(1, i32::MAX as u128);
         let lock_timeout = format!("SET LOCAL lock_timeout = {lock_timeout}");
         let for_handlers = format!("{lock_timeout}; SAVEPOINT inbox");
-        let read_committed = format!("SET TRANSACTION ISOLATION LEVEL READ COMMITTED; {for_handlers}");
+        let read_committed = format!("{READ_COMMITTED}; {for_handlers}");
         Self {
             in_index_order: format!("{read_committed}; {PLAN_WITH_INDEXES}; SET LOCAL enable_sort = off"),
             with_indexes: format!("{read_committed}; {PLAN_WITH_INDEXES}"),
@@ -186,7 +188,12 @@ impl<P: Pool> Database<P> {
         conn: &mut P::Connection,
         options: BeginOptions<'_>,
     ) -> Result<(), BoxError> {
-        P::begin(conn, NO_STATEMENT).await?;
+        // The read takes a snapshot, after which an internal transaction could no longer change its isolation level.
+        let level = match options.guard {
+            Guard::Absent => READ_COMMITTED,
+            Guard::Declared | Guard::Strict => NO_STATEMENT,
+        };
+        P::begin(conn, level).await?;
         self.setups.defaults.read(conn).await?;
         conn.run(&self.setups.statements(options)).await
     }

@@ -38,11 +38,12 @@ impl SessionDefaults {
         self.0.lock().is_some_and(|cached| cached.is_read_committed)
     }
 
-    /// Reads the settings into the cache. Call this before the store changes them in the transaction, or we would cache
-    /// our own values.
+    /// Reads the settings into the cache. Call this before the store sets its own timeout in the transaction, or we
+    /// would cache our own value.
     pub(crate) async fn read(&self, conn: &mut impl Connection) -> Result<(), BoxError> {
-        let idle_limit = show(conn, SETTING).await?;
-        let level = show(conn, "transaction_isolation").await?;
+        let read = format!("SELECT current_setting('{SETTING}'), current_setting('default_transaction_isolation')");
+        let mut row = single_row(conn.query(Query::unprepared(read)).await?)?;
+        let (idle_limit, level): (String, String) = (row.take(0)?, row.take(1)?);
         *self.0.lock() = Some(Cached {
             idle_limit: parse(&idle_limit).unwrap_or(Duration::MAX),
             // PostgreSQL runs READ UNCOMMITTED as READ COMMITTED.
@@ -74,13 +75,7 @@ pub(crate) fn lower_by_query(limit: Duration) -> String {
     )
 }
 
-/// Reads a setting. A `SELECT` would take a snapshot, after which we could no longer set the isolation level.
-async fn show(conn: &mut impl Connection, setting: &str) -> Result<String, BoxError> {
-    let rows = conn.query(Query::unprepared(format!("SHOW {setting}"))).await?;
-    Ok(single_row(rows)?.take(0)?)
-}
-
-/// Parses a `SHOW` value such as `2min`. Returns `None` for `0` (no timeout), the only value without a unit.
+/// Parses a setting such as `2min`. Returns `None` for `0` (no timeout), the only value without a unit.
 fn parse(shown: &str) -> Option<Duration> {
     let (number, unit) = shown.split_at(shown.find(char::is_alphabetic)?);
     let unit = match unit {

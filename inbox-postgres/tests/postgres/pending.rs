@@ -259,7 +259,7 @@ async fn settling_a_batch_takes_one_round_trip() {
         .unwrap(); // prepares the statement
     proxy.round_trips();
     let settled = store.settle_batch(&mut tx, inbox.group(), &leases).await.unwrap();
-    assert_eq!(proxy.round_trips(), 2, "one to settle, and one for the guard");
+    assert_eq!(proxy.round_trips(), 1);
     let expected: Vec<_> = (0..100).map(|n| (n != 7).then_some(PendingState::Running)).collect();
     assert_eq!(settled, expected);
 }
