@@ -28,8 +28,9 @@ impl PostgresInbox<PgPool> {
     ///
     /// Variables such as `PGHOST` and `PGSSLMODE`, and `~/.pgpass`, supply what the URL omits.
     ///
-    /// A CA in `sslrootcert` or `PGSSLROOTCERT` raises `allow`, `prefer` and `require` to `verify-full`. libpq skips
-    /// the host name in that case, but sqlx would then accept any certificate from a public CA.
+    /// A CA in `sslrootcert` raises `allow`, `prefer` and `require` to `verify-full`, and `PGSSLROOTCERT` raises only
+    /// `require`. libpq skips the host name in that case, but sqlx would then accept any certificate from a public
+    /// CA.
     ///
     /// # Errors
     ///
@@ -207,7 +208,10 @@ impl TlsParameters {
             options = options.ssl_client_key(key.readable_file()?);
         }
 
-        let Some(ca) = self.ca.or_else(|| Parameter::from_environment("PGSSLROOTCERT")) else {
+        // An image can export the variable for one server, while this URL names a pooler without TLS.
+        let requires_tls = !matches!(options.get_ssl_mode(), PgSslMode::Allow | PgSslMode::Prefer);
+        let default_ca = Parameter::from_environment("PGSSLROOTCERT").filter(|_| requires_tls);
+        let Some(ca) = self.ca.or(default_ca) else {
             return Ok(options);
         };
         let is_system = ca.value == "system";

@@ -198,7 +198,10 @@ pub(crate) fn from_begin<C: Connection>(error: BoxError) -> Error {
         ),
         _ if is_about_tls(&error) => (
             kind,
-            format!("could not connect with TLS: {text}; {ENABLE_TLS}, and check `sslmode` and `sslrootcert`"),
+            format!(
+                "could not connect with TLS: {text}; {ENABLE_TLS}, and check `sslmode` and `sslrootcert`; only \
+                 `sslmode=verify-ca` accepts a private CA's certificate that lacks the host name"
+            ),
         ),
         (ErrorKind::Denied, _) => (
             kind,

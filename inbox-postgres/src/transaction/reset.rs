@@ -121,10 +121,10 @@ impl<P: Pool> Database<P> {
         let settings: String = row.take(session_row::SETTINGS)?;
         let role: String = row.take(session_row::ROLE)?;
         let timeouts = self.setups.timeouts(tx.idle_limit);
-        // Restore the settings as the login role, like a pool's hook, because some need its privileges. The line break
-        // ends a trailing comment in `restore`.
+        // Leave the handler's role first, because it may lack EXECUTE on `set_config`, and some settings need the login
+        // role's privileges. The line break ends a trailing comment in `restore`.
         Ok(format!(
-            "{user}; SET ROLE NONE; RESET ALL; {settings}; {restore}\n; {role}; {timeouts}"
+            "SET ROLE NONE; {user}; RESET ALL; {settings}; {restore}\n; {role}; {timeouts}"
         ))
     }
 }

@@ -17,9 +17,9 @@ fn refuses_each(urls: &[(&str, Verifies)], host: &str, advice: &str) {
 fn postgres_is_refused_only_if_the_url_requires_tls() {
     let server = Postgres::start();
     refuses_each(&POSTGRES_URLS, &server.url(), "`sslrootcert=FILE`");
-    // A CA in the environment is not meant for a connection that cannot use TLS.
+    // A CA in the environment is not meant for a connection that does not require TLS.
     let socket = format!("postgres://HOST?host={}", server.socket_folder().display());
-    for url in ["postgres://HOST?sslmode=disable", &socket] {
+    for url in ["postgres://HOST", "postgres://HOST?sslmode=disable", &socket] {
         assert_connected(url, &run(setup(url, &server.url()).env("PGSSLROOTCERT", "ca.pem"), "."));
     }
 }
