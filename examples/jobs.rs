@@ -129,7 +129,10 @@ async fn main() -> Result<(), BoxError> {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    let consumer = Consumer::from_store(inbox.clone()).concurrency(6);
+    // The tenants' keys only limit concurrency, so a dead letter should not hold up the other orders.
+    let consumer = Consumer::from_store(inbox.clone())
+        .concurrency(6)
+        .dead_letters_release_keys();
     let consumer = consumer.poll_interval(Duration::from_millis(100)).until(all_is_done);
     let editor = async {
         for _ in 0..CHANGES {

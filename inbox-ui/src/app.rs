@@ -10,6 +10,7 @@ use inbox_core::{
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use crate::blocked::waits_for_operator;
 use crate::options::Options;
 use crate::patience::{flatten_join, timeout_after, with_long_timeout};
 use crate::problem::Problem;
@@ -47,6 +48,8 @@ pub(crate) struct GroupSummary {
     pub(crate) errors: ErrorGroups,
     /// How many of the waiting messages are scheduled for later. `None` if there are too many waiting messages to scan.
     pub(crate) scheduled: Option<u64>,
+    /// Whether messages wait behind a dead letter with their ordering key.
+    pub(crate) is_blocked: bool,
     /// When the group was paused. `None` if it is not paused, or if the pause state cannot be read, for example because
     /// the database is a standby replica.
     pub(crate) paused_since: Option<SystemTime>,
@@ -62,6 +65,7 @@ impl GroupSummary {
         let paused_since = inbox.paused_since().await.unwrap_or_default();
         Ok(Self {
             scheduled: scheduled(inbox, stats.pending.waiting).await?,
+            is_blocked: waits_for_operator(inbox, &stats.pending).await?,
             stats,
             errors,
             paused_since,
@@ -162,6 +166,7 @@ impl<S: Upkeep + Pending> App<S> {
             group.paused_since = self.with_timeout(inbox.paused_since()).await.unwrap_or_default();
             group.stats.pending = self.with_timeout(inbox.count_pending()).await?;
             group.scheduled = scheduled(inbox, group.stats.pending.waiting).await?;
+            group.is_blocked = waits_for_operator(inbox, &group.stats.pending).await?;
             group.errors = errors(inbox, &dead_letters()).await?;
         }
         Ok(())

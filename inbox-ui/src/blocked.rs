@@ -1,10 +1,10 @@
 //! Renders blocked ordering keys, whose messages are queued behind an earlier message with the same key.
 
-use inbox_core::{BlockedKey, Inbox, Pending, PendingMessage, PendingState, Result};
+use inbox_core::{BlockedKey, Inbox, Pending, PendingCounts, PendingMessage, PendingState, Result};
 use maud::{Markup, html};
 
 use crate::change::message_buttons;
-use crate::html::{count, short};
+use crate::html::{count, link, short};
 use crate::names::link_to;
 use crate::options::Mode;
 use crate::patience::with_long_timeout;
@@ -15,6 +15,21 @@ const MAX_KEYS: u16 = 10;
 /// Returns whether the message is a dead letter that holds back the later messages with its ordering key.
 pub(crate) fn blocks_key(message: &PendingMessage) -> bool {
     message.state == PendingState::Dead && message.blocks_key
+}
+
+/// Returns whether messages wait behind a dead letter, in one of the keys that [`section`] lists.
+pub(crate) async fn waits_for_operator<S: Pending>(inbox: &Inbox<S>, counts: &PendingCounts) -> Result<bool> {
+    if counts.dead == 0 || counts.waiting == 0 {
+        return Ok(false);
+    }
+    let keys = with_long_timeout(inbox.blocked(None, MAX_KEYS.into())).await?;
+    Ok(keys.iter().any(|key| blocks_key(&key.first)))
+}
+
+/// Renders a warning that links to the group's blocked keys.
+pub(crate) fn group_notice(group: &str) -> Markup {
+    let keys = link("group", &[("name", group), ("state", "waiting")]) + "#blocked";
+    html! { p.bad { a href=(keys) { "Ordering keys are blocked" } " until you retry or discard their dead letters." } }
 }
 
 /// If messages are queued up under this message's ordering key, returns the first of them and how many wait behind it.

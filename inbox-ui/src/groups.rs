@@ -73,6 +73,7 @@ fn row(group: &GroupSummary, shows_scheduled: bool) -> Markup {
             th scope="row" {
                 a href=(link("group", &[("name", name)])) { (name) }
                 @if let Some(since) = group.paused_since { p.bad { "Paused " (relative(since)) } }
+                @if group.is_blocked { (crate::blocked::group_notice(name)) }
                 @if let (Some(error), Some(oldest)) = (group.errors.groups.first(), pending.oldest_dead) {
                     p.error { (error.pattern) }
                     p.quiet {

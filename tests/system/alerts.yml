@@ -356,6 +356,29 @@ tests:
         eval_time: 80m
         exp_samples: []
 
+  - name: a dead letter blocks its key for 15 minutes, and later a postponed message blocks another for 45
+    interval: 1m
+    input_series:
+      - series: inbox_blocked_keys_age_seconds{messaging_consumer_group_name="billing", inbox_state="dead"}
+        values: 60+60x14 0+0x60
+      - series: inbox_blocked_keys_age_seconds{messaging_consumer_group_name="billing", inbox_state="waiting"}
+        values: 0+0x19 0+60x45 0+0x9
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="InboxKeyBlocked"}', value: 1 }
+      - expr: *firing
+        eval_time: 45m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 60m
+        exp_samples:
+          - { labels: '{alertname="InboxKeyBlocked"}', value: 1 }
+      - expr: *firing
+        eval_time: 70m
+        exp_samples: []
+
   - name: a short hold, a long one that an operator ends, and later a skipped run
     interval: 1m
     input_series:

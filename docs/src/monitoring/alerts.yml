@@ -21,6 +21,22 @@ groups:
             inbox pending list --by-error --group '{{ $labels.messaging_consumer_group_name }}'.
             Then fix the cause, and retry or discard the messages.
 
+      - alert: InboxKeyBlocked
+        # By default, a failing message uses up its attempts within ten minutes, so half an hour means a postponement.
+        expr: >-
+          max by (messaging_consumer_group_name) (inbox_blocked_keys_age_seconds{inbox_state="dead"}) > 0
+          or max by (messaging_consumer_group_name) (inbox_blocked_keys_age_seconds{inbox_state="waiting"}) > 1800
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          runbook: runbooks/stuck-key.md
+          summary: "{{ $labels.messaging_consumer_group_name }}: an ordering key is blocked"
+          description: >-
+            Later messages with the key wait behind a dead letter, or behind a message that keeps failing or being
+            postponed. Nothing is lost, but a dead letter waits for you. First, find the message:
+            inbox pending list --blocked --group '{{ $labels.messaging_consumer_group_name }}'.
+
       - alert: InboxWaitingMessagesGrow
         expr: max by (messaging_consumer_group_name) (delta(inbox_pending_messages{inbox_state="waiting"}[30m])) > 10
         for: 15m

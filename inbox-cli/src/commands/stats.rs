@@ -3,17 +3,23 @@
 use std::time::{Duration, SystemTime};
 
 use console::{Term, style};
-use inbox::GroupStats;
+use inbox::{GroupStats, Inbox};
 use serde::Serialize;
 
 use crate::args::Stats;
 use crate::commands::pause;
+use crate::commands::pending::blocks_key;
 use crate::failure::Result;
 use crate::session::{Session, Store, note, print, print_json};
 use crate::text::{age, clean, fit_to_terminal, hide_if_empty, table, time};
 
+/// How many of a group's ordering keys to check for a blocking dead letter, those with the longest queues.
+const MAX_BLOCKED_KEYS: u32 = 20;
+
 struct Group {
     stats: GroupStats,
+    /// Whether messages wait behind a dead letter with their ordering key.
+    is_blocked: bool,
     /// When the group was paused, or `Ok(None)` if it is not paused. Reading this can fail on a standby database, or
     /// for lack of a privilege. We keep the error instead of failing the command, because the counts are still useful.
     paused_since: inbox::Result<Option<SystemTime>>,
@@ -126,13 +132,23 @@ async fn count_groups<S: Store>(session: &Session<S>) -> inbox::Result<Vec<Group
     for group in session.groups().await? {
         if session.group.as_ref().is_none_or(|chosen| *chosen == group) {
             let inbox = session.inbox.for_group(group)?;
+            let counts = inbox.group_stats(1).await?;
             stats.push(Group {
-                stats: inbox.group_stats(1).await?,
+                is_blocked: !session.json && is_blocked(&inbox, &counts).await?,
+                stats: counts,
                 paused_since: inbox.paused_since().await,
             });
         }
     }
     Ok(stats)
+}
+
+async fn is_blocked<S: Store>(inbox: &Inbox<S>, stats: &GroupStats) -> inbox::Result<bool> {
+    if stats.pending.dead == 0 || stats.pending.waiting == 0 {
+        return Ok(false);
+    }
+    let keys = inbox.blocked(None, MAX_BLOCKED_KEYS).await?;
+    Ok(keys.iter().any(|key| blocks_key(&key.first)))
 }
 
 fn hints<S>(session: &Session<S>, groups: &[Group]) -> impl Iterator<Item = String> {
@@ -141,9 +157,13 @@ fn hints<S>(session: &Session<S>, groups: &[Group]) -> impl Iterator<Item = Stri
     let paused = groups.iter().filter(|group| group.pause().is_some());
     let resume = paused.map(|group| session.suggest.in_group(&group.stats.group, "resume"));
     let dead = has_dead.then(|| format!("`{command}` shows why messages are dead.\n"));
+    let command = session.suggest.command("pending list --blocked");
+    let is_blocked = groups.iter().any(|group| group.is_blocked);
+    let blocked = is_blocked.then(|| format!("`{command}` shows the blocked ordering keys.\n"));
     resume
         .map(|command| format!("`{command}` ends the pause.\n"))
         .chain(dead)
+        .chain(blocked)
 }
 
 fn text(groups: &[Group]) -> String {
@@ -196,6 +216,11 @@ fn text(groups: &[Group]) -> String {
         if let Some(since) = group.pause() {
             let line = format!("{} is {}.", clean(group.stats.group.as_str()), pause::describe(since));
             text = text + &style(line).yellow().to_string() + "\n";
+        }
+        if group.is_blocked {
+            let name = clean(group.stats.group.as_str());
+            let line = format!("In {name}, messages wait until you retry or discard a dead letter.");
+            text = text + &style(line).red().to_string() + "\n";
         }
     }
     text

@@ -79,6 +79,11 @@ fn dead_letter_that_blocks_its_key_is_marked() {
         assert_eq!(text.matches("dead, blocking").count(), 1, "{text}");
         assert!(text.ends_with("until you retry, repair or discard it.\n"), "{text}");
     }
+    let stats = store.shell("stats").success();
+    assert!(
+        stats.contains("In ledger, messages wait") && stats.contains("pending list --blocked"),
+        "{stats}"
+    );
     for (id, blocks_key, advice) in [
         ("first", true, "its ordering key waits until you retry"),
         (
@@ -102,4 +107,5 @@ fn dead_letter_that_blocks_its_key_is_marked() {
     };
     assert_eq!([warns("first"), warns("other")], [true, false]);
     assert!(!store.shell("pending list").success().contains("blocking"));
+    assert!(!store.shell("stats").success().contains("messages wait"));
 }

@@ -248,8 +248,9 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Processes messages with the same key in the order of their delivery.
     ///
-    /// If a message fails, later messages with its key wait in the store until it succeeds or becomes a dead letter.
-    /// Messages with other keys continue. If `key` panics, the message becomes a dead letter.
+    /// If a message fails, later messages with its key wait in the store until it succeeds. They also wait behind a
+    /// [dead letter](Self::dead_letters_release_keys), until an operator retries or discards it. Messages with other
+    /// keys continue. If `key` panics, the message becomes a dead letter.
     ///
     /// Different keys run concurrently on all [workers](Self::concurrency). If the broker [preserves
     /// order](Broker::keep_order), ordering also survives crashes and lost deliveries, and several processes can share
@@ -272,12 +273,16 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Makes a dead letter block later messages with its ordering key until an operator retries or discards it. Use
-    /// this if no message may be skipped, as in a ledger. By default, later messages continue.
+    /// Lets later messages overtake a dead letter with their ordering key. Use this if the keys only limit concurrency.
+    /// Dead letters that already block their key keep blocking it.
     ///
-    /// This requires a store that [can block keys](inbox_core::Pending::can_block_keys), which all built-in stores can.
-    pub fn dead_letters_block_keys(mut self) -> Self {
-        self.options.blocks_keys = true;
+    /// By default, the key waits until an operator retries or discards the dead letter. These dead letters never block:
+    ///
+    /// - a run of a [schedule](Self::schedule), or a [requested run](Inbox::request_run);
+    /// - a message that reused the id of a different message;
+    /// - any dead letter in a custom store that [cannot block keys](inbox_core::Pending::can_block_keys).
+    pub fn dead_letters_release_keys(mut self) -> Self {
+        self.options.blocks_keys = false;
         self
     }
 

@@ -123,9 +123,10 @@ impl LiveCounts {
             job,
             code = "dead_letter",
             error = job.pending.error,
+            blocked_key = job.key().filter(|_| job.pending.blocks_key).map(cut_text).as_deref(),
             help = "Fix the cause in `error`, then run `inbox pending retry MESSAGE_ID --group GROUP`. If `error` says \
                     that effects may be stored, or that the message has no id or may be a copy, check your data first. \
-                    See docs/src/runbooks/dead-letters.md.",
+                    Later messages with `blocked_key` wait meanwhile. See docs/src/runbooks/dead-letters.md.",
             "a message went to the dead letter queue, and will not be retried automatically"
         );
     }

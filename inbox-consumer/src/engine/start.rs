@@ -6,7 +6,7 @@ use futures_util::FutureExt;
 use inbox_core::for_consumers::{self, Reading, meter};
 use inbox_core::store::internal::try_rollback_with_fingerprint;
 use inbox_core::store::try_rollback;
-use inbox_core::{Error, ErrorKind, Pending, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Result, Transactions};
 use tokio::sync::watch;
 
 use crate::broker::DeliveryOrder;
@@ -16,7 +16,7 @@ use crate::engine::parts::{Parts, Shard};
 use crate::engine::source::standby::{Election, Role};
 use crate::engine::source::store::listen_loop;
 use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
-use crate::engine::waits::{clock_steps, expired_leases};
+use crate::engine::waits::{blocked_keys, clock_steps, expired_leases};
 
 /// Rejects invalid settings and warns about questionable ones.
 ///
@@ -31,11 +31,6 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
     if needs_pending && !parts.supports_pending() {
         let message = "this store cannot keep pending messages, which enqueued messages, ordering keys, leases and \
                        `compare_payloads` require";
-        return Err(Error::new(ErrorKind::Unsupported, message));
-    }
-    let can_block = |shard: &Shard| shard.inbox.store().pending().is_some_and(Pending::can_block_keys);
-    if options.blocks_keys && !parts.shards.iter().all(can_block) {
-        let message = "this store cannot make dead letters block their ordering key; remove `dead_letters_block_keys`";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     let inbox = &parts.shards[0].inbox;
@@ -93,6 +88,9 @@ pub(crate) fn background(parts: &Arc<Parts>, extensions: &[Box<dyn Extension>]) 
         background.spawn_until_shutdown(pinging.boxed());
     }
     background.spawn(meter::keep_recording_shards(parts.inboxes()).boxed());
+    if meter::IS_ENABLED {
+        background.spawn_until_shutdown(blocked_keys::watch_loop(Arc::clone(parts)).boxed());
+    }
     for (shard_index, shard) in parts.shards.iter().enumerate() {
         background.spawn_until_shutdown(expired_leases::watch_loop(Arc::clone(parts), shard_index).boxed());
         background.spawn_until_shutdown(clock_steps::watch_loop(Arc::clone(parts), shard_index).boxed());

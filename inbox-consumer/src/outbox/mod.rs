@@ -3,6 +3,7 @@
 //! Outgoing messages are stored as pending messages, and the [`Relay`] is a consumer whose only source is the store.
 
 mod destinations;
+mod drain;
 mod families;
 mod publish;
 mod relay;
@@ -10,18 +11,16 @@ mod sampler;
 mod settle;
 
 use std::fmt;
-use std::time::Duration;
 
 use inbox_core::for_consumers::ordered::{IdOrder, number_of, with_number};
 use inbox_core::{
     Cancellation, EnqueueIn, Enqueued, Error, ErrorKind, Inbox, Message, MessageId, NewMessage, PendingCounts, Result,
     Timer, Transactions, for_consumers,
 };
-use tokio::time::{Instant, sleep};
 
+pub(crate) use self::drain::drained;
 pub use self::relay::Relay;
 use crate::broker::publisher::Publisher;
-use crate::engine::store::{AnyInbox, with_store_timeout};
 use crate::group::outbox_mark;
 use crate::stored_texts::FOLLOW_UP_ORIGIN;
 
@@ -350,8 +349,8 @@ impl<S: Transactions> Outbox<S> {
         Relay::new(publisher, self.inbox.clone(), self.order)
     }
 
-    /// Waits until every committed message has been confirmed by the broker or dead-lettered, and returns the final
-    /// counts.
+    /// Waits until every committed message is confirmed by the broker, is a dead letter, or waits behind a dead letter
+    /// with its ordering key. Returns the final counts.
     ///
     /// This also waits for delayed messages, and keeps waiting through outages. A relay must be running. Cancel safe.
     ///
@@ -360,24 +359,6 @@ impl<S: Transactions> Outbox<S> {
     /// Returns errors of the store that are not [retryable](Error::is_retryable).
     pub async fn drained(&self) -> Result<PendingCounts> {
         drained(&for_consumers::erase(&self.inbox)).await
-    }
-}
-
-/// See [`Outbox::drained`].
-pub(crate) async fn drained(inbox: &AnyInbox) -> Result<PendingCounts> {
-    // Nothing can be sent through a store without pending messages.
-    let Some(store) = inbox.store().pending() else {
-        return Ok(PendingCounts::default());
-    };
-    loop {
-        let started = Instant::now();
-        match with_store_timeout(inbox, store.count_pending(inbox.group())).await {
-            Ok(counts) if counts.waiting + counts.running == 0 => return Ok(counts),
-            Err(error) if !error.is_retryable() => return Err(error),
-            // Counting a large backlog is slow, so scale the poll interval with the query's duration to avoid slowing
-            // down the relay.
-            _ => sleep((10 * started.elapsed()).clamp(Duration::from_millis(20), Duration::from_secs(5))).await,
-        }
     }
 }
 

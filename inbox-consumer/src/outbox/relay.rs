@@ -25,10 +25,10 @@ use crate::engine::status::LiveStatus;
 /// | --- | --- |
 /// | the broker confirms a message | the relay deletes it from the store, and counts it as [processed](ConsumerCounts::processed) |
 /// | the broker is unavailable, or a subject's destination is full, missing or unresponsive | the message stays in the store until that is resolved, and other subjects continue. This does not count as an attempt |
-/// | the broker permanently rejects a message | it becomes a dead letter, and all other messages continue |
+/// | the broker permanently rejects a message | it becomes a dead letter. Later messages with its ordering key wait until an operator retries or discards it, and all others continue |
 /// | the relay crashes | another relay publishes the message when the [lease](Self::lease) expires, possibly as a duplicate |
 ///
-/// A message is published only after the previous one with its ordering key is confirmed or a dead letter.
+/// A message is published only after the previous one with its ordering key is confirmed.
 #[must_use = "a relay does nothing until it runs"]
 pub struct Relay<P, S> {
     publisher: P,
@@ -77,6 +77,13 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
     /// single larger message is still published.
     pub fn prefetch_bytes(mut self, bytes: usize) -> Self {
         self.consumer = self.consumer.prefetch_bytes(bytes);
+        self
+    }
+
+    /// Publishes later messages although a dead letter has their ordering key, like
+    /// [`Consumer::dead_letters_release_keys`]. Receivers then see a gap in the key's messages.
+    pub fn dead_letters_release_keys(mut self) -> Self {
+        self.consumer = self.consumer.dead_letters_release_keys();
         self
     }
 

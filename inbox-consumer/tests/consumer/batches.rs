@@ -57,6 +57,7 @@ async fn batch_is_split_if_the_handler_does_not_name_the_cause() {
         let setup = Setup::new();
         setup.publish(["0", "1", "bad", "2", "3", "panics", "4"]);
         let consumer = setup.consumer().batch(10).attempts(2).in_order_of(|_| "key".into());
+        let consumer = consumer.dead_letters_release_keys();
         let task = tokio::spawn(async move {
             if is_parallel {
                 consumer.run_batches_parallel(Each).await

@@ -1,6 +1,6 @@
 //! Routes for CloudEvents in both modes, and the keys of unknown types.
 
-use inbox_consumer::{Consumer, IdSource, Json, Route, Routes, TestKit};
+use inbox_consumer::{IdSource, Json, Route, Routes, TestKit};
 use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx, Message, MessageId, NewMessage};
 use inbox_test_support::warnings;
 use serde::Deserialize;
@@ -210,7 +210,7 @@ async fn dead_letter_of_an_unknown_type_blocks_the_shared_key() {
             .in_order_of(|Json(key): Json<Key>| key.account);
         let inbox = Inbox::new(MemoryInbox::with_state(Vec::new()), "billing").unwrap();
         let kit = TestKit::new(&inbox, routes).friendly();
-        let delivered = kit.consumer(Consumer::dead_letters_block_keys).deliver(messages).await;
+        let delivered = kit.deliver(messages).await;
         assert_eq!(delivered.unwrap().dead_letters.len(), 1);
         assert_eq!(inbox.store().state(Vec::clone), ["a", "d"]);
     }

@@ -75,7 +75,7 @@ async fn dead_letter_blocks_its_key_until_an_operator_decides() {
     for (attempts, is_retried) in [(1, true), (1, false), (2, true), (2, false)] {
         let setup = Setup::new();
         setup.publish(["k 1", "k 2", "other 1"]);
-        let consumer = || setup.consumer().in_order_of(key).dead_letters_block_keys().batch(4);
+        let consumer = || setup.consumer().in_order_of(key).batch(4);
         run(consumer().attempts(attempts), || Error::new(ErrorKind::Handler, "test")).await;
         let dead = setup.find("k 1").await.unwrap();
         assert_eq!((dead.state, dead.blocks_key), (PendingState::Dead, true));
@@ -103,9 +103,14 @@ async fn dead_letter_blocks_its_key_until_an_operator_decides() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn store_that_cannot_block_keys_is_refused() {
-    let mut store = Store::new();
-    store.can_block_keys = false;
-    let run = Setup::with(store).consumer().dead_letters_block_keys().run(handle);
-    assert_eq!(run.await.unwrap_err().kind(), ErrorKind::Unsupported);
+async fn dead_letter_releases_its_key_in_a_store_that_cannot_block_keys() {
+    for attempts in [1, 2] {
+        let mut store = Store::new();
+        store.can_block_keys = false;
+        let setup = Setup::with(store);
+        setup.publish(["k 1", "k 2"]);
+        let consumer = setup.consumer().in_order_of(key).attempts(attempts);
+        run(consumer, || Error::new(ErrorKind::Handler, "test")).await;
+        assert_eq!(setup.store().effects(), ["k 2"]);
+    }
 }

@@ -5,6 +5,7 @@ mod acks;
 mod advice;
 mod age;
 mod batches;
+mod blocked_keys;
 mod brokers;
 mod changed_keys;
 mod chaos;

@@ -117,7 +117,7 @@ fn messages_that_wait_for_an_earlier_one_count_once() {
         let setup = Setup::new();
         setup.publish(["bad", "one", "two"]);
         let consumer = setup.consumer().attempts(2).in_order_of(|_| "key".into());
-        consumer.run(handle).await.unwrap()
+        consumer.dead_letters_release_keys().run(handle).await.unwrap()
     });
     assert_eq!((counts.processed, counts.failed, counts.dead), (2, 2, 1));
     assert_agree(counts, &text);
@@ -335,4 +335,38 @@ fn skipped_runs_holds_and_a_pause_of_the_timers_are_reported() {
         text.contains("inbox_limits_hold_seconds{messaging_consumer_group_name=\"billing\"} 84"),
         "{text}"
     );
+}
+
+#[test]
+fn blocked_key_shows_in_its_gauge_until_its_first_message_is_discarded() {
+    let errors: [(_, fn() -> Error); 2] = [
+        ("dead", || Error::poison("no such account")),
+        ("waiting", || Error::postpone(100 * MINUTE, "the order is missing")),
+    ];
+    for (state, error) in errors {
+        let recorder = PrometheusBuilder::new().build_recorder();
+        let blocking_states = || {
+            let text = recorder.handle().render();
+            let gauges = text.lines().filter(|line| line.starts_with("inbox_blocked_keys_age{"));
+            let raised = gauges.filter(|line| !line.ends_with(" 0"));
+            raised
+                .map(|line| line.rsplit('"').nth(1).unwrap().to_owned())
+                .collect::<Vec<_>>()
+        };
+        record(async {
+            let _recorder = metrics::set_default_local_recorder(&recorder);
+            let (inbox, broker) = (billing(), MemoryBroker::new());
+            let consumer = Consumer::new(broker.clone(), inbox.clone()).in_order_of(|_| "17".into());
+            tokio::spawn(consumer.run(async move |_: &mut Tx, _: &Message| Err(error())));
+            broker.publish("orders", "first", "");
+            tokio::time::sleep(2 * MINUTE).await;
+            assert_eq!(blocking_states(), [""; 0]);
+            broker.publish("orders", "second", "");
+            tokio::time::sleep(2 * MINUTE).await;
+            assert_eq!(blocking_states(), [state]);
+            assert!(inbox.discard(MessageId::new("first").unwrap()).await.unwrap());
+            tokio::time::sleep(2 * MINUTE).await;
+            assert_eq!(blocking_states(), [""; 0]);
+        });
+    }
 }

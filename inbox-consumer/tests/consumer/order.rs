@@ -77,7 +77,7 @@ async fn failed_step_before_the_transaction_blocks_its_key() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn dead_letter_does_not_block_its_key() {
+async fn dead_letter_does_not_block_a_released_key() {
     let setup = Setup::new();
     setup.publish((0..1_500).map(|n| format!("stuck {n}")));
     setup.publish(["free 0", "free 1"]);
@@ -85,6 +85,7 @@ async fn dead_letter_does_not_block_its_key() {
         .consumer()
         .attempts(3)
         .in_order_of(key)
+        .dead_letters_release_keys()
         .run(async |tx: &mut Tx, message: &Message| {
             if message.payload == b"stuck 0" {
                 return Err::<(), BoxError>("test failure".into());

@@ -188,7 +188,7 @@ async fn crashes_of_relays_make_no_dead_letter() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn rejected_message_becomes_a_dead_letter_and_stops_no_other() {
+async fn rejected_message_becomes_a_dead_letter_and_stops_only_its_key() {
     let outbox = outbox_with(["a-1", "a-2", "a-3", "b-1", "b-2", "free"].map(event)).await;
     let broker = Scripted::new(|message, _| {
         if message.original_id == "a-2" {
@@ -200,7 +200,7 @@ async fn rejected_message_becomes_a_dead_letter_and_stops_no_other() {
     assert_eq!(drain(&outbox, &broker).await.dead, 1);
     let mut ids = broker.ids();
     ids.sort();
-    assert_eq!(ids, ["a-1", "a-3", "b-1", "b-2", "free"]);
+    assert_eq!(ids, ["a-1", "b-1", "b-2", "free"]);
 
     let id = MessageId::new("a-2").unwrap();
     assert!(
@@ -216,7 +216,7 @@ async fn rejected_message_becomes_a_dead_letter_and_stops_no_other() {
     assert!(outbox.inbox().retry_checked(id).await.unwrap());
     assert_eq!(
         drain(&outbox, &Scripted::new(|_, _| Answer::Confirms)).await.processed,
-        1
+        2
     );
 }
 

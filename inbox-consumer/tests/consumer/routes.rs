@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use inbox_consumer::{Consumer, Json, Next, Route, Routes, TestKit};
+use inbox_consumer::{Json, Next, Route, Routes, TestKit};
 use inbox_core::{BoxError, Error, ErrorKind, Headers, Inbox, MemoryInbox, MemoryTx, Message, NewMessage};
 use serde::Deserialize;
 use tokio::time::sleep;
@@ -150,7 +150,7 @@ async fn leased_step_runs_neither_for_a_duplicate_nor_behind_a_blocking_dead_let
         .leased(Duration::from_secs(30));
     let kit = TestKit::new(&inbox, routes).friendly();
     let messages = ["good", "good", "bad", "behind"].map(|text| NewMessage::new(text, text).unwrap().subject("orders"));
-    let delivered = kit.consumer(Consumer::dead_letters_block_keys).deliver(messages).await;
+    let delivered = kit.deliver(messages).await;
     assert_eq!(delivered.unwrap().dead_letters.len(), 1);
     assert_eq!(*calls.lock().unwrap(), ["good", "bad"]);
     assert_eq!(inbox.store().state(Vec::clone), ["good"]);

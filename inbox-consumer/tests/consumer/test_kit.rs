@@ -73,7 +73,7 @@ async fn write_outside_the_transaction_happens_twice_unless_the_kit_is_friendly(
 async fn retries_and_dead_letters_are_the_same_each_time() {
     for _ in 0..50 {
         let (kit, store, _) = kit(Store::new());
-        let kit = kit.consumer(|consumer| consumer.attempts(4).in_order_of_keys());
+        let kit = kit.consumer(|consumer| consumer.attempts(4).in_order_of_keys().dead_letters_release_keys());
         let messages = ["flaky", "poison", "bad", "last"].map(|action| message(action).ordering_key("k"));
         let delivered = kit.deliver(messages).await.unwrap();
         assert_eq!(
@@ -105,7 +105,7 @@ async fn time_skips_from_one_delay_to_the_next() {
 #[tokio::test]
 async fn key_behind_a_blocking_dead_letter_is_left_and_endless_work_is_an_error() {
     let (kit, store, _) = kit(Store::new());
-    let kit = kit.consumer(|consumer| consumer.in_order_of_keys().dead_letters_block_keys());
+    let kit = kit.consumer(inbox_consumer::Consumer::in_order_of_keys);
     let delivered = kit
         .deliver(["poison", "next"].map(|action| message(action).ordering_key("k")))
         .await

@@ -85,6 +85,7 @@ pub(crate) async fn group<S: Upkeep + Pending>(
         @if let Ok(Some(since)) = pause { (pause::banner(&view.group, since, view.mode)) }
         @if let Ok(Some(since)) = timers_pause { (pause::timers_banner(&view.group, since, view.mode)) }
         @for hold in &holds.unwrap_or_default() { (crate::holds::banner(&view.group, hold, view.mode)) }
+        @if group.is_blocked { (blocked::group_notice(&view.group)) }
         (tabs(&group, &view, inbox.store().can_replace())) (view.filter.form(&view.group)) (results)
         (checkpoints::section(checkpoints))
     };

@@ -66,4 +66,7 @@ async fn dead_letter_that_blocks_its_key_is_marked() {
         page.assert_shows("the ordering key &lt;a&gt; waits until you retry");
         assert_eq!(page.body.matches("Blocking dead letter").count(), 1, "{path}");
     }
+    for path in ["/groups", "/group?name=billing"] {
+        get(&router, path).await.assert_shows("Ordering keys are blocked");
+    }
 }

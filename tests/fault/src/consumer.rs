@@ -142,9 +142,7 @@ impl<S: Ledger> Member<S> {
             });
         }
         if self.handler.group.is_ordered() {
-            consumer = consumer
-                .in_order_of(|message| key_of(message).to_string())
-                .dead_letters_block_keys();
+            consumer = consumer.in_order_of(|message| key_of(message).to_string());
         }
         if self.has_failure_handler {
             let routes = failure_handler::routes(Arc::clone(&self.handler));

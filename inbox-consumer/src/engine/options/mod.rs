@@ -152,7 +152,7 @@ impl Default for Options {
             max_retry_delay: YEAR,
             wait_mode: WaitMode::Normal,
             counts_crashes: true,
-            blocks_keys: false,
+            blocks_keys: true,
             handler_timeout: Duration::from_secs(60),
             shutdown_timeout: Duration::from_secs(30),
             poll_interval: Duration::from_millis(500),

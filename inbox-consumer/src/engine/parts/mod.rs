@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use inbox_core::store::internal::{AnyUpkeep, OfferSlot, fitting};
-use inbox_core::{Error, ErrorKind, Inbox, PendingMessage, Result, Transactions};
+use inbox_core::{Error, ErrorKind, Inbox, Pending, PendingMessage, Result, Transactions};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -143,6 +143,7 @@ impl Parts {
         };
         for ShardStore { inbox, .. } in &stores {
             options.batch = fitting(inbox.store(), options.batch);
+            options.blocks_keys &= inbox.store().pending().is_some_and(Pending::can_block_keys);
         }
         let inboxes: Vec<&AnyInbox> = stores.iter().map(|store| &store.inbox).collect();
         let commits = Commits::new(&inboxes, &options);

@@ -304,8 +304,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// envelope.
     ///
     /// Unless you call [`ignore_unknown`](Self::ignore_unknown), the function also runs for messages that match no
-    /// route. Such a message becomes a dead letter, which can [block later messages with its
-    /// key](crate::Consumer::dead_letters_block_keys).
+    /// route. Such a message becomes a dead letter, which blocks later messages with its key.
     ///
     /// There are some exceptions:
     ///

@@ -56,7 +56,7 @@ async fn only_a_failed_failure_handler_blocks_the_key_and_an_operator_can_retry_
     let (setup, app) = (Setup::new(), App::default());
     let blocker = "c run-fails else-rejects/1";
     setup.publish(["a run-fails", "b", blocker, "d"]);
-    let consumer = || setup.consumer().in_order_of(one_key).dead_letters_block_keys();
+    let consumer = || setup.consumer().in_order_of(one_key);
     finish(consumer().until(sleep(MINUTE)), plain(&app, orders(2))).await;
     assert_eq!(setup.store().effects(), ["handled a", "ran b"]);
     assert!(

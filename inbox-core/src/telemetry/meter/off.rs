@@ -7,6 +7,10 @@ use std::time::Duration;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::ConsumerGroup;
 use crate::outcome::Outcome;
+use crate::store::types::PendingState;
+
+#[doc(hidden)]
+pub const IS_ENABLED: bool = false;
 
 #[derive(Debug)]
 pub struct Timer;
@@ -45,6 +49,8 @@ pub fn lateness(_: &ConsumerGroup, _: Duration) {}
 pub fn skipped_runs(_: &ConsumerGroup, _: u64) {}
 #[doc(hidden)]
 pub fn hold(_: &ConsumerGroup, _: Duration) {}
+#[doc(hidden)]
+pub fn blocked_keys(_: &ConsumerGroup, _: PendingState, _: Duration) {}
 
 #[doc(hidden)]
 pub fn timers_paused(_: &ConsumerGroup) -> Outage {

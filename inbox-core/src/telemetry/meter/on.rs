@@ -11,12 +11,17 @@ use crate::message::ConsumerGroup;
 use crate::outcome::Outcome;
 use crate::store::types::PendingState;
 
+/// Whether metrics are compiled in. If not, callers can skip the queries that only feed a gauge.
+#[doc(hidden)]
+pub const IS_ENABLED: bool = true;
+
 const MESSAGES: &str = "messaging.client.consumed.messages";
 const PROCESS_DURATION: &str = "messaging.process.duration";
 const COMMIT_DURATION: &str = "inbox.commit.duration";
 const RETRIES: &str = "inbox.transaction.retries";
 const PENDING: &str = "inbox.pending.messages";
 const PENDING_AGE: &str = "inbox.pending.age";
+const BLOCKED_KEYS_AGE: &str = "inbox.blocked_keys.age";
 const DEAD_LETTERS: &str = "inbox.dead_letters";
 const HANDLED_FAILURES: &str = "inbox.handled_failures";
 const LOST_LEASES: &str = "inbox.lost_leases";
@@ -76,6 +81,7 @@ fn describe() {
         describe_counter!(RETRIES, Count, "Transactions that ran again after a temporary failure");
         describe_gauge!(PENDING, Count, "Pending messages of the group, by state");
         describe_gauge!(PENDING_AGE, Seconds, "Age of the group's oldest pending message, by state");
+        describe_gauge!(BLOCKED_KEYS_AGE, Seconds, "Age of the oldest failed or postponed message that later ones wait for");
         describe_counter!(DEAD_LETTERS, Count, "Messages that became dead letters");
         describe_counter!(HANDLED_FAILURES, Count, "Messages that a failure handler completed after their last attempt failed");
         describe_counter!(LOST_LEASES, Count, "Leases that ended while a consumer still worked on the message");
@@ -113,6 +119,9 @@ pub fn start(group: &ConsumerGroup) {
     gauge!(PAUSED, GROUP => name(group)).increment(0.0);
     for gauge in [LATENESS, TIMERS_PAUSED, HOLD] {
         gauge!(gauge, GROUP => name(group)).increment(0.0);
+    }
+    for state in [PendingState::Dead, PendingState::Waiting] {
+        gauge!(BLOCKED_KEYS_AGE, GROUP => name(group), STATE => state.as_str()).increment(0.0);
     }
     for outcome in ["processed", "duplicate", "in_flight"] {
         messages(group, outcome).increment(0);
@@ -230,6 +239,12 @@ pub(crate) fn pending(group: &ConsumerGroup, state: PendingState, count: u64, ag
     #[allow(clippy::cast_precision_loss, reason = "exact up to 2^53 messages")]
     gauge!(PENDING, GROUP => name(group), STATE => state.as_str()).set(count as f64);
     gauge!(PENDING_AGE, GROUP => name(group), STATE => state.as_str()).set(age.as_secs_f64());
+}
+
+/// Sets the age of the oldest message in `state` that blocks later messages with its ordering key.
+#[doc(hidden)]
+pub fn blocked_keys(group: &ConsumerGroup, state: PendingState, age: Duration) {
+    gauge!(BLOCKED_KEYS_AGE, GROUP => name(group), STATE => state.as_str()).set(age.as_secs_f64());
 }
 
 pub(crate) fn oldest_record(group: &ConsumerGroup, age: Duration, retention: Duration) {

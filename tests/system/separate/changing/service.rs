@@ -212,7 +212,6 @@ async fn run<S: Store>(
     };
     let consumer = Consumer::new(broker, inbox.clone())
         .in_order_of(|message| key(&message.original_id))
-        .dead_letters_block_keys()
         .backoff(YEAR, YEAR)
         .poll_interval(POLL)
         .schedule(Schedule::every("report", YEAR).unwrap())

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::timers::Slot;
 use inbox_core::store::internal::cut_text;
+use inbox_core::uuid::Uuid;
 use inbox_core::{Error, ErrorKind, PendingMessage, PendingState};
 
 use super::crashes::{Verdict, crash_verdict, was_already_dead};
@@ -48,7 +49,7 @@ impl<'p> Intake<'p> {
 
     pub(super) fn receive(&mut self, shard: usize, mut pending: PendingMessage) -> IntakeResult {
         let options = &self.parts.options;
-        pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_schedule_run(&pending);
+        pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_recurring_run(&pending);
         let mut job = JobState::new(pending, Origin::Store, options.store_batch());
         job.shard = shard;
         self.log_takeover(&job);
@@ -153,8 +154,13 @@ impl<'p> Intake<'p> {
     }
 }
 
-/// Returns whether a pending message is the run of a schedule.
-fn is_schedule_run(pending: &PendingMessage) -> bool {
-    let key = pending.ordering_key.as_ref();
-    key.is_some_and(|key| *key == Slot::runs_key(&pending.message.subject))
+/// Returns whether a pending message is a run of a schedule or of `Inbox::request_run`. The key of such runs only keeps
+/// them from overlapping, and one failed run must not stop all later ones.
+fn is_recurring_run(pending: &PendingMessage) -> bool {
+    let (Some(key), message) = (&pending.ordering_key, &pending.message) else {
+        return false;
+    };
+    // A requested run has the job's name as its key, and `NAME@UUID` as its id.
+    let is_requested = |(name, suffix)| name == key && Uuid::try_parse(suffix).is_ok() && message.due_at().is_some();
+    message.original_id.rsplit_once('@').is_some_and(is_requested) || *key == Slot::runs_key(&message.subject)
 }
