@@ -14,7 +14,6 @@
 //! // Use a database in production. This store is for tests.
 //! let inbox = Inbox::new(MemoryInbox::with_state(0), "billing")?;
 //! Consumer::new(Kafka::new(&config, &["orders"])?, inbox)
-//!     .in_order_of_keys()
 //!     .concurrency(16)
 //!     .run(async |tx, message| {
 //!         let cents: u64 = std::str::from_utf8(&message.payload)?.parse()?;

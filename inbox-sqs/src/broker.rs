@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use aws_sdk_sqs::Client;
+use inbox_consumer::broker::KeyScope;
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
 use inbox_core::Result;
 
@@ -29,8 +30,7 @@ use crate::settings::SettingsCheck;
 /// To fill each request, set a [batch size](inbox_consumer::Consumer::batch) or
 /// [prefetch](inbox_consumer::Consumer::prefetch) of at least ten. An idle consumer sends three requests per minute.
 ///
-/// To preserve the order within a FIFO queue's message groups, call
-/// [`in_order_of_keys`](inbox_consumer::Consumer::in_order_of_keys).
+/// On a FIFO queue, a message's group is its default [ordering key](inbox_consumer::Consumer::in_order_of).
 ///
 /// [Checkpoints](inbox_consumer::Consumer::checkpoints), which let a consumer reread messages after the database has
 /// lost commits, are not available, because SQS cannot replay deleted messages.
@@ -169,6 +169,10 @@ impl Broker for Sqs {
             "a standard SQS queue does not preserve order, so messages with the same ordering key can run out of order"
         );
         DeliveryOrder::Unknown
+    }
+
+    fn key_scope(&self) -> Option<KeyScope> {
+        is_fifo(self.queue.name()).then_some(KeyScope::Subscription)
     }
 
     fn id_source(&self) -> Option<IdSource> {

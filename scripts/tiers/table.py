@@ -173,7 +173,7 @@ PARTS: dict[str, list[Row]] = {
     "sqs": [
         Tests(CI, "inbox-sqs", "lib"),
         Tests(CI, "inbox-sqs", "sqs"),
-        Tests(CI, "inbox-sqs", "emulated_sqs", needs="sqs", threads=8),
+        Tests(CI, "inbox-sqs", "emulated_sqs", needs="postgresql sqs", threads=8),
     ],
     "http": [
         Tests(CI, "inbox-http", "lib"),

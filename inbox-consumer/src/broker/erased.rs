@@ -12,7 +12,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_core::Result;
 
-use super::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, Log};
+use super::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, KeyScope, Log};
 use crate::broker::ids::IdSource;
 
 const FOREIGN_RECEIPT: &str = "a receipt only returns to the broker that has created it";
@@ -89,6 +89,10 @@ impl<B: Broker> Broker for Erased<B> {
 
     fn keep_order(&self) -> DeliveryOrder {
         self.0.keep_order()
+    }
+
+    fn key_scope(&self) -> Option<KeyScope> {
+        self.0.key_scope()
     }
 
     fn source(&self) -> Option<String> {

@@ -3,7 +3,7 @@
 //! | to support | implement |
 //! | --- | --- |
 //! | consuming (**required**) | [`fetch`](Broker::fetch), [`ack`](Broker::ack), [`nack`](Broker::nack), [`extend`](Broker::extend) and [`ack_deadline`](Broker::ack_deadline) |
-//! | message order and partitions | [`keep_order`](Broker::keep_order), [`is_current`](Broker::is_current), [`close`](Broker::close) |
+//! | message order and partitions | [`keep_order`](Broker::keep_order), [`key_scope`](Broker::key_scope), [`is_current`](Broker::is_current), [`close`](Broker::close) |
 //! | recovery from database restores and broker replays | [`Log`], returned by [`Broker::log`] |
 //! | [sortable message ids](crate::OrderedIds) | [`id_source`](Broker::id_source) |
 //! | publishing from an outbox | [`Publisher`](crate::Publisher) |
@@ -24,9 +24,9 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
-use inbox_core::Result;
 #[cfg(doc)]
 use inbox_core::{Error, ErrorKind};
+use inbox_core::{Message, Result};
 
 pub use self::fetched::{FetchLimit, Fetched, LogPosition};
 pub use self::log::{Excerpt, Log, LogProgress};
@@ -47,9 +47,9 @@ pub use crate::broker::publisher::is_named_follow_up;
 ///   message that crashes its process. If the broker has no count, set [`Fetched::is_suspect`] on every message that
 ///   may have been unacknowledged during a crash.
 /// - **Handle reserved headers.** Put the broker's native key, such as a partition key, in
-///   [`Message::KEY_HEADER`](inbox_core::Message::KEY_HEADER), which
+///   [`Message::KEY_HEADER`], which
 ///   [`Consumer::in_order_of_keys`](crate::Consumer::in_order_of_keys) reads. From incoming messages, strip
-///   [`Message::REREAD_HEADER`](inbox_core::Message::REREAD_HEADER) and any header that you set yourself.
+///   [`Message::REREAD_HEADER`] and any header that you set yourself.
 /// - **Warn at startup about broker settings that delete messages.** If you lack permission to read the settings, warn
 ///   once and continue.
 #[async_trait]
@@ -144,6 +144,15 @@ pub trait Broker: Send + Sync + 'static {
         DeliveryOrder::Unknown
     }
 
+    /// Returns the scope of a [key](Message::key), if the broker delivers each key's messages in order to
+    /// any number of clients. The consumer then uses that key as the default ordering key, so that its workers and
+    /// retries do not undo the broker's order. The default implementation returns `None`.
+    ///
+    /// Return a scope only if [`keep_order`](Self::keep_order) returns [`DeliveryOrder::Kept`].
+    fn key_scope(&self) -> Option<KeyScope> {
+        None
+    }
+
     /// Returns `false` if the broker has revoked a delivery, for example because its partition was reassigned or its
     /// channel closed. The consumer then skips the message, unless processing has already started. The default
     /// implementation returns `true`.
@@ -225,6 +234,27 @@ pub enum DeliveryOrder {
         /// subscription.
         subscription: String,
     },
+}
+
+/// Which messages with equal keys a broker delivers in order. See [`Broker::key_scope`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeyScope {
+    /// Those with the same subject, such as a Kafka topic. The ordering key is `SUBJECT/KEY`.
+    Subject,
+    /// All of them, as in an SQS FIFO queue. The ordering key is the key itself.
+    Subscription,
+}
+
+impl KeyScope {
+    /// Ordering keys are stored, so their format must never change.
+    pub(crate) fn ordering_key(self, message: &Message) -> Option<String> {
+        let key = message.ordering_key()?;
+        Some(match self {
+            Self::Subject => [&message.subject, "/", &key].concat(),
+            Self::Subscription => key,
+        })
+    }
 }
 
 /// Proof that a delivery is safe to ack. The database has committed either the message's effects, or a copy of the

@@ -122,11 +122,16 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// The consumer uses its own [attempts](Self::attempts) and [handler timeout](Self::handler_timeout), and ignores
     /// the inbox's settings for these.
+    ///
+    /// Messages with the same Kafka topic and key, or in the same group of an SQS FIFO queue, run [in
+    /// order](Self::in_order_of) if the store keeps [pending messages](inbox_core::Pending). See
+    /// [`unordered`](Self::unordered) to turn that off.
     pub fn new(broker: B, inbox: Inbox<S>) -> Self {
+        let key_scope = broker.key_scope().filter(|_| inbox.store().pending().is_some());
         Self {
             broker,
             inboxes: vec![inbox],
-            options: Options::default(),
+            options: Options::ordered_within(key_scope),
             schedules: Vec::new(),
             shutdown: Mutex::new(Box::pin(std::future::pending())),
             erase_upkeep: None,
@@ -266,10 +271,23 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Like [`in_order_of`](Self::in_order_of), with the [key](Message::key) that a Kafka producer or an outbox gave each
+    /// Like [`in_order_of`](Self::in_order_of), with the [key](Message::key) that a producer or an outbox gave each
     /// message. Messages without a key have no order.
+    ///
+    /// Use this on JetStream and RabbitMQ, which are unordered by default. On Kafka, it orders equal keys across topics
+    /// too, whereas the default keeps topics independent.
     pub fn in_order_of_keys(mut self) -> Self {
         self.options.ordering_key = Some(Selector(Arc::new(Message::ordering_key)));
+        self
+    }
+
+    /// Gives the broker's messages no ordering key, so that messages with the same Kafka key or SQS message group run
+    /// concurrently and overtake each other's retries. Use this if your producers set keys only to spread the load.
+    ///
+    /// This replaces an earlier call of [`in_order_of`](Self::in_order_of). The keys of [routes](Routes::in_order_of)
+    /// and of enqueued messages still apply. For a single route, call [`Route::unordered`](crate::Route::unordered).
+    pub fn unordered(mut self) -> Self {
+        self.options.ordering_key = None;
         self
     }
 
@@ -340,7 +358,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// - It must return **the same index for every delivery** of a message, because only that inbox has the message's
     ///   record.
-    /// - It must return the same index for all messages with the same ordering key.
+    /// - It must return the same index for all messages with the same ordering key, which by default includes a Kafka
+    ///   key. Otherwise, they can overtake each other's retries.
     /// - If it panics or the index is out of range, the message becomes a dead letter in the first inbox.
     ///
     /// When you move messages to another inbox, copy their records and increase the

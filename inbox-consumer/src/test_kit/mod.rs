@@ -142,7 +142,8 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     /// not apply.
     ///
     /// If you give a message an [ordering key](NewMessage::ordering_key()), the handler sees it as [`Message::key`], as
-    /// if the broker had set it.
+    /// if the broker had set it. To order by that key, as a consumer of Kafka does, [configure](Self::consumer)
+    /// [`Consumer::in_order_of_keys`].
     ///
     /// If you drop the future, unprocessed messages may remain in the store.
     ///

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use inbox_consumer::broker::Log;
+use inbox_consumer::broker::{KeyScope, Log};
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
 use inbox_core::{BoxError, Error, ErrorKind, Result};
 use rdkafka::ClientConfig;
@@ -268,6 +268,10 @@ impl Broker for Kafka {
 
     fn keep_order(&self) -> DeliveryOrder {
         DeliveryOrder::Kept
+    }
+
+    fn key_scope(&self) -> Option<KeyScope> {
+        Some(KeyScope::Subject)
     }
 
     fn is_current(&self, delivery: &Receipt) -> bool {

@@ -4,6 +4,7 @@
 
 mod messages;
 mod offsets;
+mod order;
 mod publisher;
 mod settings;
 mod support;

@@ -227,7 +227,6 @@ async fn keys_stay_in_order(topic: Topic) {
         let (stop, stopped) = oneshot::channel::<()>();
         let (note_delivery, has_partition) = watch::channel(false);
         let consumer = Consumer::new(topic.broker(), inbox.clone())
-            .in_order_of_keys()
             .concurrency(4)
             .prefetch(50)
             .backoff(Duration::from_millis(20), Duration::from_millis(20))

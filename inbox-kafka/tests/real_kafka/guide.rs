@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use inbox_consumer::Consumer;
 use inbox_core::Inbox;
 use inbox_kafka::Kafka;
 use inbox_postgres::PostgresInbox;
@@ -39,14 +40,6 @@ mod example {
     }
 }
 
-mod keys {
-    use super::inbox;
-
-    include!("guide_keys.rs");
-
-    pub(super) const CONSUMER: fn(Kafka, Inbox<PostgresInbox>) -> Consumer<Kafka, PostgresInbox> = consumer;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn example_of_the_guide_stores_keys_as_text_and_runs_16_at_once() {
     assert!(PAGE.contains(include_str!("guide_example.rs")));
@@ -76,8 +69,7 @@ async fn example_of_the_guide_stores_keys_as_text_and_runs_16_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn order_does_not_block_the_customer_that_it_needs_if_keys_include_the_topic() {
-    assert!(PAGE.contains(include_str!("guide_keys.rs")));
+async fn order_does_not_block_the_customer_with_the_same_key_in_another_topic() {
     let database = Postgres::start();
     let pool = PgPool::connect(&database.url()).await.unwrap();
     let tables =
@@ -92,9 +84,7 @@ async fn order_does_not_block_the_customer_that_it_needs_if_keys_include_the_top
 
     let kafka = Kafka::new(&orders.config, &[&orders.name, &customers.name]).unwrap();
     let backoff = Duration::from_millis(50);
-    let consumer = keys::CONSUMER(kafka, inbox)
-        .backoff(backoff, backoff)
-        .attempts(u32::MAX);
+    let consumer = Consumer::new(kafka, inbox).backoff(backoff, backoff).attempts(u32::MAX);
     let counts = consumer.counts();
     let order_topic = orders.name.clone();
     let run = consumer.run(async |tx, message| {

@@ -21,7 +21,6 @@ async fn consume(database_url: &str, kafka_servers: &str) -> Result<(), BoxError
     config.set("bootstrap.servers", kafka_servers).set("group.id", "billing");
 
     Consumer::new(Kafka::new(&config, &["orders"])?, inbox)
-        .in_order_of_keys()
         .concurrency(16)
         .until(async { tokio::signal::ctrl_c().await.unwrap_or_default() })
         .run_parallel(Routes::new(()).on("orders", bill))

@@ -10,8 +10,11 @@ mod group;
 mod guide;
 mod histories;
 mod java;
+#[path = "../../../tests/keyed-brokers/kills.rs"]
+mod kills;
 mod logins;
 mod monitoring;
+mod order;
 mod other_ids;
 mod permissions;
 mod protocols;

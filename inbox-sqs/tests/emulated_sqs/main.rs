@@ -3,6 +3,8 @@
 #![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod conformance;
+#[path = "../../../tests/keyed-brokers/kills.rs"]
+mod kills;
 mod messages;
 mod order;
 mod support;

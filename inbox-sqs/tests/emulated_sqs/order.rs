@@ -4,10 +4,12 @@ use std::time::Duration;
 
 use inbox_consumer::Consumer;
 use inbox_core::{BoxError, Inbox, MemoryInbox, Message};
+use inbox_sqs::Sqs;
 use inbox_test_servers::unique_name;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{FIFO, Orders, message, publish, receive};
+use crate::{aws, kills};
 
 const KEYS: usize = 5;
 const ROUNDS: u8 = 20;
@@ -44,7 +46,7 @@ async fn two_consumers_keep_the_order_of_each_group_while_handlers_fail() {
                 sleep(Duration::from_millis(20)).await;
             }
         };
-        let consumer = Consumer::new(orders.broker(), inbox).in_order_of_keys().concurrency(3);
+        let consumer = Consumer::new(orders.broker(), inbox).concurrency(3);
         let consumer = consumer.backoff(Duration::from_millis(20), Duration::from_millis(20));
         let run = consumer.until(done).run(async |tx, message| {
             let (key, round): (usize, _) = (message.ordering_key().unwrap().parse()?, message.payload[0]);
@@ -59,4 +61,18 @@ async fn two_consumers_keep_the_order_of_each_group_while_handlers_fail() {
     let both = Box::pin(async { tokio::join!(consume(), consume()) });
     timeout(Duration::from_secs(150), both).await.unwrap();
     store.state(|keys| assert_eq!(*keys, vec![(0..ROUNDS).collect::<Vec<_>>(); KEYS]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn groups_stay_in_order_through_failures_a_kill_and_dead_letters() {
+    if let Some([port, url]) = kills::child_arguments() {
+        let broker = Sqs::new(aws::sqs(port.parse().unwrap()), url).unwrap();
+        return kills::consume(broker).await;
+    }
+    let orders = Orders::new(FIFO).await;
+    for message in kills::messages(&orders.name) {
+        publish(&orders.publisher(), &[message]).await;
+    }
+    let test = "order::groups_stay_in_order_through_failures_a_kill_and_dead_letters";
+    kills::check(test, [&orders.proxy.port().to_string(), &orders.url]).await;
 }

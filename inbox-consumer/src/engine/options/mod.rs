@@ -16,6 +16,7 @@ use inbox_core::{Message, RetryPolicy};
 pub use self::checkpointing::Checkpointing;
 pub(crate) use self::comparison::Comparison;
 pub(crate) use self::durations::YEAR;
+use crate::broker::KeyScope;
 use crate::engine::options::policy::{ConcurrencyLimit, Policy};
 use crate::engine::options::rate::Rate;
 
@@ -175,6 +176,14 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Returns the default options for a broker that orders its messages by key within `scope`.
+    pub(crate) fn ordered_within(scope: Option<KeyScope>) -> Self {
+        Self {
+            ordering_key: scope.map(|scope| Selector(Arc::new(move |message| scope.ordering_key(message)))),
+            ..Self::default()
+        }
+    }
+
     /// Returns whether each batch from the broker needs an extra query before its transaction.
     ///
     /// With `Comparison::DeadLetter`, a message that reuses an id is stored under a new id. The query looks for those

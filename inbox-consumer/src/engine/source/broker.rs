@@ -114,8 +114,12 @@ impl<'p> BrokerSource<'p> {
                 let parts = self.parts;
                 for (mut fetched, acked) in messages {
                     self.check(&fetched)?;
-                    fetched.is_out_of_order &= parts.options.ordering_key.is_some();
-                    scheduler.add(job(parts, &self.order, fetched, |_| parts.acks.open_reread(acked)));
+                    let is_overtaken = std::mem::take(&mut fetched.is_out_of_order);
+                    let job = job(parts, &self.order, fetched, |_| parts.acks.open_reread(acked));
+                    if is_overtaken && job.key().is_some() {
+                        parts.counts.out_of_order(&job, Reordering::Gap);
+                    }
+                    scheduler.add(job);
                 }
             }
             Event::Gate(GateEvent::Ready) | Event::CapacityFreed => {}

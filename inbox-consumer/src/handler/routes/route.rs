@@ -141,7 +141,7 @@ impl Route {
         self
     }
 
-    /// Gives this route's messages no ordering key, even if the consumer has one.
+    /// Gives this route's messages no ordering key, even if the consumer or the broker has one.
     pub fn unordered(mut self) -> Self {
         self.ordering = Ordering::None;
         self
