@@ -255,7 +255,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// If a message fails, later messages with its key wait in the store until it succeeds. They also wait behind a
     /// [dead letter](Self::dead_letters_release_keys), until an operator retries or discards it. Messages with other
-    /// keys continue. If `key` panics, the message becomes a dead letter.
+    /// keys continue. If `key` panics, or returns an empty key for a [tombstone](Message::is_tombstone), the message
+    /// becomes a dead letter.
     ///
     /// Different keys run concurrently on all [workers](Self::concurrency). If the broker [preserves
     /// order](Broker::keep_order), ordering also survives crashes and lost deliveries, and several processes can share
@@ -267,7 +268,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn in_order_of(mut self, key: impl Fn(&Message) -> String + Send + Sync + 'static) -> Self {
-        self.options.ordering_key = Some(Selector(Arc::new(move |message| Some(key(message)))));
+        self.options
+            .order_by(Some(Selector(Arc::new(move |message| Some(key(message))))));
         self
     }
 
@@ -277,7 +279,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Use this on JetStream and RabbitMQ, which are unordered by default. On Kafka, it orders equal keys across topics
     /// too, whereas the default keeps topics independent.
     pub fn in_order_of_keys(mut self) -> Self {
-        self.options.ordering_key = Some(Selector(Arc::new(Message::ordering_key)));
+        self.options.order_by(Some(Selector(Arc::new(Message::ordering_key))));
         self
     }
 
@@ -287,7 +289,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// This replaces an earlier call of [`in_order_of`](Self::in_order_of). The keys of [routes](Routes::in_order_of)
     /// and of enqueued messages still apply. For a single route, call [`Route::unordered`](crate::Route::unordered).
     pub fn unordered(mut self) -> Self {
-        self.options.ordering_key = None;
+        self.options.order_by(None);
         self
     }
 

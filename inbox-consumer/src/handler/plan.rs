@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use inbox_core::{ConsumerGroup, Message};
 
+use crate::engine::options::tombstones::TombstoneKeys;
 use crate::engine::options::{Options, Policies, Selector, StepMode};
 use crate::timers::schedule::Schedule;
 
@@ -48,6 +49,8 @@ pub(crate) enum Order {
     Inherit,
     None,
     Key(String),
+    /// The key would be in the payload, which a tombstone lacks. See [`TombstoneKeys`].
+    Tombstone,
 }
 
 impl Plan {
@@ -66,10 +69,21 @@ impl Plan {
             return;
         };
         let inherited = options.ordering_key.take();
+        let own_key = inherited.clone().filter(|_| options.key_scope.is_none());
+        let routes = order.clone();
+        let tombstones = Arc::new(TombstoneKeys::new(
+            own_key.unwrap_or_else(|| Selector(Arc::new(Message::ordering_key))),
+            Selector(Arc::new(move |message| matches!(routes.0(message), Order::Tombstone))),
+        ));
+        options.tombstone_keys = self.has_keys.then(|| Arc::clone(&tombstones));
         let key = move |message: &Message| match order.0(message) {
             Order::Inherit => inherited.as_ref().and_then(|inherited| inherited.0(message)),
             Order::None => None,
-            Order::Key(key) => Some(key),
+            Order::Key(key) => {
+                tombstones.compare(message, &key);
+                Some(key)
+            }
+            Order::Tombstone => tombstones.assumed_key(message),
         };
         options.ordering_key = Some(Selector(Arc::new(key)));
     }

@@ -140,7 +140,8 @@ impl Kafka {
         Ok(broker)
     }
 
-    /// Sets where message ids come from. A message without a usable id becomes a dead letter.
+    /// Sets where message ids come from. A message without a usable id becomes a dead letter, except that a tombstone
+    /// falls back to its [position](IdSource::position).
     #[must_use]
     pub fn ids(mut self, source: impl Into<IdSource>) -> Self {
         self.ids = source.into();

@@ -117,6 +117,11 @@ impl Received {
 
     pub(crate) fn identify<R>(&self, ids: &IdSource, receipt: R) -> Fetched<R> {
         let mut fetched = ids.identify(self.to_message(), receipt);
+        // A tombstone has no payload to read an id from, so it keeps the position id that `identify` gives a message
+        // without an id. That id needs the timestamp, because a recreated topic reuses offsets.
+        if fetched.invalid.is_some() && fetched.message.is_tombstone() && self.published_at.is_some() {
+            fetched.invalid = None;
+        }
         if self.has_unreadable_header {
             fetched.invalid.get_or_insert(Error::new(
                 ErrorKind::InvalidInput,

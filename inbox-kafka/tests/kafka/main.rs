@@ -8,6 +8,7 @@ mod order;
 mod publisher;
 mod settings;
 mod support;
+mod tombstones;
 
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;

@@ -5,6 +5,7 @@ mod comparison;
 mod durations;
 pub(crate) mod policy;
 pub(crate) mod rate;
+pub(crate) mod tombstones;
 
 use std::fmt;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ pub(crate) use self::durations::YEAR;
 use crate::broker::KeyScope;
 use crate::engine::options::policy::{ConcurrencyLimit, Policy};
 use crate::engine::options::rate::Rate;
+use crate::engine::options::tombstones::TombstoneKeys;
 
 /// The per-route settings that override or add to the consumer's options.
 #[derive(Debug, Default)]
@@ -65,6 +67,10 @@ pub(crate) struct Options {
     /// How long this consumer's purge keeps records.
     pub(crate) retention: Option<Duration>,
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
+    /// Set unless the application has replaced the broker's key as the consumer's `ordering_key`.
+    pub(crate) key_scope: Option<KeyScope>,
+    /// Set if any route reads its ordering key from the payload.
+    pub(crate) tombstone_keys: Option<Arc<TombstoneKeys>>,
     /// Set if the handler is `Routes`. Returns a description of a message that matches no route, and otherwise `None`.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
     /// Whether a broker message that matches no route counts as processed (`Routes::ignore_unknown`).
@@ -163,6 +169,8 @@ impl Default for Options {
             checkpointing: Checkpointing::On,
             retention: None,
             ordering_key: None,
+            key_scope: None,
+            tombstone_keys: None,
             unknown_type: None,
             ignores_unknown: false,
             has_handler: None,
@@ -180,8 +188,14 @@ impl Options {
     pub(crate) fn ordered_within(scope: Option<KeyScope>) -> Self {
         Self {
             ordering_key: scope.map(|scope| Selector(Arc::new(move |message| scope.ordering_key(message)))),
+            key_scope: scope,
             ..Self::default()
         }
+    }
+
+    /// Replaces the default ordering key with the application's choice.
+    pub(crate) fn order_by(&mut self, key: Option<Selector<Option<String>>>) {
+        (self.ordering_key, self.key_scope) = (key, None);
     }
 
     /// Returns whether each batch from the broker needs an extra query before its transaction.

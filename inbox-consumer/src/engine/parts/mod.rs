@@ -13,8 +13,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use inbox_core::store::internal::{AnyUpkeep, OfferSlot, fitting};
-use inbox_core::{Error, ErrorKind, Inbox, Pending, PendingMessage, Result, Transactions};
-use tokio::sync::{Notify, watch};
+use inbox_core::{Error, ErrorKind, Inbox, Pending, PendingMessage, Result, Scanned, Transactions};
+use tokio::sync::{Mutex, Notify, watch};
 use tokio_util::sync::CancellationToken;
 
 use self::lock_timeouts::LockTimeouts;
@@ -73,6 +73,8 @@ pub(crate) struct Shard {
     pub(crate) pause: Arc<Pause>,
     pub(crate) reused_ids: Arc<ReusedIds>,
     pub(crate) lookup_batcher: LookupBatcher,
+    /// The last pending message whose keys were compared on behalf of a tombstone.
+    pub(crate) last_compared: Mutex<Option<Scanned>>,
     pub(crate) throttle: Throttle,
     pub(crate) lock_timeouts: LockTimeouts,
     start: Latch,
@@ -157,6 +159,7 @@ impl Parts {
             pause: Arc::default(),
             reused_ids: Arc::new(ReusedIds::new(options.comparison, inbox.store().pending().is_some())),
             lookup_batcher: LookupBatcher::default(),
+            last_compared: Mutex::default(),
             throttle: Throttle::new(&options),
             lock_timeouts: LockTimeouts::default(),
             start: Latch::default(),

@@ -19,6 +19,7 @@ use crate::engine::acks::outcomes::DeliveryOutcome;
 use crate::engine::counts::Reordering;
 use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, ParkReason, Task};
 use crate::engine::options::Sources;
+use crate::engine::options::tombstones::{is_tombstone, unknown_key_error};
 use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Scheduler, Source};
@@ -275,7 +276,11 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
         .ordering_key
         .as_ref()
         .map(|key| catch_panic(Callback::OrderingKey, || key.0(&message)))
-        .transpose();
+        .transpose()
+        .and_then(|key| match key.flatten() {
+            Some(key) if key.is_empty() && is_tombstone(&message) => Err(unknown_key_error()),
+            key => Ok(key),
+        });
     let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
     let invalid = match (key.as_ref().err().or(shard.as_ref().err()), fetched.invalid) {
         // The key or shard function failed, and the message is also invalid, for example because it has no id. Keep
@@ -291,7 +296,7 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
         message,
         PendingState::Waiting,
     );
-    pending.ordering_key = key.unwrap_or_default().flatten();
+    pending.ordering_key = key.unwrap_or_default();
     pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some();
     let mut job = JobState::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
     job.shard = shard;

@@ -13,6 +13,7 @@ mod idle;
 mod phases;
 mod rescue;
 mod stale;
+mod tombstones;
 mod transaction;
 
 use inbox_core::Result;
@@ -26,7 +27,7 @@ use crate::engine::scheduler::Batch;
 /// Runs one transaction for a batch, and then acts on each message's outcome, for example by acking or requeuing it. An
 /// error stops the consumer.
 pub(crate) async fn process(parts: &Parts, application: &impl Application, batch: Batch) -> Result<WorkerOutput> {
-    let mut worker = Worker::admit(parts, batch).await;
+    let mut worker = Worker::admit(parts, batch).await?;
     application.prepare(worker.step_calls()).await;
     let result = match worker.begin().await {
         Ok(mut tx) => {

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::apply::{ResultCollector, WorkerOutput};
 use super::calls::StepCall;
 use super::transaction::{self, Abort};
-use super::{admission, diagnosis, duplicates, stale};
+use super::{admission, diagnosis, duplicates, stale, tombstones};
 use crate::engine::job::decision::{Context, Decision, Suspicion, TxOutcome, decide};
 use crate::engine::job::{Job, Origin, Progress, Stepped, Task, WaitingFor};
 use crate::engine::options::StepMode;
@@ -39,10 +39,13 @@ pub(super) struct Worker<'p> {
 
 impl<'p> Worker<'p> {
     /// Creates the worker for a batch, and separates out the jobs that must wait for a rate or concurrency limit.
-    pub(super) fn admit(parts: &'p Parts, Batch { mut jobs, reservation }: Batch) -> BoxFuture<'p, Self> {
+    pub(super) fn admit(parts: &'p Parts, Batch { mut jobs, reservation }: Batch) -> BoxFuture<'p, Result<Self>> {
         Box::pin(async move {
             let started = Instant::now();
             let shard = &parts.shards[reservation.shard];
+            if let Some(keys) = &parts.options.tombstone_keys {
+                Box::pin(tombstones::check(&parts.options, keys, shard, &mut jobs)).await?;
+            }
             if parts.options.step != StepMode::None && jobs.iter().any(|job| job.late_id.is_some()) {
                 Box::pin(duplicates::fail_before_steps(shard, &mut jobs)).await;
             }
@@ -51,7 +54,7 @@ impl<'p> Worker<'p> {
             } else {
                 Vec::new()
             };
-            Self {
+            Ok(Self {
                 parts,
                 shard,
                 jobs,
@@ -60,7 +63,7 @@ impl<'p> Worker<'p> {
                 throttle_permit: None,
                 snapshot: shard.health.effects.snapshot(),
                 started,
-            }
+            })
         })
     }
 

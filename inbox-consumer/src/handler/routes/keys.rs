@@ -9,6 +9,7 @@ use inbox_core::store::internal::cut_text;
 use super::candidate::Candidate;
 use super::route::{KeyFn, Ordering, Route};
 use crate::engine::options::Selector;
+use crate::engine::options::tombstones::is_tombstone;
 use crate::handler::plan::{GroupName, Order};
 
 /// Resolves a message's ordering key. The route's own key function takes precedence, then the one shared by all routes,
@@ -48,11 +49,14 @@ impl Keys {
                 .ok()
                 .and_then(|message| key.0(&message)),
             _ if is_ignored => return Order::Inherit,
-            Some(_) if self.shared.is_none() => return Order::Inherit,
+            Some(_) if self.shared.is_none() && !self.deletes_keyed_messages(&candidate) => return Order::Inherit,
             _ => None,
         };
         if let Some(key) = route_key.or_else(|| self.shared_key(&candidate)) {
             return Order::Key(key);
+        }
+        if is_tombstone(message) && !is_ignored && self.has_keys() {
+            return Order::Tombstone;
         }
         // The routes found no key for this message, which we warn about below. A nonzero `token` means that the message
         // was dequeued from the store, so we already warned when the broker first delivered it.
@@ -89,6 +93,24 @@ impl Keys {
             );
         }
         Order::Inherit
+    }
+
+    /// Returns whether the message is a tombstone, and the other messages with its subject may reach a route that has a
+    /// key function. A tombstone often has a route of its own, because it cannot match on a payload's field.
+    fn deletes_keyed_messages(&self, candidate: &Candidate<'_>) -> bool {
+        if !is_tombstone(candidate.message) {
+            return false;
+        }
+        for (route, _) in &self.routes {
+            let is_keyed = matches!(route.ordering, Ordering::By(_));
+            match route.subject_pattern() {
+                // No message with this subject gets past this route.
+                Some(_) if route.matches(candidate) => return is_keyed,
+                None if is_keyed => return true,
+                _ => {}
+            }
+        }
+        false
     }
 
     fn shared_key(&self, candidate: &Candidate<'_>) -> Option<String> {

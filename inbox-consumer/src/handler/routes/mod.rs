@@ -310,6 +310,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     ///
     /// - A route's [own key function](Route::in_order_of) takes precedence.
     /// - If the payload cannot be decoded, the consumer warns and falls back to its own key function, if it has one.
+    /// - A [tombstone](Message::is_tombstone) gets the key from the consumer's own function, or else its Kafka key. It
+    ///   becomes a dead letter if that key has differed from the payload's in another message of its topic.
     /// - The function does not run for [ignored](Self::ignore) messages.
     /// - Enqueued messages keep the key that they were enqueued with.
     ///

@@ -5,6 +5,8 @@ use std::time::SystemTime;
 use inbox_core::reading::{other_format, unmarked};
 use inbox_core::{BoxError, Error, Message};
 
+use crate::engine::options::tombstones::is_tombstone;
+
 /// A type that a [route's](crate::Routes) handler can take as its decoded payload.
 ///
 /// The `json` feature provides `Json<T>`. Adding another format takes a few lines:
@@ -84,12 +86,6 @@ impl<P: Payload> Payload for Option<P> {
     fn decode(message: &Message) -> Result<Self, BoxError> {
         (!is_tombstone(message)).then(|| P::decode(message)).transpose()
     }
-}
-
-/// Returns whether the message is a Kafka tombstone (a deletion, which has no payload). The tombstone header alone is
-/// not enough, because it may have been copied from another message.
-fn is_tombstone(message: &Message) -> bool {
-    message.payload.is_empty() && message.is_tombstone()
 }
 
 /// A copy of the whole message.

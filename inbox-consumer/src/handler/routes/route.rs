@@ -1,5 +1,6 @@
 //! [`Route`]: which messages a handler gets, in which order, and under which policy.
 
+use std::any::TypeId;
 use std::borrow::Cow;
 use std::fmt;
 use std::num::NonZeroU32;
@@ -17,15 +18,34 @@ use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::Selector;
 use crate::engine::options::policy::Overrides;
 use crate::engine::options::rate::Rate;
+use crate::engine::options::tombstones::is_tombstone;
 use crate::handler::plan::GroupName;
 use crate::json_field::Field;
 use crate::stored_texts::RouteName;
 
-/// Reads an ordering key. Returns `None` if the payload cannot be decoded.
+/// Reads an ordering key. Returns `None` if the payload cannot be decoded, or if a tombstone lacks the key.
 pub(super) type KeyFn = Selector<Option<String>>;
 
 pub(super) fn key_fn<P: Payload, K: ToString>(key: impl Fn(P) -> K + Send + Sync + 'static) -> KeyFn {
-    Selector(Arc::new(move |message| Some(key(P::decode(message).ok()?).to_string())))
+    let read = move |message: &Message| Some(key(P::decode(message).ok()?).to_string());
+    without_placeholders(Selector(Arc::new(read)), TypeId::of::<P>())
+}
+
+/// Drops the key that `read` makes up for a tombstone. `Option`, `String` and Protobuf all decode a missing payload, so
+/// the function returns a default such as "0", the same one as for a tombstone without a key, subject or headers.
+fn without_placeholders(read: KeyFn, payload: TypeId) -> KeyFn {
+    // A function of these types may return a constant on purpose, or rely on a header that a blank tombstone lacks.
+    let decodes_payload = payload != TypeId::of::<()>() && payload != TypeId::of::<Message>();
+    Selector(Arc::new(move |message| {
+        let key = read.0(message)?;
+        let is_default = || {
+            let mut blank = Message::new(message.id, []);
+            blank.headers.push(Message::TOMBSTONE_HEADER, "true");
+            read.0(&blank).is_some_and(|default| default == key)
+        };
+        let is_placeholder = is_tombstone(message) && (key.is_empty() || (decodes_payload && is_default()));
+        (!is_placeholder).then_some(key)
+    }))
 }
 
 /// Specifies which messages a handler receives, in which order, and under which policy. A plain string converts to

@@ -1,0 +1,145 @@
+//! Tombstones in a consumer that reads ids and ordering keys from payloads.
+
+use inbox_consumer::{Consumer, ConsumerCounts, IdSource, Route, Routes};
+use inbox_core::{BoxError, Inbox, MemoryInbox, Message};
+use inbox_kafka::Kafka;
+
+use crate::mock;
+use crate::order::{Effects, HOUR, Tx, billing, consumer, consumer_until, effects};
+use crate::support::{Topic, receive};
+
+type Store = MemoryInbox<Effects>;
+
+fn broker(topic: &Topic) -> Kafka {
+    topic.broker().ids(IdSource::json_field("event"))
+}
+
+async fn update(topic: &Topic, kafka_key: &str, customer: &str) {
+    let payload = format!(r#"{{"event":"update-{kafka_key}","type":"update","customer":"{customer}"}}"#);
+    topic
+        .produce(Some(kafka_key.as_bytes()), &[], Some(payload.as_bytes()))
+        .await;
+}
+
+async fn delete(topic: &Topic, kafka_key: &str) {
+    topic.produce(Some(kafka_key.as_bytes()), &[], None).await;
+}
+
+fn customer_in(payload: &str) -> String {
+    payload.rsplit('"').nth(1).unwrap_or_default().into()
+}
+
+/// Fails the first attempt of each update.
+async fn apply(tx: &mut Tx, payload: Option<String>, (): &(), message: &Message) -> Result<(), BoxError> {
+    if payload.is_some() && message.attempt == 1 {
+        return Err("test failure".into());
+    }
+    let change = if payload.is_some() { "updated" } else { "deleted" };
+    let effect = format!("{} {change}", message.ordering_key().unwrap());
+    tx.apply(|effects| effects.push(effect));
+    Ok(())
+}
+
+/// Returns several ways to read the key from the payload.
+fn all_routes() -> [Routes<Tx>; 3] {
+    let from_text = |payload: String| customer_in(&payload);
+    let with_default = |payload: Option<String>| payload.map_or("unknown".into(), |payload| customer_in(&payload));
+    let updates = Route::json_field("type", "update").in_order_of(from_text);
+    [
+        Routes::new(()).on(">", apply).in_order_of(from_text),
+        Routes::new(()).on(Route::subject(">").in_order_of(with_default), apply),
+        Routes::new(()).on(updates, apply).on(">", apply),
+    ]
+}
+
+/// Returns a consumer that delays retries for an hour, and stops when its counts are as wanted.
+fn until(topic: &Topic, inbox: &Inbox<Store>, is_done: fn(ConsumerCounts) -> bool) -> Consumer<Kafka, Store> {
+    consumer_until(broker(topic), inbox, is_done).backoff(HOUR, HOUR)
+}
+
+#[tokio::test]
+async fn tombstone_without_an_id_has_its_position_as_its_id() {
+    let (_cluster, mut topic) = mock(1);
+    delete(&topic, "7").await;
+    delete(&topic, "7").await;
+    topic.produce(Some(b"7"), &[], Some(b"")).await;
+    let by_field = receive(&broker(&topic), 3).await;
+    let is_valid: Vec<_> = by_field.iter().map(|fetched| fetched.invalid.is_none()).collect();
+    assert_eq!(is_valid, [true, true, false]);
+    assert_ne!(by_field[0].message.id, by_field[1].message.id);
+
+    topic.config.set("group.id", "other");
+    let by_position = receive(&topic.broker().ids(IdSource::position()), 1).await;
+    assert_eq!(by_field[0].message.id, by_position[0].message.id);
+}
+
+#[tokio::test]
+async fn deletion_waits_for_the_retry_of_an_update() {
+    for routes in all_routes() {
+        let ((_cluster, topic), inbox) = (mock(1), billing());
+        let mut expected = Vec::new();
+        for customer in (0..10).map(|number| number.to_string()) {
+            update(&topic, &customer, &customer).await;
+            delete(&topic, &customer).await;
+            expected.extend([format!("{customer} updated"), format!("{customer} deleted")]);
+        }
+        consumer(broker(&topic), &inbox, 20).run_parallel(routes).await.unwrap();
+        let mut effects = effects(&inbox);
+        effects.sort_by_key(|effect| effect.as_bytes()[0]);
+        assert_eq!(effects, expected);
+    }
+}
+
+#[tokio::test]
+async fn deletion_is_a_dead_letter_if_the_two_keys_differ() {
+    for routes in all_routes() {
+        let ((_cluster, topic), inbox) = (mock(1), billing());
+        update(&topic, "7", "customer-7").await;
+        delete(&topic, "7").await;
+        let consumer = until(&topic, &inbox, |counts| counts.dead + counts.processed > 0);
+        assert_eq!(consumer.run_parallel(routes).await.unwrap().dead, 1);
+        assert_eq!(effects(&inbox), [""; 0]);
+    }
+}
+
+#[tokio::test]
+async fn deletion_does_not_overtake_an_update_that_another_process_has_stored() {
+    let ((_old, old), (cluster, mut new), inbox) = (mock(1), mock(1), billing());
+    new.name.clone_from(&old.name);
+    cluster.create_topic(&new.name, 1, 1).unwrap();
+    new.config.set("group.id", "other");
+    let routes = || all_routes().into_iter().next().unwrap();
+    update(&old, "7", "customer-7").await;
+    let first = until(&old, &inbox, |counts| counts.failed > 0);
+    first.run_parallel(routes()).await.unwrap();
+    assert_eq!(inbox.count_pending().await.unwrap().waiting, 1);
+
+    delete(&new, "7").await;
+    let second = until(&new, &inbox, |counts| counts.dead + counts.processed > 0);
+    assert_eq!(second.run_parallel(routes()).await.unwrap().dead, 1);
+    assert_eq!(effects(&inbox), [""; 0]);
+}
+
+#[tokio::test]
+async fn consumer_can_derive_the_key_of_a_deletion_from_the_kafka_key() {
+    for routes in all_routes() {
+        let ((_cluster, topic), inbox) = (mock(1), billing());
+        update(&topic, "7", "customer-7").await;
+        delete(&topic, "7").await;
+        let from_key = |message: &Message| format!("customer-{}", message.ordering_key().unwrap());
+        let consumer = consumer(broker(&topic), &inbox, 2).in_order_of(from_key);
+        consumer.run_parallel(routes).await.unwrap();
+        assert_eq!(effects(&inbox), ["7 updated", "7 deleted"]);
+    }
+}
+
+#[tokio::test]
+async fn deletion_is_a_dead_letter_if_the_key_function_of_the_consumer_finds_no_key() {
+    let ((_cluster, topic), inbox) = (mock(1), billing());
+    update(&topic, "7", "7").await;
+    delete(&topic, "7").await;
+    let consumer = until(&topic, &inbox, |counts| counts.dead + counts.processed > 0);
+    let consumer = consumer.in_order_of(|message| customer_in(&String::from_utf8_lossy(&message.payload)));
+    let counts = consumer.run_parallel(Routes::new(()).on(">", apply)).await.unwrap();
+    assert_eq!((counts.dead, effects(&inbox).len()), (1, 0));
+}
