@@ -1,12 +1,12 @@
 //! [`FaultInjector`]: makes a message's code run twice, as it can in production. It rolls back the first transaction in
 //! which the handler succeeds. It also repeats the route's *step*, the code that runs before the transaction.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::mem;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use inbox_core::{BoxError, Error, ErrorKind, Message, MessageId, NewMessage};
+use inbox_core::{BoxError, Error, ErrorKind, Message, MessageId};
 use parking_lot::Mutex;
 
 use super::timeline::Ages;
@@ -22,8 +22,6 @@ pub(super) const MAX_ITERATIONS: usize = 1_000;
 /// Counts, for each message, how often its handler and its pre-transaction step have run during one test kit call.
 pub(super) struct RunTracker {
     is_hostile: bool,
-    /// The original ids of the messages that come from the broker.
-    delivered: HashSet<String>,
     messages: Mutex<HashMap<MessageId, RunCounts>>,
 }
 
@@ -36,10 +34,9 @@ struct RunCounts {
 }
 
 impl RunTracker {
-    pub(super) fn new(is_hostile: bool, delivered: &[NewMessage]) -> Self {
+    pub(super) fn new(is_hostile: bool) -> Self {
         Self {
             is_hostile,
-            delivered: delivered.iter().map(|new| new.message.original_id.clone()).collect(),
             messages: Mutex::default(),
         }
     }
@@ -68,19 +65,10 @@ pub(super) struct FaultInjector {
 }
 
 impl FaultInjector {
-    /// Returns whether the kit must inject a fault to make the message's pre-transaction step run a second time.
-    ///
-    /// - Under a lease, duplicate deliveries skip the step, so a fault is needed. The exception is a step that is
-    ///   limited to one attempt, which never runs twice in production either.
-    /// - Without a lease, the kit's duplicate delivery already repeats the step. Only enqueued messages need a fault,
-    ///   because they do not come from the broker.
+    /// Returns whether the message's step can run twice in production. A leased step with only one attempt cannot.
     fn needs_second_step(&self, message: &Message) -> bool {
         let options = &self.parts.options;
-        if options.is_leased() {
-            !options.is_step_at_most_once(options.policy_for(message).as_deref())
-        } else {
-            !self.runs.delivered.contains(&message.original_id)
-        }
+        !options.is_step_at_most_once(options.policy_for(message).as_deref())
     }
 }
 

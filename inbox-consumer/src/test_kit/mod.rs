@@ -203,7 +203,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
                 "a broker's message has no delay; enqueue it in the inbox, and deliver no message",
             ));
         }
-        let runs = Arc::new(RunTracker::new(self.is_hostile, &messages));
+        let runs = Arc::new(RunTracker::new(self.is_hostile));
         let inbox = for_consumers::erase(&self.inbox);
         let outbox = Outbox::new(&self.inbox)?;
         let unsent = for_consumers::erase(outbox.inbox());

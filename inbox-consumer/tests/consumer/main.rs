@@ -69,6 +69,7 @@ mod shutdown;
 mod signals;
 mod start;
 mod status;
+mod steps;
 mod store;
 mod takes;
 mod tenants;

@@ -18,8 +18,8 @@ use tracing::Span;
 use crate::broker::aliases::Aliases;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::late_id::LateId;
-use crate::engine::options::Comparison;
 use crate::engine::options::policy::Policy;
+use crate::engine::options::{Comparison, StepMode};
 use crate::engine::outage::Outage;
 use crate::stored_texts::{StoredError, WAITS_FOR_RESERVED_RUN};
 
@@ -60,6 +60,8 @@ pub(crate) struct JobState {
     /// The result of the route's step, an application hook that runs before the transaction. If the transaction reruns,
     /// we reuse this result, because the step can be slow or have side effects.
     pub(crate) prepared: Option<Stepped>,
+    /// The kind of step that this delivery has. Not set for a message from the store.
+    pub(crate) delivery_step: StepMode,
     /// Whether the route's step (its hook before the transaction) may start. Some steps must never run twice, and
     /// starting such a step sets this to `false`.
     pub(crate) may_start_step: bool,
@@ -277,6 +279,7 @@ impl JobState {
             waits_for_permit: false,
             policy: None,
             prepared: None,
+            delivery_step: StepMode::None,
             may_start_step: true,
             progress: Progress::Untouched,
             exceeded_timeout: None,
@@ -316,6 +319,12 @@ impl JobState {
 
     pub(crate) const fn has_step_result(&self) -> bool {
         matches!(self.prepared, Some(Stepped(Some(_))))
+    }
+
+    /// Returns whether the job's step has yet to run, and must first be shown to be neither a duplicate nor behind an
+    /// earlier message with its ordering key. For a message from the store, the dequeue has already shown that.
+    pub(crate) const fn needs_preview(&self) -> bool {
+        matches!(self.delivery_step, StepMode::Plain) && matches!(self.task, Task::Handle) && self.prepared.is_none()
     }
 
     /// Returns whether the job can run in another transaction.

@@ -210,6 +210,13 @@ impl Options {
         self.policies.selector.as_ref()?.0(message)
     }
 
+    /// Returns what runs before the transaction of a message with this policy.
+    pub(crate) fn step_for(&self, policy: Option<&Policy>) -> StepMode {
+        // A route with a step has a policy. Without policies, the step is `Consumer::prepare`, which gets every message.
+        let has_step = policy.map_or(self.policies.selector.is_none(), |policy| policy.has_step);
+        if has_step { self.step } else { StepMode::None }
+    }
+
     /// Returns the longest timeout of any step or handler.
     pub(crate) fn max_timeout(&self) -> Duration {
         self.handler_timeout.max(self.policies.max_timeout.unwrap_or_default())

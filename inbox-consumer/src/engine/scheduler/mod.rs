@@ -4,6 +4,7 @@
 //!
 //! - Jobs with the same ordering key and source start in arrival order.
 //! - A key is in at most one running batch. After the batch, the key goes to the back of the queue.
+//! - A job that has yet to run its step is the first of its key in a batch, because steps run before all handlers.
 //! - A route never exceeds its [concurrency limit](concurrency). Jobs that wait for the limit block only their own
 //!   keys.
 //! - With batching, two batches never run [the same message](duplicates) at once, because one would block the other.
@@ -575,9 +576,10 @@ impl Scheduler {
                 Entry::Job(job) => self.duplicates.admit(job).into_iter().for_each(|job| batch.push(job)),
                 Entry::Key(key) => {
                     let queue = self.keys.get_mut(&key)?;
+                    batch.push(queue.pop(source)?);
                     while queue
                         .first(source)
-                        .is_some_and(|job| batch.accepts(job, self.batch_bytes, now))
+                        .is_some_and(|job| !job.needs_preview() && batch.accepts(job, self.batch_bytes, now))
                     {
                         batch.push(queue.pop(source)?);
                     }

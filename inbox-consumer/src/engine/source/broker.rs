@@ -302,6 +302,7 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     job.shard = shard;
     job.aliases = fetched.aliases;
     job.policy = options.policy_for(job.message());
+    job.delivery_step = options.step_for(job.policy.as_deref());
 
     let is_suspect = fetched.is_suspect || fetched.deliveries > MAX_TRUSTED_DELIVERIES;
     match invalid {

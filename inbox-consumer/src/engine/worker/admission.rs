@@ -83,17 +83,11 @@ fn fallback_delay(shard: &AnyInbox, job: &Job) -> Duration {
 /// them.
 ///
 /// The transaction makes the same check, but by then a blocked message would already have counted against its rate
-/// limit, or run its route's pre-transaction step. We check early only for new broker deliveries, and only if the route
-/// has a rate limit, or both a concurrency limit and a step. Those limits can leave earlier messages waiting in the
-/// store.
+/// limit. We check early only for new broker deliveries, and only if the route has a rate limit, which can leave earlier
+/// messages waiting in the store.
 fn keys_to_check(jobs: &[Job]) -> Vec<String> {
     let is_new = |job: &&Job| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
-    let has_backlog = |job: &&Job| {
-        let policy = job.policy.as_ref();
-        policy.is_some_and(|policy| {
-            policy.rate_limit.is_some() || (policy.concurrency_limit.is_some() && policy.has_step)
-        })
-    };
+    let has_backlog = |job: &&Job| job.policy.as_ref().is_some_and(|policy| policy.rate_limit.is_some());
     let keys = jobs
         .iter()
         .filter(is_new)

@@ -3,6 +3,8 @@
 //! The methods return boxed futures to save compile time. Their caller is generic over the handler, so an `async fn`
 //! would be compiled again for each handler type.
 
+use std::mem;
+
 use futures_util::future::BoxFuture;
 use inbox_core::{ErrorKind, Result};
 use tokio::time::Instant;
@@ -28,6 +30,8 @@ pub(super) struct Worker<'p> {
     /// an earlier message with their ordering key.
     waiting: Vec<(Job, Decision)>,
     reservation: Reservation,
+    /// Set if the batch's [preview](transaction::preview) has failed. Neither the steps nor the transaction then run.
+    failed_preview: Option<Abort>,
     /// Counts this transaction toward the limit on concurrent transactions. Acquired just before the transaction
     /// begins.
     throttle_permit: Option<ThrottlePermit<'p>>,
@@ -38,7 +42,8 @@ pub(super) struct Worker<'p> {
 }
 
 impl<'p> Worker<'p> {
-    /// Creates the worker for a batch, and separates out the jobs that must wait for a rate or concurrency limit.
+    /// Creates the worker for a batch, and separates out the jobs that must wait for a rate or concurrency limit. If
+    /// a delivery has a step, also finds out whether that step should run.
     pub(super) fn admit(parts: &'p Parts, Batch { mut jobs, reservation }: Batch) -> BoxFuture<'p, Result<Self>> {
         Box::pin(async move {
             let started = Instant::now();
@@ -54,32 +59,59 @@ impl<'p> Worker<'p> {
             } else {
                 Vec::new()
             };
-            Ok(Self {
+            let mut worker = Self {
                 parts,
                 shard,
                 jobs,
                 waiting,
                 reservation,
+                failed_preview: None,
                 throttle_permit: None,
                 snapshot: shard.health.effects.snapshot(),
                 started,
-            })
+            };
+            worker.reset_progress();
+            if worker.jobs.iter().any(|job| job.needs_preview()) {
+                worker.failed_preview = Box::pin(worker.preview()).await.err();
+            }
+            Ok(worker)
         })
     }
 
-    /// Resets each job's progress, and returns the jobs that still have to run their step (the application's hook that
-    /// runs before the transaction).
+    fn reset_progress(&mut self) {
+        for job in &mut self.jobs {
+            job.exceeded_timeout = None;
+            job.progress = match (&job.task, job.origin) {
+                (_, Origin::Broker(delivery)) if !self.parts.acks.is_current(delivery) => Progress::Revoked,
+                (Task::Fail(error) | Task::HandOff(error), _) => Progress::Failed(error.clone()),
+                _ => Progress::Untouched,
+            };
+        }
+    }
+
+    async fn preview(&mut self) -> Result<(), Abort> {
+        self.check_progress()?;
+        let Parts { options, commits, .. } = self.parts;
+        transaction::preview(self.shard, options, &commits.next, &mut self.jobs).await
+    }
+
+    /// Returns the jobs that have to run their step (the application's hook that runs before the transaction).
     pub(super) fn step_calls(&mut self) -> Vec<StepCall<'_>> {
         let parts = self.parts;
         let mut calls = Vec::new();
+        if self.failed_preview.is_some() {
+            return calls;
+        }
         for job in &mut self.jobs {
-            job.progress = Progress::Untouched;
-            job.exceeded_timeout = None;
-            match (&job.task, job.origin) {
-                (_, Origin::Broker(delivery)) if !parts.acks.is_current(delivery) => job.progress = Progress::Revoked,
-                (Task::Fail(error) | Task::HandOff(error), _) => job.progress = Progress::Failed(error.clone()),
-                (Task::Handle, _) if parts.options.step == StepMode::None => job.prepared = Some(Stepped::default()),
-                (Task::Handle, _) if job.prepared.is_none() => calls.push(StepCall { parts, job }),
+            if matches!(job.progress, Progress::Revoked | Progress::Failed(_)) {
+                continue;
+            }
+            let previewed = mem::replace(&mut job.progress, Progress::Untouched);
+            match job.task {
+                Task::Handle if parts.options.step == StepMode::None => job.prepared = Some(Stepped::default()),
+                // The transaction will skip the message as a duplicate, or park it behind its key.
+                Task::Handle if job.needs_preview() && !matches!(previewed, Progress::Claimed) => {}
+                Task::Handle if job.prepared.is_none() => calls.push(StepCall { parts, job }),
                 _ => {}
             }
         }
@@ -90,13 +122,19 @@ impl<'p> Worker<'p> {
     /// these statements before any handler, because a handler may change the connection's settings.
     pub(super) fn begin(&mut self) -> BoxFuture<'_, Result<AnyTx, Abort>> {
         Box::pin(async move {
+            self.failed_preview.take().map_or(Ok(()), Err)?;
             self.check_progress()?;
             self.throttle_permit = Some(self.shard.throttle.acquire().await);
             self.snapshot = self.shard.health.effects.snapshot();
             let Parts { options, commits, .. } = self.parts;
             let inbox = &self.shard.inbox;
             let mut tx = transaction::begin_and_claim(self.shard, options, &commits.next, &mut self.jobs).await?;
+            let lacks_step = |job: &Job| job.needs_preview() && matches!(job.progress, Progress::Claimed);
             match transaction::park(inbox, &mut tx, &mut self.jobs).await {
+                // We skipped a step, but the key has been unblocked or the other claim rolled back since the preview.
+                Ok(()) if self.jobs.iter().any(lacks_step) => {
+                    Err(transaction::roll_back(inbox, tx, Abort::Messages).await)
+                }
                 Ok(()) => Ok(tx),
                 Err(abort) => Err(transaction::roll_back(inbox, tx, abort).await),
             }

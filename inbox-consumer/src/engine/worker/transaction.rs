@@ -123,6 +123,31 @@ pub(super) async fn begin_and_claim(
     }
 }
 
+/// Claims the batch and looks up its ordering keys, then rolls back. Only the jobs whose handler would run stay
+/// [`Claimed`](Progress::Claimed).
+///
+/// We claim instead of querying, so that the result matches that of the batch's real transaction. A claim also finds
+/// aliases, a message that waits for a retry, and a duplicate within the batch.
+pub(super) async fn preview(
+    shard: &Shard,
+    options: &Options,
+    next: &NextTransactions,
+    jobs: &mut [Job],
+) -> Result<(), Abort> {
+    let inbox = &shard.inbox;
+    let mut tx = begin_and_claim(shard, options, next, jobs).await?;
+    let blocked = blocked_keys(inbox, &mut tx, jobs).await;
+    // Nothing is to be stored, so the results hold even if the rollback fails.
+    let _ = for_consumers::roll_back(inbox, tx).await;
+    let blocked = blocked?;
+    for job in claimed(jobs) {
+        if job.key().is_some_and(|key| blocked.contains(key)) {
+            job.progress = Progress::Untouched;
+        }
+    }
+    Ok(())
+}
+
 /// Returns every id that the batch must claim, in this order:
 ///
 /// 1. The primary id of each job.
@@ -161,11 +186,7 @@ pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> 
     let Some(store) = inbox.store().pending() else {
         return Ok(());
     };
-    let keys = keys_to_check(jobs);
-    let mut blocked = HashSet::new();
-    if !keys.is_empty() {
-        blocked.extend(with_store_timeout(inbox, store.blocked_keys(tx, inbox.group(), &keys)).await?);
-    }
+    let blocked = blocked_keys(inbox, tx, jobs).await?;
 
     let mut parked = Vec::new();
     let mut rows = Vec::new();
@@ -194,9 +215,16 @@ pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> 
     result
 }
 
-/// Returns the ordering keys of messages from the broker that are about to run.
-///
-/// A failure handler needs this check too. A step fails before any transaction, so its key has not been checked yet.
+async fn blocked_keys(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &[Job]) -> Result<HashSet<String>> {
+    let keys = keys_to_check(jobs);
+    let Some(store) = inbox.store().pending().filter(|_| !keys.is_empty()) else {
+        return Ok(HashSet::new());
+    };
+    let blocked = with_store_timeout(inbox, store.blocked_keys(tx, inbox.group(), &keys)).await?;
+    Ok(blocked.into_iter().collect())
+}
+
+/// Returns the ordering keys of messages from the broker that are about to run their handler or failure handler.
 fn keys_to_check(jobs: &[Job]) -> Vec<String> {
     let is_new = |job: &&Job| {
         matches!(

@@ -143,9 +143,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// as a call to another service. The step receives the payload, and the handler receives the step's result instead
     /// of the payload.
     ///
-    /// As with [`Consumer::prepare`](crate::Consumer::prepare), the step runs again on each attempt. Without a
-    /// [lease](Self::leased), it also runs for duplicates, and can run before earlier messages with the same ordering
-    /// key have finished.
+    /// As with [`Consumer::prepare`](crate::Consumer::prepare), the step runs again on each attempt. It waits for
+    /// earlier messages with its ordering key, and does not run for a duplicate of a committed message.
     ///
     /// ```
     /// # use inbox_consumer::Routes;
@@ -180,9 +179,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// and runs any [wrappers](Self::around).
     ///
     /// **The step runs at least once, not exactly once.** It runs again if it fails, or if the process exits before the
-    /// commit. Without a [lease](Self::leased), it also runs for each duplicate from a broker, and can run before
-    /// earlier messages with the same ordering key have finished. If the service that you call accepts an idempotency
-    /// key, pass the message's [id](Message::id).
+    /// commit. Without a [lease](Self::leased), it can also run for two duplicates that arrive at the same time. If the
+    /// service that you call accepts an idempotency key, pass the message's [id](Message::id).
     ///
     /// ```
     /// # use inbox_consumer::Routes;
@@ -290,8 +288,8 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// Makes the consumer take a lease on each message before it runs the message's step (the function that runs before
     /// the transaction), like [`Prepared::leased`](crate::Prepared::leased).
     ///
-    /// A step then runs in one consumer at a time, never for duplicates, and only after earlier messages with the same
-    /// ordering key. This applies to all routes, and costs two extra transactions per message.
+    /// A step then runs in one worker at a time, even if duplicates arrive together. This applies to all routes, and
+    /// costs two extra transactions per message.
     pub const fn leased(mut self, lease: Duration) -> Self {
         self.lease = Some(lease);
         self

@@ -61,6 +61,7 @@ fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, St
     let is_default = policy.overrides == Overrides::default()
         && policy.concurrency_limit.is_none()
         && policy.rate_limit.is_none()
+        && !policy.has_step
         && !policy.has_failure_handler;
     Ok((!is_default).then(|| Arc::new(policy)))
 }
