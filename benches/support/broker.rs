@@ -1,8 +1,8 @@
 //! What the benchmarks of Kafka, RabbitMQ and SQS share. Each program writes one row per message to PostgreSQL.
 //!
-//! The cases are `pipeline`, `payloads`, `compared`, `replay`, `order` and `memory`. The programs of a comparison take turns
+//! The cases are `pipeline`, `payloads`, `compared`, `replay`, `order`, `keys` and `memory`. The programs of a comparison take turns
 //! on the same servers, and each figure is the median over all rounds. The variable `ROUNDS` sets their number, and `PAYLOAD` the
-//! bytes of a payload.
+//! bytes of a payload. `KEYS` sets the number of message keys, and 0 means that messages have none.
 
 use std::collections::HashSet;
 use std::process::Command;
@@ -63,14 +63,17 @@ pub trait Bench {
     }
 }
 
-/// Returns a message whose payload is its number. It has one of 1,000 keys.
+/// Returns a message whose payload is its number. By default, it has one of 1,000 keys.
 pub fn order(subject: &str, number: u32) -> Message {
     let id = format!("order-{number}");
     let bytes = std::env::var("PAYLOAD").map_or(0, |bytes| bytes.parse().unwrap());
     let mut message = Message::new(MessageId::new(&id).unwrap(), format!("{number:0bytes$}"));
     message.original_id = id;
     message.subject = subject.into();
-    message.headers.push(Message::KEY_HEADER, (number % 1_000).to_string());
+    let keys = std::env::var("KEYS").map_or(1_000, |keys| keys.parse().unwrap());
+    if let Some(key) = number.checked_rem(keys) {
+        message.headers.push(Message::KEY_HEADER, key.to_string());
+    }
     message
 }
 
@@ -115,6 +118,12 @@ pub async fn main<B: Bench, S>(start: impl FnOnce() -> (S, String)) {
         )
         .await;
     }
+    if is_wanted("keys") && B::IS_LOG {
+        let batches = [Program::BatchConsumer, Program::KeyedBatches];
+        compare(&bench, &database, 7, batches.map(|program| (program, B::MESSAGES))).await;
+        let singles = [Program::Singles, Program::KeyedSingles];
+        compare(&bench, &database, 7, singles.map(|program| (program, 20_000))).await;
+    }
     if is_wanted("memory") {
         let mut first = None;
         for messages in B::BACKLOGS {
@@ -147,6 +156,10 @@ enum Program {
     /// The consumer of batches with `compare_payloads`.
     ComparedBatches,
     ComparedSingles,
+    /// The consumer of batches with its default ordering. The programs above turn ordering off, like the handwritten
+    /// ones.
+    KeyedBatches,
+    KeyedSingles,
     Loop,
     OrderedConsumer,
 }
@@ -173,6 +186,9 @@ async fn compare(bench: &impl Bench, database: &Database, rounds: usize, program
                 | Program::UncomparedSingles
                 | Program::ComparedBatches
                 | Program::ComparedSingles => consume(program, bench.broker(&backlog).await, messages, database).await,
+                Program::KeyedBatches | Program::KeyedSingles => {
+                    consume(program, bench.broker(&backlog).await, messages, database).await
+                }
                 Program::Loop => bench.sequential(&backlog, messages, database).await,
                 Program::OrderedConsumer => in_order(bench.broker(&backlog).await, messages, database).await,
             };
@@ -257,13 +273,19 @@ async fn whole_batches(broker: impl Broker, messages: u32, database: &Database) 
 async fn consume(program: Program, broker: impl Broker, messages: u32, database: &Database) -> Duration {
     let (consumer, time) = consumer(broker, messages, database);
     let consumer = match program {
-        Program::Singles | Program::UncomparedSingles | Program::ComparedSingles => consumer.concurrency(16),
+        Program::Singles | Program::UncomparedSingles | Program::ComparedSingles | Program::KeyedSingles => {
+            consumer.concurrency(16)
+        }
         _ => consumer.batch(BATCH).concurrency(CONCURRENCY).prefetch(PREFETCH),
     };
     let consumer = match program {
         Program::UncomparedBatches | Program::UncomparedSingles => consumer.ignore_payloads(),
         Program::ComparedBatches | Program::ComparedSingles => consumer.compare_payloads(),
         _ => consumer,
+    };
+    let consumer = match program {
+        Program::KeyedBatches | Program::KeyedSingles => consumer,
+        _ => consumer.unordered(),
     };
     let run = consumer.run_batches(async |tx, messages| {
         write_effects(tx, messages.iter().map(|message| number(&message.payload)).collect()).await
