@@ -178,7 +178,8 @@ mod tests {
         for _ in rounds() {
             let poison = event("paid", &json!({"order": 17, "cents": "a lot"}));
             let (delivered, bookings) = shop.deliver(vec![placed(), poison, cancelled()]).await;
-            assert_eq!(bookings, ["invoice 250", "cancellation -250"]);
+            // The cancellation waits behind the dead letter, because it has the same key.
+            assert_eq!(bookings, ["invoice 250"]);
             assert_eq!((delivered.failed, delivered.dead_letters.len()), (1, 1));
             let error = &delivered.dead_letters[0].error;
             assert!(error.contains("the field `cents`"), "{error}");

@@ -143,6 +143,8 @@ impl<S: Ledger> Member<S> {
         }
         if self.handler.group.is_ordered() {
             consumer = consumer.in_order_of(|message| key_of(message).to_string());
+        } else {
+            consumer = consumer.unordered();
         }
         if self.has_failure_handler {
             let routes = failure_handler::routes(Arc::clone(&self.handler));

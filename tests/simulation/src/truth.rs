@@ -13,7 +13,6 @@ use crate::actions::Action;
 use crate::alarms::{Alarm, Kind};
 use crate::broker::{Entry, Ids, partition_of};
 use crate::excuses::{self, Demand, Excuse, Twin};
-use crate::process::is_poison;
 use crate::setting::Setting;
 
 /// A program with databases of its own. Both use the same subscription, and the same name for their group.
@@ -653,7 +652,7 @@ impl Facts {
     fn check_order(&mut self, entry: Entry) {
         let is_undisturbed = self.setting.is_ordered && self.steps.iter().all(|step| step.action.keeps_order());
         let last = self.last_serials.entry((entry.partition, entry.order % 2)).or_default();
-        if is_undisturbed && !is_poison(entry.order) && std::mem::replace(last, entry.serial) > entry.serial {
+        if is_undisturbed && std::mem::replace(last, entry.serial) > entry.serial {
             self.violate("a message has overtaken one of its key", entry);
         }
     }

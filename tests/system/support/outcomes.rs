@@ -32,10 +32,12 @@ pub async fn check<S: AnyStore>(store: S) {
         }
     }
     let (drained, observed) = (broker.clone(), inbox.clone());
-    let consumer = configure(Consumer::new(broker, inbox.clone())).until(async move {
-        drained.drained().await;
-        idle(&observed).await;
-    });
+    let consumer = configure(Consumer::new(broker, inbox.clone()))
+        .dead_letters_release_keys()
+        .until(async move {
+            drained.drained().await;
+            idle(&observed).await;
+        });
     consumer.run_parallel(routes(&inbox)).await.unwrap();
     assert_one_outcome_each(&inbox, ORDERS).await;
 
@@ -43,7 +45,9 @@ pub async fn check<S: AnyStore>(store: S) {
     enqueue(&inbox, 0..ORDERS).await;
     let consume = || {
         let observed = inbox.clone();
-        let consumer = configure(Consumer::from_store(inbox.clone())).until(async move { idle(&observed).await });
+        let consumer = configure(Consumer::from_store(inbox.clone()))
+            .dead_letters_release_keys()
+            .until(async move { idle(&observed).await });
         Box::pin(consumer.run_parallel(routes(&inbox)))
     };
     tokio::try_join!(consume(), consume()).unwrap();

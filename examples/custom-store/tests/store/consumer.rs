@@ -41,6 +41,7 @@ async fn consumer_retries_and_sends_each_event_once() -> Result<(), BoxError> {
         .attempts(3)
         .backoff(MOMENT, MOMENT)
         .in_order_of(|_| "one customer".into())
+        .dead_letters_release_keys()
         .until(finished(orders, inbox.clone()));
     consumer.run(handler).await?;
 

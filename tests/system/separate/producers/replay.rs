@@ -58,7 +58,8 @@ impl Replay {
             broker = with_ids(broker, ids);
         }
         let inbox = Inbox::new(MemoryInbox::with_state(Vec::new()), "billing").unwrap();
-        let mut consumer = Consumer::new(broker, inbox.clone());
+        // The tests check how each message is read, including those after a dead letter.
+        let mut consumer = Consumer::new(broker, inbox.clone()).dead_letters_release_keys();
         if self.ignores_payloads {
             consumer = consumer.ignore_payloads();
         }
