@@ -3,7 +3,8 @@
 //! ```text
 //! PATH=$PATH:$(scripts/program kafka)
 //! cargo bench --features kafka,postgres --bench kafka          # everything
-//! cargo bench --features kafka,postgres --bench kafka -- order # or: pipeline, payloads, compared, replay, keys, memory
+//! cargo bench --features kafka,postgres --bench kafka -- order # or: pipeline, payloads, compared, replay, memory
+//! KEYS=10000 cargo bench --features kafka,postgres --bench kafka -- keys
 //! ```
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]

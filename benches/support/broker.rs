@@ -1,8 +1,8 @@
 //! What the benchmarks of Kafka, RabbitMQ and SQS share. Each program writes one row per message to PostgreSQL.
 //!
-//! The cases are `pipeline`, `payloads`, `compared`, `replay`, `order`, `keys` and `memory`. The programs of a comparison take turns
-//! on the same servers, and each figure is the median over all rounds. The variable `ROUNDS` sets their number, and `PAYLOAD` the
-//! bytes of a payload. `KEYS` sets the number of message keys, and 0 means that messages have none.
+//! The cases are `pipeline`, `payloads`, `compared`, `replay`, `order`, `keys` and `memory`. The programs of a
+//! comparison take turns on the same servers, and each figure is the median over all rounds. The variable `ROUNDS` sets
+//! their number, `PAYLOAD` the bytes of a payload, and `KEYS` the number of message keys, which can be 0.
 
 use std::collections::HashSet;
 use std::process::Command;

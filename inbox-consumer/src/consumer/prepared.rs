@@ -28,8 +28,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// calls to other services.
     ///
     /// The handler receives the step's result. The step runs again in each attempt. It waits for earlier messages with
-    /// its ordering key, and does not run for a duplicate of a committed message. Only a [lease](Prepared::leased) keeps
-    /// it from running for two duplicates that arrive at the same time.
+    /// its ordering key, and does not run for a duplicate of a committed message. Only a [lease](Prepared::leased)
+    /// keeps it from running for two duplicates that arrive at the same time.
     ///
     /// ```
     /// # use inbox_consumer::{Consumer, MemoryBroker};

@@ -5,9 +5,9 @@ mod comparison;
 mod durations;
 pub(crate) mod policy;
 pub(crate) mod rate;
+mod selector;
 pub(crate) mod tombstones;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -17,6 +17,7 @@ use inbox_core::{Message, RetryPolicy};
 pub use self::checkpointing::Checkpointing;
 pub(crate) use self::comparison::Comparison;
 pub(crate) use self::durations::YEAR;
+pub(crate) use self::selector::Selector;
 use crate::broker::KeyScope;
 use crate::engine::options::policy::{ConcurrencyLimit, Policy};
 use crate::engine::options::rate::Rate;
@@ -136,16 +137,6 @@ pub(crate) enum GroupKind {
     Outbox(IdOrder),
 }
 
-/// An application-supplied function that derives a value, such as an ordering key, from a message.
-#[derive(Clone)]
-pub(crate) struct Selector<T>(pub(crate) Arc<dyn Fn(&Message) -> T + Send + Sync>);
-
-impl<T> fmt::Debug for Selector<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("..")
-    }
-}
-
 impl Default for Options {
     fn default() -> Self {
         Self {
@@ -212,7 +203,7 @@ impl Options {
 
     /// Returns what runs before the transaction of a message with this policy.
     pub(crate) fn step_for(&self, policy: Option<&Policy>) -> StepMode {
-        // A route with a step has a policy. Without policies, the step is `Consumer::prepare`, which gets every message.
+        // A route with a step has a policy. Without policies, the step is `Consumer::prepare`, for all messages.
         let has_step = policy.map_or(self.policies.selector.is_none(), |policy| policy.has_step);
         if has_step { self.step } else { StepMode::None }
     }

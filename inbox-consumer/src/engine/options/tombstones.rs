@@ -1,15 +1,15 @@
 //! [`TombstoneKeys`]: orders tombstones if the routes read their ordering keys from payloads.
 //!
-//! A tombstone has no payload, so we *assume* that its key is the broker's key. That holds only if the producer uses the
-//! same key in both places, so we compare the two keys of every other message. If they have differed in a subject, its
-//! tombstones become dead letters, because a deletion that overtakes an update brings the deleted data back.
+//! A tombstone has no payload, so we *assume* that its key is the broker's key. That holds only if the producer uses
+//! the same key in both places, so we compare the two keys of every other message. If they have differed in a subject,
+//! its tombstones become dead letters, because a deletion that overtakes an update brings the deleted data back.
 
 use std::collections::HashSet;
 
 use inbox_core::{Error, Message, stored_ordering_key};
 use parking_lot::Mutex;
 
-use super::Selector;
+use super::selector::Selector;
 use crate::panics::{Callback, catch_panic};
 
 /// Bounds the memory if subjects contain ids. Beyond this many subjects with differing keys, all count as differing.
@@ -70,8 +70,8 @@ pub(crate) fn is_tombstone(message: &Message) -> bool {
 
 pub(crate) fn unknown_key_error() -> Error {
     Error::poison(
-        "the ordering key of this tombstone is unknown, because the key function needs a payload and Kafka's key cannot \
-         replace its result; order by Kafka's key, or derive the same key from it in `Consumer::in_order_of`. Retry \
-         this deletion after the earlier messages with its Kafka key have finished, unless a later one has run",
+        "the ordering key of this tombstone is unknown, because the key function needs a payload and Kafka's key \
+         cannot replace its result; order by Kafka's key, or derive the same key from it in `Consumer::in_order_of`. \
+         Retry this deletion after the earlier messages with its Kafka key have finished, unless a later one has run",
     )
 }

@@ -83,8 +83,8 @@ fn fallback_delay(shard: &AnyInbox, job: &Job) -> Duration {
 /// them.
 ///
 /// The transaction makes the same check, but by then a blocked message would already have counted against its rate
-/// limit. We check early only for new broker deliveries, and only if the route has a rate limit, which can leave earlier
-/// messages waiting in the store.
+/// limit. We check early only for new broker deliveries, and only if the route has a rate limit, which can leave
+/// earlier messages waiting in the store.
 fn keys_to_check(jobs: &[Job]) -> Vec<String> {
     let is_new = |job: &&Job| job.origin != Origin::Store && matches!(job.task, Task::Handle) && job.prepared.is_none();
     let has_backlog = |job: &&Job| job.policy.as_ref().is_some_and(|policy| policy.rate_limit.is_some());
