@@ -117,7 +117,9 @@ struct Replica {
 impl<F: Fixture> Service<F> {
     async fn start(&mut self, ids: IdSource) {
         let (stop, stopped) = oneshot::channel();
+        // On Kafka, an event's duplicates share its key, and nobody here resolves the one that "may be a copy".
         let consumer = Consumer::new(self.fixture.connect(ids).await, self.inbox.clone())
+            .dead_letters_release_keys()
             .until(async { stopped.await.unwrap_or_default() });
         let run = tokio::spawn(consumer.run(write));
         self.replicas.push_back(Replica { stop, run });
