@@ -122,11 +122,16 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// The consumer uses its own [attempts](Self::attempts) and [handler timeout](Self::handler_timeout), and ignores
     /// the inbox's settings for these.
+    ///
+    /// Messages with the same Kafka topic and key, or in the same group of an SQS FIFO queue, run [in
+    /// order](Self::in_order_of) if the store keeps [pending messages](inbox_core::Pending). See
+    /// [`unordered`](Self::unordered) to turn that off.
     pub fn new(broker: B, inbox: Inbox<S>) -> Self {
+        let key_scope = broker.key_scope().filter(|_| inbox.store().pending().is_some());
         Self {
             broker,
             inboxes: vec![inbox],
-            options: Options::default(),
+            options: Options::ordered_within(key_scope),
             schedules: Vec::new(),
             shutdown: Mutex::new(Box::pin(std::future::pending())),
             erase_upkeep: None,
@@ -247,8 +252,10 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Processes messages with the same key in the order of their delivery.
     ///
-    /// If a message fails, later messages with its key wait in the store until it succeeds or becomes a dead letter.
-    /// Messages with other keys continue. If `key` panics, the message becomes a dead letter.
+    /// If a message fails, later messages with its key wait in the store until it succeeds. They also wait behind a
+    /// [dead letter](Self::dead_letters_release_keys), until an operator retries or discards it. Messages with other
+    /// keys continue. If `key` panics, or returns an empty key for a [tombstone](Message::is_tombstone), the message
+    /// becomes a dead letter.
     ///
     /// Different keys run concurrently on all [workers](Self::concurrency). If the broker [preserves
     /// order](Broker::keep_order), ordering also survives crashes and lost deliveries, and several processes can share
@@ -260,23 +267,41 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn in_order_of(mut self, key: impl Fn(&Message) -> String + Send + Sync + 'static) -> Self {
-        self.options.ordering_key = Some(Selector(Arc::new(move |message| Some(key(message)))));
+        self.options
+            .order_by(Some(Selector(Arc::new(move |message| Some(key(message))))));
         self
     }
 
-    /// Like [`in_order_of`](Self::in_order_of), with the [key](Message::key) that a Kafka producer or an outbox gave each
+    /// Like [`in_order_of`](Self::in_order_of), with the [key](Message::key) that a producer or an outbox gave each
     /// message. Messages without a key have no order.
+    ///
+    /// Use this on JetStream and RabbitMQ, which are unordered by default. On Kafka, it orders equal keys across topics
+    /// too, whereas the default keeps topics independent.
     pub fn in_order_of_keys(mut self) -> Self {
-        self.options.ordering_key = Some(Selector(Arc::new(Message::ordering_key)));
+        self.options.order_by(Some(Selector(Arc::new(Message::ordering_key))));
         self
     }
 
-    /// Makes a dead letter block later messages with its ordering key until an operator retries or discards it. Use
-    /// this if no message may be skipped, as in a ledger. By default, later messages continue.
+    /// Gives the broker's messages no ordering key, so that messages with the same Kafka key or SQS message group run
+    /// concurrently and overtake each other's retries. Use this if your producers set keys only to spread the load.
     ///
-    /// This requires a store that [can block keys](inbox_core::Pending::can_block_keys), which all built-in stores can.
-    pub fn dead_letters_block_keys(mut self) -> Self {
-        self.options.blocks_keys = true;
+    /// This replaces an earlier call of [`in_order_of`](Self::in_order_of). The keys of [routes](Routes::in_order_of)
+    /// and of enqueued messages still apply. For a single route, call [`Route::unordered`](crate::Route::unordered).
+    pub fn unordered(mut self) -> Self {
+        self.options.order_by(None);
+        self
+    }
+
+    /// Lets later messages overtake a dead letter with their ordering key. Use this if the keys only limit concurrency.
+    /// Dead letters that already block their key keep blocking it.
+    ///
+    /// By default, the key waits until an operator retries or discards the dead letter. These dead letters never block:
+    ///
+    /// - a run of a [schedule](Self::schedule), or a [requested run](Inbox::request_run);
+    /// - a message that reused the id of a different message;
+    /// - any dead letter in a custom store that [cannot block keys](inbox_core::Pending::can_block_keys).
+    pub fn dead_letters_release_keys(mut self) -> Self {
+        self.options.blocks_keys = false;
         self
     }
 
@@ -334,7 +359,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// - It must return **the same index for every delivery** of a message, because only that inbox has the message's
     ///   record.
-    /// - It must return the same index for all messages with the same ordering key.
+    /// - It must return the same index for all messages with the same ordering key, which by default includes a Kafka
+    ///   key. Otherwise, they can overtake each other's retries.
     /// - If it panics or the index is out of range, the message becomes a dead letter in the first inbox.
     ///
     /// When you move messages to another inbox, copy their records and increase the

@@ -142,7 +142,8 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
     /// not apply.
     ///
     /// If you give a message an [ordering key](NewMessage::ordering_key()), the handler sees it as [`Message::key`], as
-    /// if the broker had set it.
+    /// if the broker had set it. To order by that key, as a consumer of Kafka does, [configure](Self::consumer)
+    /// [`Consumer::in_order_of_keys`].
     ///
     /// If you drop the future, unprocessed messages may remain in the store.
     ///
@@ -202,7 +203,7 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
                 "a broker's message has no delay; enqueue it in the inbox, and deliver no message",
             ));
         }
-        let runs = Arc::new(RunTracker::new(self.is_hostile, &messages));
+        let runs = Arc::new(RunTracker::new(self.is_hostile));
         let inbox = for_consumers::erase(&self.inbox);
         let outbox = Outbox::new(&self.inbox)?;
         let unsent = for_consumers::erase(outbox.inbox());

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
-use inbox_consumer::broker::Log;
+use inbox_consumer::broker::{KeyScope, Log};
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
 use inbox_core::{BoxError, Error, ErrorKind, Result};
 use rdkafka::ClientConfig;
@@ -140,7 +140,8 @@ impl Kafka {
         Ok(broker)
     }
 
-    /// Sets where message ids come from. A message without a usable id becomes a dead letter.
+    /// Sets where message ids come from. A message without a usable id becomes a dead letter, except that a tombstone
+    /// falls back to its [position](IdSource::position).
     #[must_use]
     pub fn ids(mut self, source: impl Into<IdSource>) -> Self {
         self.ids = source.into();
@@ -268,6 +269,10 @@ impl Broker for Kafka {
 
     fn keep_order(&self) -> DeliveryOrder {
         DeliveryOrder::Kept
+    }
+
+    fn key_scope(&self) -> Option<KeyScope> {
+        Some(KeyScope::Subject)
     }
 
     fn is_current(&self, delivery: &Receipt) -> bool {

@@ -4,9 +4,11 @@
 
 mod messages;
 mod offsets;
+mod order;
 mod publisher;
 mod settings;
 mod support;
+mod tombstones;
 
 use rdkafka::mocking::MockCluster;
 use rdkafka::producer::DefaultProducerContext;

@@ -5,8 +5,9 @@ mod comparison;
 mod durations;
 pub(crate) mod policy;
 pub(crate) mod rate;
+mod selector;
+pub(crate) mod tombstones;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,8 +17,11 @@ use inbox_core::{Message, RetryPolicy};
 pub use self::checkpointing::Checkpointing;
 pub(crate) use self::comparison::Comparison;
 pub(crate) use self::durations::YEAR;
+pub(crate) use self::selector::Selector;
+use crate::broker::KeyScope;
 use crate::engine::options::policy::{ConcurrencyLimit, Policy};
 use crate::engine::options::rate::Rate;
+use crate::engine::options::tombstones::TombstoneKeys;
 
 /// The per-route settings that override or add to the consumer's options.
 #[derive(Debug, Default)]
@@ -65,6 +69,10 @@ pub(crate) struct Options {
     /// How long this consumer's purge keeps records.
     pub(crate) retention: Option<Duration>,
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
+    /// Set unless the application has replaced the broker's key as the consumer's `ordering_key`.
+    pub(crate) key_scope: Option<KeyScope>,
+    /// Set if any route reads its ordering key from the payload.
+    pub(crate) tombstone_keys: Option<Arc<TombstoneKeys>>,
     /// Set if the handler is `Routes`. Returns a description of a message that matches no route, and otherwise `None`.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
     /// Whether a broker message that matches no route counts as processed (`Routes::ignore_unknown`).
@@ -137,16 +145,6 @@ pub(crate) enum GroupKind {
     Outbox(IdOrder),
 }
 
-/// An application-supplied function that derives a value, such as an ordering key, from a message.
-#[derive(Clone)]
-pub(crate) struct Selector<T>(pub(crate) Arc<dyn Fn(&Message) -> T + Send + Sync>);
-
-impl<T> fmt::Debug for Selector<T> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("..")
-    }
-}
-
 impl Default for Options {
     fn default() -> Self {
         Self {
@@ -161,7 +159,7 @@ impl Default for Options {
             max_retry_delay: YEAR,
             wait_mode: WaitMode::Normal,
             counts_crashes: true,
-            blocks_keys: false,
+            blocks_keys: true,
             handler_timeout: Duration::from_secs(60),
             shutdown_timeout: Duration::from_secs(30),
             poll_interval: Duration::from_millis(500),
@@ -171,6 +169,8 @@ impl Default for Options {
             checkpointing: Checkpointing::On,
             retention: None,
             ordering_key: None,
+            key_scope: None,
+            tombstone_keys: None,
             unknown_type: None,
             ignores_unknown: false,
             has_handler: None,
@@ -184,6 +184,20 @@ impl Default for Options {
 }
 
 impl Options {
+    /// Returns the default options for a broker that orders its messages by key within `scope`.
+    pub(crate) fn ordered_within(scope: Option<KeyScope>) -> Self {
+        Self {
+            ordering_key: scope.map(|scope| Selector(Arc::new(move |message| scope.ordering_key(message)))),
+            key_scope: scope,
+            ..Self::default()
+        }
+    }
+
+    /// Replaces the default ordering key with the application's choice.
+    pub(crate) fn order_by(&mut self, key: Option<Selector<Option<String>>>) {
+        (self.ordering_key, self.key_scope) = (key, None);
+    }
+
     /// Returns whether each batch from the broker needs an extra query before its transaction.
     ///
     /// With `Comparison::DeadLetter`, a message that reuses an id is stored under a new id. The query looks for those
@@ -194,6 +208,13 @@ impl Options {
 
     pub(crate) fn policy_for(&self, message: &Message) -> Option<Arc<Policy>> {
         self.policies.selector.as_ref()?.0(message)
+    }
+
+    /// Returns what runs before the transaction of a message with this policy.
+    pub(crate) fn step_for(&self, policy: Option<&Policy>) -> StepMode {
+        // A route with a step has a policy. Without policies, the step is `Consumer::prepare`, for all messages.
+        let has_step = policy.map_or(self.policies.selector.is_none(), |policy| policy.has_step);
+        if has_step { self.step } else { StepMode::None }
     }
 
     /// Returns the longest timeout of any step or handler.
