@@ -19,7 +19,7 @@ pub struct Plan {
     /// A function that describes a message for logs and errors if no route matches it. It returns `None` for other
     /// messages.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
-    pub(crate) ignores_unknown: bool,
+    pub(crate) drops: Option<Selector<bool>>,
     pub(crate) has_handler: Option<Selector<bool>>,
     pub(crate) schedules: Vec<Schedule>,
     pub(crate) policies: Policies,
@@ -53,7 +53,7 @@ pub(crate) enum Order {
 impl Plan {
     pub(crate) fn apply_to(self, options: &mut Options, schedules: &mut Vec<Schedule>) {
         options.unknown_type = self.unknown_type;
-        options.ignores_unknown = self.ignores_unknown;
+        options.drops_unknown = self.drops;
         options.has_handler = self.has_handler;
         options.policies = self.policies;
         schedules.extend(self.schedules);

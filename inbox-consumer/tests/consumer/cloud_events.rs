@@ -116,9 +116,10 @@ async fn event_that_cannot_be_read_is_not_ignored() {
             "{cause}: {read:?}"
         );
     }
-    for other in [event("viewed", ""), r#"{"type":"paid","id":"A-1"}"#.into()] {
-        assert_eq!(outcome(routes(), &[], other.as_bytes()).await.unwrap(), "");
-    }
+    let no_event = outcome(routes(), &[], br#"{"type":"paid","id":"A-1"}"#).await;
+    assert!(no_event.unwrap_err().contains("cannot read the type"));
+    let other = event("viewed", "");
+    assert_eq!(outcome(routes(), &[], other.as_bytes()).await.unwrap(), "");
 }
 
 #[tokio::test(start_paused = true)]

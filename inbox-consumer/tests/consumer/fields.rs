@@ -1,8 +1,8 @@
 //! Routes by a field of the payload.
 
 use inbox_consumer::{Route, Routes, TestKit};
-use inbox_core::{BoxError, ErrorKind, Message, NewMessage, Timer, Transactions};
-use inbox_test_support::events;
+use inbox_core::{BoxError, ErrorKind, Headers, Message, NewMessage, Timer, Transactions};
+use inbox_test_support::{Logs, events};
 use tracing::Level;
 
 use crate::store::{Setup, Tx};
@@ -20,35 +20,35 @@ fn routes(field: &str, value: &str) -> Routes<Tx, String> {
 
 #[tokio::test(start_paused = true)]
 async fn route_matches_exactly_its_field_and_value() {
-    for (field, value, payload, matches) in [
-        ("type", "paid", r#" {"id": 1, "type" : "paid" }"#, true),
-        ("type", "paid", "\u{feff}{\"type\":\"paid\"}", true),
-        ("type", "a/é", r#"{"\u0074ype":"a\/\u00e9"}"#, true),
-        ("type", "paid", r#"{"n":1e999,"cut":"\ud83d","type":"paid"}"#, true),
-        ("type", "paid", r#"{"\ud83d":1,"type":"paid"}"#, true),
-        ("/data/type", "paid", r#"{"data":{"\ud83d":1,"type":"paid"}}"#, true),
-        ("a.b/c", "paid", r#"{"a.b/c":"paid"}"#, true),
-        ("/a~1b/1/~01", "paid", r#"{"a/b":[0,{"~1":"paid"}]}"#, true),
-        ("/0", "paid", r#"["paid"]"#, true),
-        ("version", "2", r#"{"version": 2 }"#, true),
-        ("live", "true", r#"{"live":true}"#, true),
-        ("type", "paid", r#"{"type":"Paid","Type":"paid"}"#, false),
-        ("type", "paid", r#"{"data":{"type":"paid"}}"#, false),
-        ("type", "paid", r#"{"type":["paid"]}"#, false),
-        ("/type/name", "paid", r#"{"type":"paid"}"#, false),
-        ("type", "null", r#"{"type":null}"#, false),
-        ("type", "paid", "paid", false),
-        ("type", "", "", false),
+    // The numbers of effects and of dead letters.
+    const MATCHES: (usize, u64) = (1, 0);
+    const IS_IGNORED: (usize, u64) = (0, 0);
+    const IS_UNREADABLE: (usize, u64) = (0, 1);
+    for (field, value, payload, expected) in [
+        ("type", "paid", r#" {"id": 1, "type" : "paid" }"#, MATCHES),
+        ("type", "paid", "\u{feff}{\"type\":\"paid\"}", MATCHES),
+        ("type", "a/é", r#"{"\u0074ype":"a\/\u00e9"}"#, MATCHES),
+        ("type", "paid", r#"{"n":1e999,"cut":"\ud83d","type":"paid"}"#, MATCHES),
+        ("type", "paid", r#"{"\ud83d":1,"type":"paid"}"#, MATCHES),
+        ("/data/type", "paid", r#"{"data":{"\ud83d":1,"type":"paid"}}"#, MATCHES),
+        ("a.b/c", "paid", r#"{"a.b/c":"paid"}"#, MATCHES),
+        ("/a~1b/1/~01", "paid", r#"{"a/b":[0,{"~1":"paid"}]}"#, MATCHES),
+        ("/0", "paid", r#"["paid"]"#, MATCHES),
+        ("version", "2", r#"{"version": 2 }"#, MATCHES),
+        ("live", "true", r#"{"live":true}"#, MATCHES),
+        ("type", "paid", r#"{"type":"Paid","Type":"paid"}"#, IS_IGNORED),
+        ("type", "paid", r#"{"data":{"type":"paid"}}"#, IS_UNREADABLE),
+        ("type", "paid", r#"{"type":["paid"]}"#, IS_UNREADABLE),
+        ("/type/name", "paid", r#"{"type":"paid"}"#, IS_UNREADABLE),
+        ("type", "null", r#"{"type":null}"#, IS_UNREADABLE),
+        ("type", "paid", "paid", IS_UNREADABLE),
+        ("type", "", "", IS_UNREADABLE),
     ] {
         let setup = Setup::new();
         setup.broker.publish("events", "1", payload);
         let routes = routes(field, value).ignore_unknown();
         let counts = setup.consumer().run_parallel(routes).await.unwrap();
-        assert_eq!(
-            (setup.store().effects().len(), counts.dead),
-            (usize::from(matches), 0),
-            "{payload}"
-        );
+        assert_eq!((setup.store().effects().len(), counts.dead), expected, "{payload}");
     }
 }
 
@@ -77,6 +77,67 @@ async fn broken_json_is_not_ignored_as_an_unknown_type() {
     let error = setup.find("1").await.unwrap().error;
     assert!(error.contains("cut off"), "{error}");
     assert_eq!(setup.store().effects(), ["2"]);
+}
+
+const GZIP: &[u8] = b"\x1f\x8b\x08\0\0\0\0\0\0\x03";
+
+fn publish_tombstone(setup: &Setup, id: &str) {
+    let headers = Headers::from_iter([("Message-Id", id), (Message::TOMBSTONE_HEADER, "true")]);
+    setup.broker.publish_with_headers("events", headers, "");
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_without_a_readable_type_is_kept_until_a_route_can_read_it() {
+    for route in [
+        Route::json_field("type", "paid"),
+        Route::header("Type", "paid"),
+        Route::cloud_event("paid"),
+    ] {
+        let setup = Setup::new();
+        setup.broker.publish("events", "compressed", GZIP);
+        publish_tombstone(&setup, "tombstone");
+        let routes = || Routes::new(String::new()).on(route.clone(), note).ignore_unknown();
+        let counts = setup.consumer().run_parallel(routes()).await.unwrap();
+        assert_eq!((counts.processed, counts.dead), (0, 2), "{route}");
+        let dead = setup.find("compressed").await.unwrap();
+        assert!(dead.error.contains(&route.to_string()), "{}", dead.error);
+
+        let (logs, _collecting) = Logs::warnings();
+        assert!(setup.inbox.retry_checked(dead.message.id).await.unwrap());
+        assert_eq!(setup.consumer().run_parallel(routes()).await.unwrap().dead, 1);
+        assert_eq!(logs.count("code=stored_message_ignored"), 0);
+
+        assert!(setup.inbox.retry_checked(dead.message.id).await.unwrap());
+        let repaired = routes().on("events", note);
+        setup.consumer().run_parallel(repaired).await.unwrap();
+        assert_eq!(setup.store().effects(), ["compressed"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ignored_routes_drop_unreadable_messages_but_say_nothing_about_the_type_of_others() {
+    let tombstones = || Route::header(Message::TOMBSTONE_HEADER, "true");
+    let by_subject = Routes::new(String::new()).on("payments", note);
+    for (routes, is_kept) in [(routes("type", "paid"), true), (by_subject, false)] {
+        let setup = Setup::new();
+        publish_tombstone(&setup, "tombstone");
+        let headers = Headers::from_iter([("Message-Id", "compressed"), ("Tenant", "acme")]);
+        setup.broker.publish_with_headers("events", headers, GZIP);
+        let routes = routes.ignore(tombstones()).ignore(Route::header("Tenant", "test"));
+        let counts = setup.consumer().run_parallel(routes.ignore_unknown()).await.unwrap();
+        assert_eq!(counts.dead, u64::from(is_kept));
+        assert_eq!(setup.find("compressed").await.is_some(), is_kept);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn message_without_a_readable_type_keeps_its_ordering_key() {
+    let setup = Setup::new();
+    setup.broker.publish("events", "1", "account-7");
+    let routes = Routes::new(String::new()).on(Route::header("Type", "paid"), note);
+    let routes = routes.in_order_of(|account: String| account).ignore_unknown();
+    setup.consumer().run_parallel(routes).await.unwrap();
+    assert_eq!(setup.find("1").await.unwrap().ordering_key.unwrap(), "account-7");
 }
 
 #[tokio::test(start_paused = true)]

@@ -139,15 +139,10 @@ async fn level_warn_names_the_group_in_warnings_of_routes() {
     let (logs, _collecting) = Logs::warnings();
     let setup = Setup::new();
     setup.broker.publish("orders", "no text", [0xff]);
-    setup.broker.publish("other", "no type", "");
     let nothing = async |_: &mut Tx, (): ()| Ok::<_, BoxError>(());
-    let routes = Routes::new(())
-        .on(Route::subject("orders").in_order_of(|key: String| key), nothing)
-        .on(Route::header("Type", "Paid"), nothing)
-        .ignore_unknown();
+    let routes = Routes::new(()).on(Route::subject("orders").in_order_of(|key: String| key), nothing);
     setup.consumer().run_parallel(routes).await.unwrap();
     assert_names(&logs, "code=ordering_key_unreadable", "no text");
-    assert_names(&logs, "code=message_type_unreadable", "no type");
 }
 
 #[tokio::test(start_paused = true)]

@@ -66,8 +66,8 @@ pub(crate) struct Options {
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
     /// Set if the handler is `Routes`. Returns a description of a message that matches no route, and otherwise `None`.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
-    /// Whether a broker message that matches no route counts as processed (`Routes::ignore_unknown`).
-    pub(crate) ignores_unknown: bool,
+    /// Set by `Routes::ignore_unknown`. Returns whether a broker message that matches no route counts as processed.
+    pub(crate) drops_unknown: Option<Selector<bool>>,
     /// Returns whether a message has a handler to run in its transaction. `None` if every message has one.
     ///
     /// A message has no handler if it is ignored, or if its route has only a hook that runs before the transaction.
@@ -163,7 +163,7 @@ impl Default for Options {
             retention: None,
             ordering_key: None,
             unknown_type: None,
-            ignores_unknown: false,
+            drops_unknown: None,
             has_handler: None,
             shard: None,
             shard_version: None,

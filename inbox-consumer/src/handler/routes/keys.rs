@@ -17,7 +17,8 @@ pub(super) struct Keys {
     /// Each route, and whether it ignores its messages.
     pub(super) routes: Vec<(Route, bool)>,
     pub(super) shared: Option<KeyFn>,
-    pub(super) ignores_unknown: bool,
+    /// Whether a message that matches no route is ignored. `None` if none is.
+    pub(super) drops: Option<Selector<bool>>,
     pub(super) group: GroupName,
 }
 
@@ -39,7 +40,8 @@ impl Keys {
     fn order_of(&self, message: &Message) -> Order {
         let candidate = Candidate::new(message);
         let found = self.routes.iter().find(|(route, _)| route.matches(&candidate));
-        let is_ignored = found.map_or(self.ignores_unknown, |(_, is_ignored)| *is_ignored);
+        let is_dropped = || self.drops.as_ref().is_some_and(|drops| drops.0(message));
+        let is_ignored = found.map_or_else(is_dropped, |(_, is_ignored)| *is_ignored);
         let route = found.map(|(route, _)| route);
         let route_key = match route.map(|route| (route, &route.ordering)) {
             Some((_, Ordering::None)) => return Order::None,

@@ -33,7 +33,7 @@ pub use self::payload::Json;
 pub use self::payload::Payload;
 pub use self::route::Route;
 use self::route::{KeyFn, key_fn};
-use self::untyped::UntypedWarning;
+use self::untyped::require_type;
 use crate::engine::job::Stepped;
 use crate::engine::options::Selector;
 use crate::handler::Handler;
@@ -98,7 +98,6 @@ pub struct Routes<Tx, State = ()> {
     wrappers: Vec<Box<dyn Wrapper<Tx>>>,
     key: Option<KeyFn>,
     ignores_unknown: bool,
-    untyped: UntypedWarning,
     bypass: BypassWarning,
     group: GroupName,
     has_steps: bool,
@@ -117,7 +116,6 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             wrappers: Vec::new(),
             key: None,
             ignores_unknown: false,
-            untyped: UntypedWarning::default(),
             bypass: BypassWarning::default(),
             group: GroupName::default(),
             has_steps: false,
@@ -303,7 +301,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// route matches [CloudEvents](Route::cloud_event), the function receives each event's data instead of its
     /// envelope.
     ///
-    /// Unless you call [`ignore_unknown`](Self::ignore_unknown), the function also runs for messages that match no
+    /// Unless [`ignore_unknown`](Self::ignore_unknown) drops them, the function also runs for messages that match no
     /// route. Such a message becomes a dead letter, which can [block later messages with its
     /// key](crate::Consumer::dead_letters_block_keys).
     ///
@@ -338,14 +336,12 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     ///
     /// Some messages are not ignored:
     ///
-    /// - If any route matches [CloudEvents](Route::cloud_event), an event whose type cannot be read becomes a dead
-    ///   letter.
-    /// - If any route matches on a [field](Route::json_field), a malformed JSON object becomes a dead letter.
+    /// - If your handlers' routes match on a header, a [field](Route::json_field) or a [CloudEvent](Route::cloud_event)
+    ///   type, a message that has none of them becomes a dead letter, because its type is unknown. Examples are a
+    ///   compressed payload, malformed JSON and a Kafka tombstone. To drop such messages, [`ignore`](Self::ignore) them
+    ///   by their subject or a header.
     /// - An [enqueued](inbox_core::Inbox::enqueue) message waits for a consumer that has a route for it, as a newer
     ///   version might during a rolling deployment. After an hour, the message becomes a dead letter.
-    ///
-    /// The consumer warns once if your routes match on a header, a field or a CloudEvent type, but an ignored message
-    /// has none of them.
     pub const fn ignore_unknown(mut self) -> Self {
         self.ignores_unknown = true;
         self
@@ -417,16 +413,23 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
 
     /// Handles a message that matches no route. Returns a poison error unless the message can be ignored.
     fn unknown(&self, candidate: &Candidate<'_>) -> Result<()> {
-        candidate.require_readable()?;
         if self.ignores_unknown {
-            let mut routes = self.table.iter().map(|(route, _)| route);
-            self.untyped.check(&mut routes, candidate, &self.group);
-            return Ok(());
+            let handled = self.table.iter().filter(|(_, handlers)| handlers.is_some());
+            return require_type(handled.map(|(route, _)| route), candidate);
         }
+        candidate.require_readable()?;
         let facts = candidate.describe(self.table.iter().flat_map(|(route, _)| route.facts(candidate)));
         Err(Error::poison(format!(
             "no route matches this message with {facts}; add one and retry it, or ignore its type"
         )))
+    }
+
+    /// Returns a function that tells whether `ignore_unknown` drops a message, given that no route matches it.
+    fn drops(&self) -> Option<Selector<bool>> {
+        let handled = self.table.iter().filter(|(_, handlers)| handlers.is_some());
+        let handled: Vec<Route> = handled.map(|(route, _)| route.clone()).collect();
+        let has_type = move |message: &Message| require_type(handled.iter(), &Candidate::new(message)).is_ok();
+        self.ignores_unknown.then(|| Selector(Arc::new(has_type)))
     }
 
     /// Returns a function that describes a message if it matches no route.
@@ -495,7 +498,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
                 .map(|(route, handlers)| (route.clone(), handlers.is_none()))
                 .collect(),
             shared: self.key.clone(),
-            ignores_unknown: self.ignores_unknown,
+            drops: self.drops(),
             group: self.group.clone(),
         };
         Ok(Plan {
@@ -505,7 +508,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
             has_keys: keys.has_keys(),
             order: keys.into_selector(),
             unknown_type: Some(self.unknown_type()),
-            ignores_unknown: self.ignores_unknown,
+            drops: self.drops(),
             schedules: self.schedules.clone(),
             group: self.group.clone(),
             policies: policies.map_err(|problem| Error::new(ErrorKind::InvalidInput, problem))?,

@@ -5,8 +5,6 @@ use inbox::{BoxError, IdSource, Json, Route, Routes};
 use crate::recipes::{self, Tx};
 use crate::replay::{REUSED_ID, Replay};
 
-const UNTYPED: &str = "code=message_type_unreadable";
-
 #[derive(serde::Deserialize)]
 struct Event {
     event: String,
@@ -18,7 +16,7 @@ async fn note(tx: &mut Tx, Json(event): Json<Event>) -> Result<(), BoxError> {
 }
 
 #[test]
-fn ignoring_messages_without_a_readable_type_warns_once() {
+fn messages_without_a_readable_type_become_dead_letters() {
     let field = |name| Route::json_field(name, "paid");
     let header = |name| Route::header(name, "paid");
     for (capture, recipe, route, found) in [
@@ -30,14 +28,16 @@ fn ignoring_messages_without_a_readable_type_warns_once() {
     ] {
         let routes = Routes::new(()).on("timer", note).on(route, note).ignore_unknown();
         let seen = Replay::new(capture, recipe.ids, routes).run();
-        assert!(seen.effects.is_empty() && seen.dead_letters.is_empty(), "{seen:?}");
-        assert_eq!(seen.warnings.count(UNTYPED), 1, "{capture}: {seen:?}");
-        assert_eq!(seen.warnings.count(found), 1, "{capture}: {seen:?}");
+        assert!(seen.effects.is_empty(), "{seen:?}");
+        let is_untyped = |error: &String| error.contains("cannot read the type");
+        assert!(seen.dead_letters.iter().all(is_untyped), "{capture}: {seen:?}");
+        let says_why = |error: &String| error.contains(found);
+        assert!(seen.dead_letters.iter().any(says_why), "{capture}: {seen:?}");
     }
 }
 
 #[test]
-fn ignoring_other_types_does_not_warn() {
+fn other_types_are_ignored() {
     let with = |route| {
         Routes::new(())
             .on(Route::header("absent", "sent"), note)
@@ -51,7 +51,6 @@ fn ignoring_other_types_does_not_warn() {
     ] {
         let seen = Replay::new(capture, recipe.ids, routes.ignore_unknown()).run();
         assert!(seen.effects.is_empty() && seen.dead_letters.is_empty(), "{seen:?}");
-        assert_eq!(seen.warnings.count(UNTYPED), 0, "{capture}: {seen:?}");
     }
 }
 

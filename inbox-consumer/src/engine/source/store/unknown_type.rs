@@ -58,7 +58,8 @@ impl UnknownTypes {
     pub(super) fn task(&mut self, options: &Options, job: &Job) -> Option<Task> {
         let (describe, message) = (options.unknown_type.as_ref()?, job.message());
         if !is_enqueued(options, message) {
-            if options.ignores_unknown && !job.stored_error().is_routine() && describe.0(message).is_some() {
+            let is_dropped = || options.drops_unknown.as_ref().is_some_and(|drops| drops.0(message));
+            if !job.stored_error().is_routine() && is_dropped() && describe.0(message).is_some() {
                 warn_ignored(job);
             }
             return None;
