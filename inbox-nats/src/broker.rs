@@ -43,7 +43,7 @@ impl JetStream {
     /// # Errors
     ///
     /// Returns [`ErrorKind::InvalidInput`] if the consumer's settings would lose messages: an ack policy other than
-    /// `explicit`, or `headers_only`.
+    /// `explicit`, `headers_only`, or a `max_deliver` [below 5](inbox_consumer::broker::MIN_DELIVERY_LIMIT).
     pub fn new(consumer: PullConsumer) -> Result<Self> {
         if let Some(problem) = settings::unsuitable(consumer.cached_info()) {
             return Err(Error::new(ErrorKind::InvalidInput, problem));

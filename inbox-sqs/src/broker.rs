@@ -23,7 +23,8 @@ use crate::settings::SettingsCheck;
 ///
 /// An ack deletes the message. The client needs `sqs:ReceiveMessage`, `sqs:DeleteMessage` and
 /// `sqs:ChangeMessageVisibility`. If it also has `sqs:GetQueueAttributes`, the first fetch warns about queue settings
-/// that can lose messages.
+/// that can lose messages, and stops the consumer if the redrive policy's `maxReceiveCount` is [below
+/// 5](inbox_consumer::broker::MIN_DELIVERY_LIMIT).
 ///
 /// One request can receive up to ten messages, but the broker asks only for as many as the consumer has capacity for.
 /// To fill each request, set a [batch size](inbox_consumer::Consumer::batch) or
@@ -128,7 +129,7 @@ impl Broker for Sqs {
     }
 
     async fn fetch_within(&self, limit: FetchLimit) -> Result<Vec<Fetched<Receipt>>> {
-        self.settings.run_once(&self.queue).await;
+        self.settings.run_once(&self.queue).await?;
         let deliveries = self.poller.fetch(limit, self.visibility_timeout).await?.into_iter();
         let converted = deliveries
             .map(|delivery| delivery.convert(self.queue.name(), self.body_format, self.system_attributes, &self.ids));

@@ -1,10 +1,12 @@
-//! [`SettingsCheck`] warns about queue settings that can lose messages.
+//! [`SettingsCheck`] rejects or warns about queue settings that can lose messages.
 
 use std::collections::HashMap;
 use std::time::Duration;
 
 use aws_sdk_sqs::types::QueueAttributeName;
 use humantime::format_duration;
+use inbox_consumer::broker::MIN_DELIVERY_LIMIT;
+use inbox_core::{Error, ErrorKind, Result};
 use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -35,12 +37,12 @@ enum Progress {
 }
 
 impl SettingsCheck {
-    /// Checks the queue's settings and logs any warnings, unless that has already been done. Errors are not returned,
-    /// because a failed check must not stop the consumer. A later call retries instead.
-    pub(crate) async fn run_once(&self, queue: &Queue) {
+    /// Checks the queue's settings and logs any warnings, unless that has already been done. Fails only if the queue is
+    /// unsuitable. If the settings cannot be read, the consumer continues, and a later call retries.
+    pub(crate) async fn run_once(&self, queue: &Queue) -> Result<()> {
         match *self.0.lock() {
-            Progress::Done => return,
-            Progress::FailedAt(time) if time.elapsed() < RETRY_INTERVAL => return,
+            Progress::Done => return Ok(()),
+            Progress::FailedAt(time) if time.elapsed() < RETRY_INTERVAL => return Ok(()),
             Progress::Due | Progress::FailedAt(_) => {}
         }
         let settings = match queue.settings().await {
@@ -48,11 +50,11 @@ impl SettingsCheck {
             Err(error) => {
                 tracing::debug!(%error, "cannot read the queue's settings yet");
                 *self.0.lock() = Progress::FailedAt(Instant::now());
-                return;
+                return Ok(());
             }
         };
-        *self.0.lock() = Progress::Done;
         if let Some(settings) = settings {
+            check_redrive(queue.name(), &settings)?;
             warn_about(queue.name(), &settings);
         } else {
             tracing::warn!(
@@ -64,6 +66,23 @@ impl SettingsCheck {
                 "no permission to read the SQS queue's settings, so settings that lose messages would go unnoticed"
             );
         }
+        *self.0.lock() = Progress::Done;
+        Ok(())
+    }
+}
+
+fn check_redrive(queue: &str, settings: &HashMap<QueueAttributeName, String>) -> Result<()> {
+    let policy = settings.get(&QueueAttributeName::RedrivePolicy);
+    match policy.and_then(|policy| max_receive_count(policy)) {
+        Some(receives) if receives < MIN_DELIVERY_LIMIT.into() => Err(Error::new(
+            ErrorKind::Broker,
+            format!(
+                "the SQS queue {queue} moves a message to its dead-letter queue after {receives} receives, so \
+                 restarts and crashes would remove messages that never ran; remove the redrive policy, or raise its \
+                 `maxReceiveCount` to 1000, or at least to {MIN_DELIVERY_LIMIT}"
+            ),
+        )),
+        _ => Ok(()),
     }
 }
 

@@ -47,7 +47,7 @@ SLOW_MONGODB = (
     "|^contention::(eight_takers|take_on_a_slow_server)_"
 )
 SLOW_KAFKA = "^(group|guide|histories|java|logins|permissions|protocols|topics)::"
-SLOW_RABBITMQ = "^(connections|permissions|tls)::|^publishing::memory_alarm_"
+SLOW_RABBITMQ = "^(connections|delivery_limit|permissions|tls)::|^publishing::memory_alarm_"
 SLOW_FAULTS = "other_single_stores$|in_a_chain$|do_not_heal$|^clock_steps_"
 SERVICE = ("http", "json", "nats", "postgres", "service")
 

@@ -33,6 +33,13 @@ pub use self::log::{Excerpt, Log, LogProgress};
 use crate::broker::ids::IdSource;
 pub use crate::broker::publisher::is_named_follow_up;
 
+/// The lowest limit on a message's deliveries that a broker should accept.
+///
+/// Restarts and crashes raise the delivery count of messages that never ran. The consumer therefore moves a message to
+/// the store on its third delivery. That can take two more deliveries, for example if the message arrives behind newer
+/// ones, or if the process crashes before the commit.
+pub const MIN_DELIVERY_LIMIT: u32 = 5;
+
 /// A message broker that delivers each message at least once.
 ///
 /// Implement this trait to connect a broker, as the `inbox-nats` crate does for JetStream. The consumer limits attempts
@@ -51,7 +58,7 @@ pub use crate::broker::publisher::is_named_follow_up;
 ///   [`Consumer::in_order_of_keys`](crate::Consumer::in_order_of_keys) reads. From incoming messages, strip
 ///   [`Message::REREAD_HEADER`](inbox_core::Message::REREAD_HEADER) and any header that you set yourself.
 /// - **Warn at startup about broker settings that delete messages.** If you lack permission to read the settings, warn
-///   once and continue.
+///   once and continue. Reject a limit on deliveries that is below [`MIN_DELIVERY_LIMIT`].
 #[async_trait]
 pub trait Broker: Send + Sync + 'static {
     /// Identifies a delivery when it is acknowledged.

@@ -70,6 +70,10 @@ impl<'p> Dispatcher<'p> {
             } else {
                 parts.status.report(Status::Stopping, false, now);
                 parts.commits.next.set_wanted(false);
+                while let Some(batch) = self.scheduler.next_suspects(now) {
+                    workers.push(start_worker(batch));
+                }
+                self.scheduler.delay_isolated(false);
                 while let Some(batch) = self.scheduler.next_started_batch(now) {
                     workers.push(start_worker(batch));
                 }
@@ -110,6 +114,11 @@ impl<'p> Dispatcher<'p> {
         }
 
         let is_active = activity == Status::Working;
+        while let Some(batch) = self.scheduler.next_suspects(now) {
+            start(batch);
+        }
+        let expects_suspects = is_active && self.broker.expects_suspects(&self.scheduler, now);
+        self.scheduler.delay_isolated(expects_suspects);
         let next_take = self.store.start_take(&mut self.scheduler, is_active, now);
         // An operator can pause the group. During a pause:
         // - Broker deliveries stay in memory, because a nack would raise their delivery count and could reorder them.

@@ -69,6 +69,7 @@ mod signals;
 mod start;
 mod status;
 mod store;
+mod suspects;
 mod takes;
 mod tenants;
 mod test_kit;

@@ -6,6 +6,7 @@ pub(crate) mod streams;
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::{AckPolicy, Info};
+use inbox_consumer::broker::MIN_DELIVERY_LIMIT;
 use serde_json::Value;
 
 pub(crate) use self::risks::{ConsumerRisk, StreamRisk};
@@ -16,6 +17,12 @@ pub(crate) fn unsuitable(info: &Info) -> Option<String> {
         "does not require an acknowledgement for each message; create one with `AckPolicy::Explicit`"
     } else if info.config.headers_only {
         "delivers headers without payloads; create one without `headers_only`"
+    } else if (1..MIN_DELIVERY_LIMIT.into()).contains(&info.config.max_deliver) {
+        &format!(
+            "drops a message after {} deliveries, so restarts and crashes would lose messages that never ran; set \
+             `max_deliver` to -1, or at least to {MIN_DELIVERY_LIMIT}",
+            info.config.max_deliver
+        )
     } else {
         return None;
     };

@@ -273,11 +273,15 @@ async fn messages_that_the_server_passes_after_a_change_of_the_filter_are_not_sk
 
 #[tokio::test]
 async fn message_that_used_up_max_deliver_is_not_skipped() {
-    let (server, inbox) = (Server::with_durable(json!({"max_deliver": 1})).await, inbox());
-    server.publish_both(0..10).await;
+    let (server, inbox) = (Server::with_durable(json!({"max_deliver": 5})).await, inbox());
+    server.publish_both(0..1).await;
     let crashing = server.broker().await;
-    let dropped = one(&crashing).await;
-    crashing.nack(&dropped.receipt, Duration::ZERO).await.unwrap();
+    for deliveries in 1..=5 {
+        let dropped = one(&crashing).await;
+        assert_eq!(dropped.deliveries, deliveries);
+        crashing.nack(&dropped.receipt, Duration::ZERO).await.unwrap();
+    }
+    server.publish_both(1..10).await;
     assert_eq!(server.consume(&inbox).await.processed, 9);
     assert_eq!(inbox.checkpoints().await.unwrap(), []);
     server.create_again(json!({})).await;

@@ -17,6 +17,8 @@ mod permissions;
 mod power_cuts;
 mod publisher;
 mod reconnects;
+#[path = "../../../tests/delivery-limits/restarts.rs"]
+mod restarts;
 mod settings;
 
 use std::io::{BufRead, BufReader, Write};

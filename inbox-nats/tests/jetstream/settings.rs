@@ -12,6 +12,7 @@ use serde_json::{Value, json};
 
 use crate::limits::next;
 use crate::publisher::publish;
+use crate::restarts::{Ending, Restarts};
 use crate::{LOG_LEVELS, Server, WAIT};
 
 /// Creates a stream whose subject is its name. Returns the settings that the server has accepted.
@@ -91,7 +92,7 @@ async fn consumer_names_its_own_settings_that_drop_messages() {
     );
     assert_eq!(logs.count_lines(&["WARN"]), 0);
     let ephemeral = Config {
-        max_deliver: 3,
+        max_deliver: 5,
         ..Config::default()
     };
     let consumer = server.context.create_consumer_on_stream(ephemeral, "ORDERS").await;
@@ -123,4 +124,34 @@ async fn consumer_that_is_changed_to_headers_only_delivers_nothing() {
         }
     };
     assert_eq!(error.kind(), ErrorKind::Broker, "{error}");
+}
+
+#[tokio::test]
+async fn max_deliver_that_leaves_no_time_to_store_a_message_is_rejected() {
+    let server = Server::start().await;
+    for max_deliver in 1..5 {
+        let config = Config {
+            max_deliver,
+            ..Config::default()
+        };
+        let consumer = server.context.create_consumer_on_stream(config, "ORDERS").await;
+        let error = JetStream::new(consumer.unwrap()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidInput);
+        assert!(error.to_string().contains("`max_deliver`"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn crashes_lose_nothing_with_the_lowest_accepted_max_deliver() {
+    let server = Server::with_durable(json!({"max_deliver": 5, "ack_wait": 300_000_000})).await;
+    server.publish_orders(0..4).await;
+    let restarts = Restarts {
+        messages: 4,
+        count: 25,
+        ending: Ending::Crash,
+        is_ordered: false,
+    };
+    restarts
+        .assert_nothing_is_lost(async |ids| server.broker().await.ids(ids))
+        .await;
 }

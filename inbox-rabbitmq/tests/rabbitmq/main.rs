@@ -5,6 +5,7 @@
 mod conformance;
 mod connections;
 mod deliveries;
+mod delivery_limit;
 mod lazy;
 mod losses;
 mod messages;
@@ -14,6 +15,8 @@ mod permissions;
 mod prefetch;
 mod publishing;
 mod queues;
+#[path = "../../../tests/delivery-limits/restarts.rs"]
+mod restarts;
 mod scaling;
 mod server;
 mod support;

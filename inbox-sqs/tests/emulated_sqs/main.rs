@@ -5,6 +5,9 @@
 mod conformance;
 mod messages;
 mod order;
+mod redrive;
+#[path = "../../../tests/delivery-limits/restarts.rs"]
+mod restarts;
 mod support;
 mod topics;
 

@@ -8,7 +8,7 @@ use inbox_sqs::{SnsPublisher, Sqs, SqsPublisher};
 use inbox_test_support::Logs;
 use tokio::time::sleep;
 
-use crate::endpoint::{ARN, Endpoint, SETTINGS, URL};
+use crate::endpoint::{ARN, Endpoint, RECEIVE, SETTINGS, URL};
 use crate::support::{DENIED, EXPIRED, Running, broker, drained};
 
 /// Processes a message, runs for some minutes, and returns the warnings.
@@ -60,6 +60,21 @@ async fn each_setting_that_loses_messages_is_named_once() {
             "{warnings:?}"
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn redrive_that_leaves_no_time_to_store_a_message_is_rejected_before_any_receive() {
+    let endpoint = Endpoint::default();
+    let policy = r#"{"maxReceiveCount": 4}"#;
+    endpoint.state().settings.insert("RedrivePolicy", policy);
+    endpoint.add(["a"]);
+    let broker = broker(&endpoint);
+    for _ in 0..2 {
+        let error = broker.fetch(1).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Broker);
+        assert!(error.to_string().contains("`maxReceiveCount`"), "{error}");
+    }
+    assert_eq!(endpoint.requests(RECEIVE), 0);
 }
 
 #[tokio::test(start_paused = true)]

@@ -149,8 +149,7 @@ async fn an_outage_of_the_store_uses_up_no_receives() {
     let redrive = aws::create_queue(&client, &unique_name(), &[]).await.unwrap();
     let arn = aws::attribute(&client, &redrive, "QueueArn").await.unwrap();
     let policy = format!(r#"{{"deadLetterTargetArn": "{arn}", "maxReceiveCount": 1}}"#);
-    let url = aws::create_queue(&client, &unique_name(), &[("RedrivePolicy", &policy)]).await;
-    let url = url.unwrap();
+    let url = aws::create_queue(&client, &unique_name(), &[]).await.unwrap();
     let orders = (0..MESSAGES).map(|number| NewMessage::new(format!("order-{number}"), "250").unwrap().message);
     let (orders, publisher) = (
         orders.collect::<Vec<_>>(),
@@ -182,6 +181,11 @@ async fn an_outage_of_the_store_uses_up_no_receives() {
     });
     let outage = async {
         WAIT.until("a handler", || has_begun.load(Ordering::SeqCst)).await;
+        // A consumer does not start with this policy.
+        let set = client.set_queue_attributes().queue_url(&url);
+        set.attributes("RedrivePolicy".into(), &policy).send().await.unwrap();
+        let stored = aws::attribute(&client, &url, "RedrivePolicy").await.unwrap();
+        assert!(stored.contains("maxReceiveCount"), "{stored}");
         server.stop(Stop::Immediate);
         may_end.store(true, Ordering::SeqCst);
         WAIT.until("the status", || status.get() == Status::StoreUnavailable)

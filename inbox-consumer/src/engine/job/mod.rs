@@ -41,6 +41,7 @@ pub(crate) struct JobState {
     /// A sequence number that orders jobs by arrival. Assigned by the scheduler.
     pub(crate) arrival: u64,
     pub(crate) task: Task,
+    pub(crate) trust: Trust,
     pub(crate) batch_limit: BatchLimit,
     /// Neither this job nor later jobs with its ordering key may start before this time.
     pub(crate) not_before: Option<Instant>,
@@ -87,6 +88,14 @@ pub(crate) struct JobState {
 /// The result of a message's step (the hook that runs before the transaction), if it has one.
 #[derive(Debug, Default)]
 pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
+
+/// Whether a job must move to the store before it runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Trust {
+    Trusted,
+    /// A delivery that may have crashed a process. Never set if the store cannot keep messages.
+    Suspect,
+}
 
 /// What a delayed job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -269,6 +278,7 @@ impl JobState {
             shard: 0,
             arrival: 0,
             task: Task::Handle,
+            trust: Trust::Trusted,
             batch_limit: BatchLimit::AtMost(batch),
             not_before: None,
             waiting_for: None,
@@ -291,6 +301,10 @@ impl JobState {
 
     pub(crate) const fn message(&self) -> &Message {
         &self.pending.message
+    }
+
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.trust == Trust::Suspect
     }
 
     pub(crate) fn stored_error(&self) -> StoredError<'_> {

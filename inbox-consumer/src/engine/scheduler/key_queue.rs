@@ -18,6 +18,8 @@ pub(super) struct KeyQueue {
     load: BySource<Load>,
     /// How many batches from the store this key has run in a row while a job from the broker was waiting.
     store_streak: u32,
+    /// The source of the key's running batch.
+    running: Option<Source>,
     /// The sequence number that this key got when it went to the back of the scheduler's queue after its last batch.
     /// Jobs and keys with lower numbers run first.
     pub(super) requeued_at: u64,
@@ -52,7 +54,13 @@ impl KeyQueue {
     pub(super) fn pop(&mut self, source: Source) -> Option<Job> {
         let job = self.jobs[source].pop_front()?;
         self.load[source] -= Load::of(&job);
+        self.running = Some(source);
         Some(job)
+    }
+
+    /// Returns whether a job from the broker waits or runs.
+    pub(super) fn has_deliveries(&self) -> bool {
+        self.running == Some(Source::Broker) || self.first(Source::Broker).is_some()
     }
 
     /// Removes the jobs from the store that arrived after `arrival`.
@@ -66,6 +74,7 @@ impl KeyQueue {
     /// Records that this key has finished a batch. Returns `true` if the store may have more messages for the key, and
     /// the key should wait for the next dequeue before it runs newer jobs from the broker.
     pub(super) fn finish_batch(&mut self, source: Source) -> bool {
+        self.running = None;
         self.store_streak = match source {
             Source::Store if self.first(Source::Broker).is_some() => self.store_streak.saturating_add(1),
             _ => 0,

@@ -8,6 +8,7 @@
 //!   keys.
 //! - With batching, two batches never run [the same message](duplicates) at once, because one would block the other.
 //! - A job that may cause crashes runs [alone](BatchLimit::Alone).
+//! - [Suspects](suspects) move to the store without waiting for a worker.
 //! - Jobs from the broker and jobs from the store share the workers evenly while both are waiting.
 //! - Jobs that keep failing on [conflicts](crate::engine::job::conflicts) or a full disk leave half of the time to
 //!   other jobs.
@@ -20,6 +21,7 @@ mod key_queue;
 mod load;
 mod ready;
 mod running;
+mod suspects;
 #[cfg(test)]
 mod tests;
 
@@ -37,6 +39,7 @@ use self::load::BySource;
 pub(crate) use self::load::{Load, Source};
 use self::ready::{Entry, Key, Ready};
 use self::running::Running;
+use self::suspects::Suspects;
 use crate::engine::job::{BatchLimit, Job, Prefetch, Task, WaitLocation, WaitingFor};
 use crate::engine::options::Options;
 
@@ -82,6 +85,8 @@ pub(crate) struct Scheduler {
     /// How much worker time each source has used while the other source had jobs waiting.
     worker_time: BySource<Duration>,
     solo: Solo,
+    delays_isolated: bool,
+    suspects: Suspects,
     holds_deliveries: bool,
 }
 
@@ -122,6 +127,8 @@ pub(crate) struct Reservation {
     /// Counts this batch toward its route's concurrency limit. If the shard becomes unavailable, the worker drops the
     /// permit early, so that the route can keep running in other shards.
     pub(crate) permit: Option<Permit>,
+    /// Whether the batch comes from [`Scheduler::next_suspects`], and so occupies no worker.
+    pub(crate) stores_suspects: bool,
 }
 
 impl Reservation {
@@ -202,6 +209,8 @@ impl Scheduler {
             limiter: ConcurrencyLimiter::new(&options.policies.concurrency_limits),
             worker_time: BySource::default(),
             solo: Solo::None,
+            delays_isolated: false,
+            suspects: Suspects::default(),
             holds_deliveries: false,
         }
     }
@@ -280,6 +289,11 @@ impl Scheduler {
         self.holds_deliveries = holds;
     }
 
+    /// Sets whether a job that must run [alone](BatchLimit::Alone) waits, even if all workers are idle.
+    pub(crate) const fn delay_isolated(&mut self, delays: bool) {
+        self.delays_isolated = delays;
+    }
+
     const fn is_held(&self, source: Source) -> bool {
         self.holds_deliveries && matches!(source, Source::Broker)
     }
@@ -299,7 +313,41 @@ impl Scheduler {
         self.arrivals += 1;
         job.arrival = self.arrivals;
         self.limiter.record_arrival(&job);
-        self.insert(job);
+        if self.suspects.wants(&job) {
+            self.held[Source::Broker] += Load::of(&job);
+            self.suspects.push(job);
+        } else {
+            self.insert(job);
+        }
+    }
+
+    /// Returns whether any suspect is about to be stored.
+    pub(crate) fn has_suspects(&self) -> bool {
+        !self.suspects.is_empty()
+    }
+
+    /// Returns a batch of suspects to store. The batch occupies no worker.
+    pub(crate) fn next_suspects(&mut self, now: Instant) -> Option<Batch> {
+        loop {
+            let shard = self.suspects.idle_shard()?;
+            let mut batch = Batch::new(Source::Broker, shard);
+            batch.reservation.stores_suspects = true;
+            let has_deliveries = |key: &str| self.keys.get(key).is_some_and(KeyQueue::has_deliveries);
+            let add_to_batch = |job: Job| {
+                if !batch.accepts(&job, self.batch_bytes, now) {
+                    return Some(job);
+                }
+                batch.push(job);
+                None
+            };
+            for job in self.suspects.start(shard, has_deliveries, add_to_batch) {
+                self.held[Source::Broker] -= Load::of(&job);
+                self.insert(job);
+            }
+            if !batch.jobs.is_empty() {
+                return Some(batch);
+            }
+        }
     }
 
     /// Returns a batch if a worker can start one.
@@ -314,7 +362,7 @@ impl Scheduler {
             }
         };
         if batch.reservation.batch_limit == BatchLimit::Alone {
-            if self.idle_workers() < self.workers {
+            if self.delays_isolated || self.idle_workers() < self.workers {
                 self.solo = Solo::Waiting(batch);
                 return None;
             }
@@ -331,6 +379,8 @@ impl Scheduler {
     pub(crate) fn next_started_batch(&mut self, now: Instant) -> Option<Batch> {
         loop {
             let mut batch = self.next_batch(now)?;
+            self.suspects
+                .record_dropped(batch.jobs.iter().filter(|job| !job.has_started));
             batch.jobs.retain(|job| job.has_started);
             if !batch.jobs.is_empty() {
                 return Some(batch);
@@ -344,6 +394,12 @@ impl Scheduler {
     /// If the batch left a dequeued message unprocessed, later dequeued messages with that key must not overtake it.
     /// Returns those later jobs, which the caller must give back to the store.
     pub(crate) fn finish(&mut self, finished: FinishedBatch) -> Vec<Job> {
+        if finished.reservation.stores_suspects {
+            self.held[Source::Broker] -= finished.reservation.load;
+            self.held[Source::Broker] += finished.requeued.iter().map(Load::of).sum();
+            self.suspects.finish(finished.reservation.shard, finished.requeued);
+            return Vec::new();
+        }
         let Reservation {
             source,
             keys,
@@ -353,6 +409,7 @@ impl Scheduler {
             shard,
             limit_index,
             permit,
+            stores_suspects: _,
         } = finished.reservation;
         drop(permit);
         self.running.finish(source, shard);
@@ -609,6 +666,7 @@ impl Batch {
             batch_limit: BatchLimit::AtMost(usize::MAX),
             limit_index: None,
             permit: None,
+            stores_suspects: false,
         };
         Self {
             jobs: Vec::new(),

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 
 use super::*;
-use crate::engine::job::{DeliveryNumber, JobState, Origin, ParkReason};
+use crate::engine::job::{DeliveryNumber, JobState, Origin, ParkReason, Trust};
 
 const MAX_PAYLOAD: usize = 40;
 
@@ -36,7 +36,9 @@ fn options(batch: usize, concurrency: usize) -> Options {
 #[derive(Debug, Clone)]
 enum Action {
     Add(Source, Option<usize>, usize),
+    AddSuspect(Option<usize>, usize),
     Start,
+    StoreSuspects,
     /// Ends a running batch. The fields select the batch, the job within it, and that job's outcome.
     Finish(usize, usize, Outcome),
     Wait,
@@ -58,7 +60,10 @@ fn action() -> impl Strategy<Value = Action> {
     let outcome = prop::sample::select(&[Done, Done, Done, Split, Alone, Delay, Fail][..]);
     prop_oneof![
         6 => (source, prop::option::weighted(0.8, 0..5_usize), 0..MAX_PAYLOAD).prop_map(|(source, key, bytes)| Action::Add(source, key, bytes)),
+        2 => (prop::option::weighted(0.8, 0..5_usize), 0..MAX_PAYLOAD)
+            .prop_map(|(key, bytes)| Action::AddSuspect(key, bytes)),
         3 => Just(Action::Start),
+        2 => Just(Action::StoreSuspects),
         3 => (0..9_usize, 0..9_usize, outcome).prop_map(|(batch, job, outcome)| Action::Finish(batch, job, outcome)),
         1 => Just(Action::Wait),
         1 => Just(Action::RemoveUnstarted),
@@ -70,18 +75,30 @@ struct Model {
     options: Options,
     now: Instant,
     running: Vec<Batch>,
+    /// The running batches of suspects, which occupy no worker.
+    storing: Vec<Batch>,
     /// The jobs still in the scheduler, by arrival number.
     inside: BTreeMap<u64, (Source, Option<String>, Load)>,
 }
 
 impl Model {
     fn add(&mut self, source: Source, key: Option<usize>, bytes: usize) {
+        self.add_job(job(source, key, bytes, self.options.batch), key, bytes);
+    }
+
+    fn add_suspect(&mut self, key: Option<usize>, bytes: usize) {
+        let mut job = job(Source::Broker, key, bytes, self.options.batch);
+        (job.trust, job.task) = (Trust::Suspect, Task::Park(ParkReason::Suspect));
+        self.add_job(job, key, bytes);
+    }
+
+    fn add_job(&mut self, mut job: Job, key: Option<usize>, bytes: usize) {
+        let source = Source::of(&job);
         let remaining = self.scheduler.remaining_capacity(source, 0);
         if remaining.messages == 0 || remaining.bytes == 0 {
             return;
         }
         let has_no_allowance = self.scheduler.delayed.is_empty();
-        let mut job = job(source, key, bytes, self.options.batch);
         job.shard = key.unwrap_or(bytes) % 2;
         let facts = (source, job.pending.ordering_key.clone(), Load::of(&job));
         self.scheduler.add(job);
@@ -103,6 +120,21 @@ impl Model {
                 held.bytes < self.options.prefetch_bytes + MAX_PAYLOAD,
                 "memory is bounded"
             );
+        }
+    }
+
+    fn store_suspects(&mut self) {
+        while let Some(batch) = self.scheduler.next_suspects(self.now) {
+            assert!((1..=self.options.batch).contains(&batch.jobs.len()));
+            for (index, job) in batch.jobs.iter().enumerate() {
+                assert!(job.is_suspect() && job.shard == batch.reservation.shard);
+                for (earlier, (source, key, _)) in self.inside.range(..job.arrival) {
+                    let is_related = *source == Source::Broker && key.is_some() && key.as_deref() == job.key();
+                    let is_before = batch.jobs[..index].iter().any(|job| job.arrival == *earlier);
+                    assert!(!is_related || is_before, "a key's deliveries are stored in order");
+                }
+            }
+            self.storing.push(batch);
         }
     }
 
@@ -152,10 +184,13 @@ impl Model {
     }
 
     fn finish(&mut self, batch: usize, job: usize, outcome: Outcome) {
-        if self.running.is_empty() {
+        let Some(index) = batch.checked_rem(self.running.len() + self.storing.len()) else {
             return;
-        }
-        let Batch { mut jobs, reservation } = self.running.remove(batch % self.running.len());
+        };
+        let Batch { mut jobs, reservation } = match index.checked_sub(self.running.len()) {
+            Some(index) => self.storing.remove(index),
+            None => self.running.remove(index),
+        };
         let chosen = job % jobs.len();
         let mut finished = FinishedBatch::new(reservation, Duration::from_millis(job as u64));
         let mut left: Vec<u64> = Vec::new();
@@ -217,12 +252,15 @@ fn invariants_hold_for_random_jobs_and_results() {
             options,
             now: Instant::now(),
             running: Vec::new(),
+            storing: Vec::new(),
             inside: BTreeMap::new(),
         };
         for action in actions {
             match action {
                 Action::Add(source, key, bytes) => model.add(source, key, bytes),
+                Action::AddSuspect(key, bytes) => model.add_suspect(key, bytes),
                 Action::Start => model.start(),
+                Action::StoreSuspects => model.store_suspects(),
                 Action::Finish(batch, job, outcome) => model.finish(batch, job, outcome),
                 Action::Wait => model.wait(),
                 Action::RemoveUnstarted => model.remove_unstarted(),
@@ -234,11 +272,16 @@ fn invariants_hold_for_random_jobs_and_results() {
             model.add(Source::Broker, Some(round % 5), 0);
             model.add(Source::Store, None, 0);
             model.wait();
+            model.store_suspects();
+            while !model.storing.is_empty() {
+                model.finish(model.running.len(), 8, Outcome::Done);
+            }
             model.start();
             model.finish(0, 8, Outcome::Done);
         }
         assert_eq!(model.inside.range(..=last).count(), 0, "nothing starves");
         for _ in 0..=model.inside.len() {
+            model.store_suspects();
             model.start();
             model.finish(0, 1, Outcome::Done);
             model.wait();

@@ -17,7 +17,7 @@ use crate::broker::{DeliveryOrder, FetchLimit, Fetched};
 use crate::engine::acks::Reply;
 use crate::engine::acks::outcomes::DeliveryOutcome;
 use crate::engine::counts::Reordering;
-use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, ParkReason, Task};
+use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, ParkReason, Task, Trust};
 use crate::engine::options::Sources;
 use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
@@ -28,6 +28,9 @@ use crate::stored_texts::StoredError;
 
 /// A message that was delivered more often than this is suspected of crashing the process.
 const MAX_TRUSTED_DELIVERIES: u32 = 2;
+
+/// How long a message that may crash the process waits for the first fetch, and for more suspects after the latest one.
+const SUSPECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The minimum interval between fetches while the broker has no messages.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -50,6 +53,10 @@ pub(crate) struct BrokerSource<'p> {
     age_check: AgeCheck,
     redelivery_logs: LogThrottle,
     gate: Box<dyn Gate>,
+    /// Whether the next fetch may return suspects, because it is the first or the previous one ended with a suspect.
+    may_fetch_suspects: bool,
+    /// When the latest suspect arrived, or else when the consumer became active.
+    suspects_expected_at: Option<Instant>,
     /// The fetch in flight. Holds at most one future.
     fetch: FuturesUnordered<BoxFuture<'p, Result<Deliveries>>>,
 }
@@ -69,6 +76,8 @@ impl<'p> BrokerSource<'p> {
             age_check: AgeCheck::new(parts.options.retention),
             redelivery_logs: LogThrottle::default(),
             gate,
+            may_fetch_suspects: parts.options.sources != Sources::Store && parts.supports_pending(),
+            suspects_expected_at: None,
             fetch: FuturesUnordered::new(),
         }
     }
@@ -82,6 +91,13 @@ impl<'p> BrokerSource<'p> {
             Some(limit) => self.fetch.push(Box::pin(fetch(self.parts, limit))),
             None => self.parts.broker_health.record_not_fetching(),
         }
+    }
+
+    /// Returns whether suspects are still on their way to the store. Another crash would return them to the broker, and
+    /// bring them closer to its delivery limit. Call this only while the consumer is active.
+    pub(crate) fn expects_suspects(&mut self, scheduler: &Scheduler, now: Instant) -> bool {
+        let since = *self.suspects_expected_at.get_or_insert(now);
+        (self.may_fetch_suspects || scheduler.has_suspects()) && now < since + SUSPECT_TIMEOUT
     }
 
     /// Waits for the next event. During shutdown, only waits for a fetch that is already in flight. Cancel safe.
@@ -157,7 +173,12 @@ impl<'p> BrokerSource<'p> {
                 job(parts, &self.order, fetched, |receipt| parts.acks.open(receipt, outcome)),
             )
         });
-        let passed = self.gate.admit(jobs.collect());
+        let jobs: Vec<_> = jobs.collect();
+        self.may_fetch_suspects = jobs.last().is_some_and(|(_, job)| job.is_suspect());
+        if jobs.iter().any(|(_, job)| job.is_suspect()) {
+            self.suspects_expected_at = Some(Instant::now());
+        }
+        let passed = self.gate.admit(jobs);
         self.schedule(passed, scheduler);
     }
 
@@ -295,9 +316,12 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     job.policy = options.policy_for(job.message());
 
     let is_suspect = fetched.is_suspect || fetched.deliveries > MAX_TRUSTED_DELIVERIES;
+    if is_suspect && parts.supports_pending() {
+        job.trust = Trust::Suspect;
+    }
     match invalid {
         Some(error) => job.task = Task::Fail(Error::poison(error)),
-        None if is_suspect && parts.supports_pending() => {
+        None if job.is_suspect() => {
             job.task = Task::Park(ParkReason::Suspect);
             job.pending.error = StoredError::suspect();
         }

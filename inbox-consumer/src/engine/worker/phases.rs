@@ -88,7 +88,10 @@ impl<'p> Worker<'p> {
     pub(super) fn begin(&mut self) -> BoxFuture<'_, Result<AnyTx, Abort>> {
         Box::pin(async move {
             self.check_progress()?;
-            self.throttle_permit = Some(self.shard.throttle.acquire().await);
+            // The throttle has one permit per worker, and suspects must not wait for a worker.
+            if !self.reservation.stores_suspects {
+                self.throttle_permit = Some(self.shard.throttle.acquire().await);
+            }
             self.snapshot = self.shard.health.effects.snapshot();
             let Parts { options, commits, .. } = self.parts;
             let inbox = &self.shard.inbox;
