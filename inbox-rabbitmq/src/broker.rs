@@ -1,13 +1,15 @@
 //! [`RabbitMq`], the [`Broker`] for classic and quorum queues.
 
+use std::future::pending;
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
 use inbox_core::{Error, ErrorKind, Result};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
 
 use crate::connection::endpoint::{Endpoint, NodeConnection};
@@ -41,7 +43,7 @@ pub struct RabbitMq {
     is_ordered: AtomicBool,
     /// Whether we have ever declared the queue. Until then, a missing queue or exchange is a configuration error, and
     /// afterward an outage.
-    is_declared: AtomicBool,
+    is_declared: watch::Sender<bool>,
     state: Mutex<State>,
     idle_lock: Mutex<IdleLockDetector>,
     /// A separate connection that `ping` opens to check the server while the main connection in `state` is down.
@@ -70,7 +72,7 @@ impl RabbitMq {
     pub async fn connect(endpoint: Endpoint, queue: Queue) -> Result<Self> {
         queue.declare(&endpoint).await?;
         Ok(Self {
-            is_declared: AtomicBool::new(true),
+            is_declared: watch::Sender::new(true),
             ..Self::connect_lazy(endpoint, queue)
         })
     }
@@ -81,9 +83,12 @@ impl RabbitMq {
     /// The consumer waits for RabbitMQ, and is not [ready](inbox_consumer::Status::is_ready) in the meantime. Any other
     /// error of [`Queue::declare`], such as a wrong password, ends [`run`](inbox_consumer::Consumer::run).
     ///
-    /// **The running consumer declares the queue and its bindings**, within seconds once RabbitMQ responds. If a new
-    /// queue must exist before then, call [`Queue::declare`]. While the store is down or the group is paused, the
-    /// consumer only logs errors of the declaration, and retries it.
+    /// **The running consumer declares the queue and its bindings**, within seconds once RabbitMQ responds. A new queue
+    /// misses the messages that are published before then. A `Service` therefore starts its relays to RabbitMQ only
+    /// after the declaration. Without a `Service`, use [`connect`](Self::connect).
+    ///
+    /// While the store is down or the group is paused, the consumer only logs errors of the declaration, and retries
+    /// it.
     pub fn connect_lazy(endpoint: Endpoint, queue: Queue) -> Self {
         queue.warn_about_arguments();
         if queue.is_existing {
@@ -103,7 +108,7 @@ impl RabbitMq {
             ids: None,
             prefetch: None,
             is_ordered: AtomicBool::new(false),
-            is_declared: AtomicBool::new(false),
+            is_declared: watch::Sender::new(false),
             state: Mutex::default(),
             idle_lock: Mutex::default(),
             ping_connection: parking_lot::Mutex::default(),
@@ -166,7 +171,7 @@ impl RabbitMq {
             State::StandingBy(standby) if standby.channel.status().connected() => standby,
             _ => Box::new(Standby::connect(&self.endpoint, &self.queue).await?),
         };
-        self.is_declared.store(true, Ordering::Relaxed);
+        self.is_declared.send_replace(true);
         let is_ordered = self.is_ordered.load(Ordering::Relaxed);
         let verify_holder = !was_standing_by || standby.should_verify_consumer(&self.queue);
         let access = if is_ordered {
@@ -207,7 +212,7 @@ impl Broker for RabbitMq {
             let node = self.endpoint.preferred();
             let subscribed = with_timeout(Box::pin(self.subscribe(mem::take(&mut state), limit))).await;
             *state = match subscribed.inspect_err(|_| self.endpoint.skip_node(node)) {
-                Err(error) if self.is_declared.load(Ordering::Relaxed) => return Err(subscribe_error(error)),
+                Err(error) if *self.is_declared.borrow() => return Err(subscribe_error(error)),
                 subscribed => subscribed?,
             };
         }
@@ -258,9 +263,9 @@ impl Broker for RabbitMq {
         let state = self.state.lock().await;
         // The consumer does not fetch while its store is down or its group is paused. Without the queue and its
         // bindings, RabbitMQ would drop the messages that are published in the meantime.
-        if !self.is_declared.load(Ordering::Relaxed) {
+        if !*self.is_declared.borrow() {
             Box::pin(self.queue.declare(&self.endpoint)).await?;
-            self.is_declared.store(true, Ordering::Relaxed);
+            self.is_declared.send_replace(true);
         }
         let is_connected = match &*state {
             State::Disconnected => false,
@@ -289,6 +294,16 @@ impl Broker for RabbitMq {
         let queue = &self.queue.name;
         let host = self.endpoint.virtual_host();
         Some(format!("RabbitMQ queue {queue:?}, virtual host {host:?}"))
+    }
+
+    fn declared(&self) -> Option<BoxFuture<'static, ()>> {
+        let mut is_declared = self.is_declared.subscribe();
+        Some(Box::pin(async move {
+            if is_declared.wait_for(|is_declared| *is_declared).await.is_err() {
+                // The consumer has stopped without a queue.
+                pending::<()>().await;
+            }
+        }))
     }
 
     fn keep_order(&self) -> DeliveryOrder {

@@ -9,7 +9,7 @@
 //! # #[tokio::main] async fn main() -> Result<(), BoxError> {
 //! let endpoint = Endpoint::new("amqp://localhost")?;
 //! let queue = Queue::quorum("billing").bind("amq.topic", "orders.*");
-//! let broker = RabbitMq::connect_lazy(endpoint, queue);
+//! let broker = RabbitMq::connect(endpoint, queue).await?;
 //!
 //! // Use a database in production. This store is for tests.
 //! let inbox = Inbox::new(MemoryInbox::with_state(0), "billing")?;

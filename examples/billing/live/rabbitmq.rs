@@ -28,7 +28,7 @@ impl Source for Orders {
     type Broker = RabbitMq;
 
     async fn subscribe(&self) -> Result<RabbitMq> {
-        Ok(RabbitMq::connect_lazy(self.endpoint.clone(), self.queue.clone()))
+        Ok(RabbitMq::connect(self.endpoint.clone(), self.queue.clone()).await?)
     }
 
     async fn is_drained(&self) -> Result<bool> {

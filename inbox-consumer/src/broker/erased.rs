@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use futures_util::future::BoxFuture;
 use inbox_core::Result;
 
 use super::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, Log};
@@ -97,6 +98,10 @@ impl<B: Broker> Broker for Erased<B> {
 
     fn id_source(&self) -> Option<IdSource> {
         self.0.id_source()
+    }
+
+    fn declared(&self) -> Option<BoxFuture<'static, ()>> {
+        self.0.declared()
     }
 
     fn log(&self) -> Option<Arc<dyn Log>> {

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use inbox_core::Result;
 #[cfg(doc)]
 use inbox_core::{Error, ErrorKind};
@@ -195,6 +195,15 @@ pub trait Broker: Send + Sync + 'static {
     /// from this method never stop the consumer. Five seconds without a response also count as an outage.
     async fn ping(&self) -> Result<()> {
         Ok(())
+    }
+
+    /// Returns a future that completes once the subscription exists, if this client declares it only while the consumer
+    /// runs. The future must not complete if the client is dropped before then.
+    ///
+    /// A `Service` awaits the future before it starts a relay whose publisher [needs
+    /// subscriptions](crate::Publisher::needs_subscriptions). The default implementation returns `None`.
+    fn declared(&self) -> Option<BoxFuture<'static, ()>> {
+        None
     }
 
     /// Returns the broker's log, if its messages have positions and can be read again. The consumer then keeps

@@ -57,6 +57,15 @@ pub trait Publisher: Send + Sync + 'static {
     /// If the future is dropped, any of the messages may have been published. Later calls must still work.
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>>;
 
+    /// Returns whether a message reaches only the subscriptions that exist when it is published, and consumers declare
+    /// those subscriptions themselves, as with a RabbitMQ exchange.
+    ///
+    /// A `Service` then starts the relay only after its consumers have [declared](crate::Broker::declared) their
+    /// subscriptions. The default implementation returns `false`.
+    fn needs_subscriptions(&self) -> bool {
+        false
+    }
+
     /// Maps a subject to its destination at the broker. Outbox messages with the same destination are published in one
     /// call, and share one backoff after a failure.
     #[doc(hidden)]
@@ -70,6 +79,10 @@ pub trait Publisher: Send + Sync + 'static {
 impl<P: Publisher + ?Sized> Publisher for Arc<P> {
     async fn publish(&self, messages: &[&Message]) -> Vec<Result<()>> {
         P::publish(self, messages).await
+    }
+
+    fn needs_subscriptions(&self) -> bool {
+        P::needs_subscriptions(self)
     }
 
     #[doc(hidden)]

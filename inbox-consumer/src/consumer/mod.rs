@@ -90,7 +90,7 @@ type EraseUpkeep<S> = fn(&Inbox<S>) -> Inbox<AnyUpkeep>;
 /// With the `metrics` feature, the consumer also reports metrics. See *Monitoring* in the guide.
 #[must_use = "a consumer does nothing until it runs"]
 pub struct Consumer<B, S> {
-    broker: B,
+    pub(crate) broker: B,
     /// One per shard.
     pub(crate) inboxes: Vec<Inbox<S>>,
     pub(crate) options: Options,

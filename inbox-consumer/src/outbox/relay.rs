@@ -31,7 +31,7 @@ use crate::engine::status::LiveStatus;
 /// A message is published only after the previous one with its ordering key is confirmed or a dead letter.
 #[must_use = "a relay does nothing until it runs"]
 pub struct Relay<P, S> {
-    publisher: P,
+    pub(crate) publisher: P,
     pub(crate) consumer: Consumer<NoBroker, S>,
 }
 

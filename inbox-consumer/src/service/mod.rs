@@ -11,7 +11,7 @@ use std::time::Duration;
 use std::{fmt, mem};
 
 use futures_util::FutureExt;
-use futures_util::future::{BoxFuture, select};
+use futures_util::future::{BoxFuture, Shared, join_all, select};
 use inbox_core::{BoxError, Error, ErrorKind, Result, Transactions, for_consumers};
 use tokio::time::sleep;
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -38,8 +38,15 @@ pub type Stop = WaitForCancellationFutureOwned;
 struct Part {
     name: String,
     kind: Kind,
-    /// Starts the part. The argument is the shutdown timeout, which only servers use.
-    start: Box<dyn FnOnce(Duration) -> BoxFuture<'static, Result<()>> + Send>,
+    start: Box<dyn FnOnce(Start) -> BoxFuture<'static, Result<()>> + Send>,
+}
+
+/// What a part needs to start, but is known only once all parts have been added.
+#[derive(Clone)]
+struct Start {
+    server_timeout: Duration,
+    /// Completes when all consumers have [declared](Broker::declared) their subscriptions.
+    declared: Shared<BoxFuture<'static, ()>>,
 }
 
 /// Runs an application's consumers, relays, servers and background tasks (its *parts*), and stops them together.
@@ -83,6 +90,7 @@ struct Part {
 #[must_use = "a service does nothing until it runs"]
 pub struct Service {
     parts: Vec<Part>,
+    declarations: Vec<BoxFuture<'static, ()>>,
     stops: StopTokens,
     probes: Probes,
     until: Option<BoxFuture<'static, ()>>,
@@ -96,6 +104,7 @@ impl Service {
         let stops = StopTokens::default();
         Self {
             parts: Vec::new(),
+            declarations: Vec::new(),
             probes: Probes::new(stops.shutdown.clone()),
             stops,
             until: None,
@@ -125,16 +134,30 @@ impl Service {
         F: Future<Output = Result<ConsumerCounts>> + Send + 'static,
     {
         let name = self.watch("consumer", &mut consumer, self.stops.shutdown.clone().cancelled_owned());
+        self.declarations.extend(consumer.broker.declared());
         let running = run(consumer).map(|ended| ended.map(drop)).boxed();
         self.add(name, Kind::Consumer, |_| running);
         self
     }
 
     /// Adds a relay.
+    ///
+    /// A relay that publishes to RabbitMQ starts only after all of the service's RabbitMQ consumers have declared their
+    /// queues, so that they receive the service's own events. Its messages wait in the outbox until then.
     pub fn relay<P: Publisher, S: Transactions>(mut self, mut relay: Relay<P, S>) -> Self {
         let stop = self.relay_stop_signal(for_consumers::erase(&relay.consumer.inboxes[0]));
         let name = self.watch("relay", &mut relay.consumer, stop);
-        self.add(name, Kind::Relay, |_| relay.run().map(|ended| ended.map(drop)).boxed());
+        let start = |Start { declared, .. }| async move {
+            if relay.publisher.needs_subscriptions() {
+                tokio::select! {
+                    biased;
+                    () = declared => {}
+                    () = relay.consumer.shutdown.get_mut() => return Ok(()),
+                }
+            }
+            relay.run().await.map(drop)
+        };
+        self.add(name, Kind::Relay, |context| start(context).boxed());
         self
     }
 
@@ -176,7 +199,9 @@ impl Service {
                 }
             }
         };
-        self.add(name_from_caller("server"), Kind::Server, |limit| start(limit).boxed());
+        self.add(name_from_caller("server"), Kind::Server, |context| {
+            start(context.server_timeout).boxed()
+        });
         self
     }
 
@@ -272,10 +297,14 @@ impl Service {
             Some(until) => Signals::from_future(until),
             None => watchdog.start()?,
         };
+        let context = Start {
+            server_timeout,
+            declared: join_all(self.declarations).map(drop).boxed().shared(),
+        };
         let mut running = Running::default();
         for Part { name, kind, start } in self.parts {
             let alive = Arc::clone(&alive);
-            running.spawn(name, kind, start(server_timeout).inspect(|_| drop(alive)));
+            running.spawn(name, kind, start(context.clone()).inspect(|_| drop(alive)));
         }
         let signal = tokio::select! {
             signal = signals.next() => Some(signal),
@@ -327,7 +356,7 @@ impl Service {
         &mut self,
         name: String,
         kind: Kind,
-        start: impl FnOnce(Duration) -> BoxFuture<'static, Result<()>> + Send + 'static,
+        start: impl FnOnce(Start) -> BoxFuture<'static, Result<()>> + Send + 'static,
     ) {
         let start = Box::new(start);
         self.parts.push(Part { name, kind, start });

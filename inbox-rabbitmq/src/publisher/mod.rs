@@ -152,4 +152,8 @@ impl Publisher for RabbitMqPublisher {
         }
         results
     }
+
+    fn needs_subscriptions(&self) -> bool {
+        true
+    }
 }

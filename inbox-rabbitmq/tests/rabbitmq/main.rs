@@ -19,6 +19,7 @@ mod queues;
 mod restarts;
 mod scaling;
 mod server;
+mod service;
 mod support;
 #[cfg(feature = "tls")]
 mod tls;
