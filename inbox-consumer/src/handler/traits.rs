@@ -12,8 +12,7 @@ use crate::engine::job::Stepped;
 /// This is a trait because Rust cannot require that the future of an async closure is `Send`. [`Routes`](crate::Routes)
 /// implement it, and [`handler_fn`](crate::handler_fn) turns an `async fn` into a handler.
 ///
-/// Do not wrap routes in a handler of your own, which hides their settings from the consumer. Use
-/// [`Routes::around_with`](crate::Routes::around_with) instead.
+/// A handler of your own cannot wrap routes. Use [`Routes::around_with`](crate::Routes::around_with) instead.
 ///
 /// ```
 /// use inbox_consumer::{Consumer, Handler, MemoryBroker};

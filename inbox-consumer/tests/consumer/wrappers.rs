@@ -1,20 +1,16 @@
-//! The guide's wrapper with a state, and handlers that wrap routes instead.
+//! The guide's wrapper with a state.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use inbox_consumer::{Consumer, Handler, MemoryBroker, Next, Route, Routes, Schedule};
-use inbox_core::{BoxError, Message, MessageId, PendingState};
-use inbox_test_support::Logs;
+use inbox_consumer::{Consumer, MemoryBroker, Next, Route, Routes, Schedule};
+use inbox_core::{BoxError, Message};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-use crate::route_policies::{enqueue, message};
 use crate::store::{Store, Tx, write};
-use crate::timers::{Billing, MINUTE, SECOND, billing, effects, process};
-
-const BYPASS: &str = "code=route_settings_ignored";
+use crate::timers::{MINUTE, SECOND, billing, effects, process};
 
 struct Slow {
     limit: Duration,
@@ -41,15 +37,11 @@ fn guide_has_the_tested_wrapper() {
     assert!(include_str!("wrappers.rs").contains(block.split_once("```").unwrap().0));
 }
 
-async fn note(tx: &mut Tx, message: Message) -> Result<(), BoxError> {
-    write(tx, &message);
-    Ok(())
-}
-
 /// Earlier messages take longer, so they are overtaken unless they have an ordering key.
 async fn book(tx: &mut Tx, message: Message) -> Result<(), BoxError> {
     sleep(u32::from(b'9' - message.payload[0]) * SECOND).await;
-    note(tx, message).await
+    write(tx, &message);
+    Ok(())
 }
 
 #[tokio::test(start_paused = true)]
@@ -79,7 +71,6 @@ async fn wrapper_with_a_state_keeps_order_steps_limits_attempts_and_schedules() 
         broker.publish("mail", &format!("mail {number}"), "");
     }
     broker.publish("charge", "charge", "");
-    let (logs, _collecting) = Logs::warnings();
     let consumer = process(&inbox, &broker).concurrency(8).until(sleep(3 * MINUTE));
     let routes = watched(routes, SECOND, Arc::clone(&slow));
     let counts = consumer.run_parallel(routes).await.unwrap();
@@ -91,78 +82,6 @@ async fn wrapper_with_a_state_keeps_order_steps_limits_attempts_and_schedules() 
     let mails = MAILS.lock();
     assert!(mails.len() == 3 && mails[2] - mails[0] >= 19 * SECOND, "{mails:?}");
     assert_eq!(slow.load(Ordering::Relaxed), 3);
-    assert_eq!(logs.count_errors(BYPASS), 0);
-}
-
-struct Layer(Routes<Tx>);
-
-impl Handler<Tx> for Layer {
-    type Error = BoxError;
-
-    async fn handle(&self, tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
-        self.0.handle(tx, message).await
-    }
-}
-
-/// Runs two messages with the subject `a` through a layer, and returns the log.
-async fn log_of_layer(inbox: &Billing, routes: Routes<Tx>) -> Logs {
-    let broker = MemoryBroker::new();
-    broker.publish("a", "one", "one");
-    broker.publish("a", "two", "two");
-    let (logs, _collecting) = Logs::warnings();
-    let consumer = process(inbox, &broker).until(sleep(SECOND));
-    assert_eq!(consumer.run_parallel(Layer(routes)).await.unwrap().processed, 2);
-    logs
-}
-
-#[tokio::test(start_paused = true)]
-async fn handler_that_wraps_routes_causes_one_error_if_they_lose_something() {
-    let (plain, other) = (|| Routes::new(()).on("a", note), || Route::subject("b"));
-    let step = async |(): ()| Ok::<_, BoxError>(());
-    for (routes, lost) in [
-        (plain().in_order_of(|key: String| key), "ordering keys"),
-        (
-            plain().on(other().in_order_of(|key: String| key), note),
-            "ordering keys",
-        ),
-        (plain().on_step("b", step), "steps before the transaction"),
-        (plain().leased(MINUTE), "the lease"),
-        (plain().on(other().rate_limit(1, SECOND), note), "rate limits"),
-        (plain().on(other().concurrency(1), note), "caps"),
-        (plain().on(other().attempts(1), note), "attempts"),
-        (plain().on(other().backoff(SECOND, SECOND), note), "backoff"),
-        (plain().on(other().handler_timeout(SECOND), note), "time limits"),
-        (
-            plain().schedule(Schedule::every("b", MINUTE).unwrap(), note),
-            "schedules",
-        ),
-    ] {
-        let logs = log_of_layer(&billing(), routes).await;
-        let parts = [BYPASS, "ERROR", "around_with", "billing", &format!("lost={lost:?}")];
-        assert_eq!(logs.count_lines(&parts), 1, "{lost}: {}", logs.take_text());
-    }
-    assert_eq!(log_of_layer(&billing(), plain()).await.take_text(), "");
-}
-
-#[tokio::test(start_paused = true)]
-async fn handler_that_wraps_routes_causes_an_error_if_an_enqueued_message_cannot_wait_for_its_route() {
-    let inbox = billing();
-    enqueue(&inbox, [message("new", "job")]).await;
-    let logs = log_of_layer(&inbox, Routes::new(()).on("a", note)).await;
-    assert_eq!(logs.count_lines(&[BYPASS, "new job", "knows their type"]), 1);
-    assert_eq!(inbox.list_pending(PendingState::Dead, None, 9).await.unwrap().len(), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn direct_call_of_routes_logs_nothing() {
-    let (logs, _collecting) = Logs::warnings();
-    let (inbox, routes) = (billing(), Routes::new(()).on(Route::subject("a").attempts(1), note));
-    let message = message("a", "one").message;
-    let id = MessageId::new("one").unwrap();
-    let outcome = inbox.process(id, async |tx| routes.handle(tx, &message).await).await;
-    assert!(outcome.unwrap().may_acknowledge());
-    assert_eq!(effects(&inbox), ["one"]);
-    assert_eq!(logs.take_text(), "");
 }
 
 #[test]

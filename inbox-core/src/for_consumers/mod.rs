@@ -30,7 +30,6 @@ pub use crate::message::age::AgeHint;
 use crate::message::{Delivery, Lease};
 pub use crate::pending::id_conflicts::{Enqueuing, OnConflict};
 #[doc(hidden)]
-pub use crate::pending::running_handler::handled_group;
 pub use crate::pending::running_handler::handling;
 use crate::store::Transactions;
 #[doc(hidden)]

@@ -20,12 +20,6 @@ pub fn handling<F: Future>(
     HANDLED.scope((group.clone(), ids), handler)
 }
 
-/// Returns the consumer group of the current handler, or `None` if the caller is not running inside a consumer's
-/// handler.
-pub fn handled_group() -> Option<ConsumerGroup> {
-    HANDLED.try_with(|(group, _)| group.clone()).ok()
-}
-
 /// Returns the group and id of the message that the current handler is processing. Returns `None` outside a handler, or
 /// if the handler is processing several messages.
 pub(crate) fn handled_message() -> Option<(ConsumerGroup, MessageId)> {

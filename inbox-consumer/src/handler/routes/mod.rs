@@ -1,6 +1,5 @@
 //! [`Routes`]: one handler for each type of message.
 
-mod bypass;
 mod candidate;
 mod effects;
 mod endpoint;
@@ -20,7 +19,6 @@ use std::time::Duration;
 
 use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 
-use self::bypass::{BypassWarning, SharedSettings};
 use self::candidate::Candidate;
 use self::endpoint::{Direct, StatefulWrapperFn, Stateless, WithState, WithStep, Wrapper};
 pub use self::endpoint::{Next, WrapperFn};
@@ -98,7 +96,6 @@ pub struct Routes<Tx, State = ()> {
     wrappers: Vec<Box<dyn Wrapper<Tx>>>,
     key: Option<KeyFn>,
     ignores_unknown: bool,
-    bypass: BypassWarning,
     group: GroupName,
     has_steps: bool,
     lease: Option<Duration>,
@@ -116,7 +113,6 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             wrappers: Vec::new(),
             key: None,
             ignores_unknown: false,
-            bypass: BypassWarning::default(),
             group: GroupName::default(),
             has_steps: false,
             lease: None,
@@ -445,16 +441,6 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
         }))
     }
 
-    fn check_bypass(&self, message: &Message) {
-        let shared = SharedSettings {
-            has_key: self.key.is_some(),
-            has_lease: self.lease.is_some(),
-            has_schedules: !self.schedules.is_empty(),
-        };
-        let mut routes = self.table.iter().map(|(route, _)| route);
-        self.bypass.check(&mut routes, shared, &self.group, message);
-    }
-
     fn config_error(&self) -> Option<String> {
         if self.misuse.is_some() {
             return self.misuse.clone();
@@ -475,16 +461,37 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
 impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx, State> {
     type Error = BoxError;
 
-    /// Runs the matching route directly, for tests. The route's [step](Routes::on_prepared), which a consumer runs
-    /// before the transaction, runs while `tx` is open.
+    /// **A call of this method does not compile.** A handler that wrapped the routes would hide their ordering keys,
+    /// steps, lease, limits, attempts, failure handlers and schedules from the consumer. Add middleware with
+    /// [`Routes::around_with`], and test routes with a [`TestKit`](crate::TestKit).
     ///
-    /// **Do not call this from your own handler.** The consumer would not see the routes' ordering keys, steps, lease,
-    /// limits, attempts, failure handlers or schedules. An error is logged once if the routes use any of these. Use
-    /// [`Routes::around_with`] instead.
-    async fn handle(&self, tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
-        self.check_bypass(message);
-        let stepped = self.route_step(message).await?;
-        self.route_handle(tx, message, &stepped).await
+    /// `cargo build` reports the error, but `cargo check` does not.
+    ///
+    /// ```compile_fail,E0080
+    /// # use inbox_consumer::{Consumer, Handler, MemoryBroker, Routes};
+    /// # use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx, Message};
+    /// struct Layer(Routes<MemoryTx>);
+    ///
+    /// impl Handler<MemoryTx> for Layer {
+    ///     type Error = BoxError;
+    ///
+    ///     async fn handle(&self, tx: &mut MemoryTx, message: &Message) -> Result<(), BoxError> {
+    ///         self.0.handle(tx, message).await
+    ///     }
+    /// }
+    /// # #[tokio::main] async fn main() -> inbox_core::Result<()> {
+    /// # let consumer = Consumer::new(MemoryBroker::new(), Inbox::new(MemoryInbox::new(), "billing")?);
+    /// # consumer.until(async {}).run_parallel(Layer(Routes::new(()))).await?;
+    /// # Ok(()) }
+    /// ```
+    fn handle(&self, _: &mut Tx, _: &Message) -> impl Future<Output = Result<(), BoxError>> + Send {
+        const REASON: &str = "do not call `Routes::handle`, which hides the routes' order, limits and schedules from \
+                              the consumer; pass the routes to the consumer or a `TestKit`, and add middleware with \
+                              `Routes::around_with`";
+        // This assertion always fails. It mentions `Tx` so that the compiler can evaluate it only once a program calls
+        // this method. A plain `panic!` would break optimized builds of this crate. The consumer calls `route_handle`.
+        const { assert!(size_of::<Tx>() == usize::MAX, "{}", REASON) };
+        ready(Err(REASON.into()))
     }
 
     fn route_plan(&self) -> Result<Plan> {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_consumer::{Consumer, Failed, Handler, Next, Outbox, Routes, TestKit};
+use inbox_consumer::{Consumer, Failed, Next, Outbox, Routes, TestKit};
 use inbox_core::{BoxError, Error, ErrorKind, Message};
 use inbox_test_support::Logs;
 use tokio::time::sleep;
@@ -221,15 +221,4 @@ async fn misuse_fails_at_startup() {
         assert_eq!(error.kind(), ErrorKind::InvalidInput);
         assert!(error.to_string().contains(problem), "{error}");
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn wrapping_the_routes_in_a_handler_is_reported() {
-    let (logs, _collecting) = Logs::warnings();
-    let setup = Setup::new();
-    setup.publish(["a run-poison"]);
-    let routes = Routes::new(App::default()).on("orders", run).or_else(on_failure);
-    let wrapper = async |tx: &mut Tx, message: &Message| routes.handle(tx, message).await;
-    assert_eq!(setup.consumer().run(wrapper).await.unwrap().dead, 1);
-    assert_eq!(logs.count_errors("failure handlers"), 1);
 }
