@@ -75,6 +75,17 @@ impl Field {
         Self { name, path }
     }
 
+    /// Returns the field as a JSON Pointer, which is the same for `type` and `/type`.
+    pub(crate) fn pointer(&self) -> String {
+        let escape = |Name(part): &Name| {
+            part.as_deref()
+                .unwrap_or_default()
+                .replace('~', "~0")
+                .replace('/', "~1")
+        };
+        self.path.iter().flat_map(|part| ["/".into(), escape(part)]).collect()
+    }
+
     /// Returns the field's value as text, or `None` unless it is a string, number or boolean.
     pub(crate) fn value_in(&self, payload: &Members) -> Option<String> {
         payload.read_at(&self.path, |json| match json.as_bytes() {

@@ -35,15 +35,21 @@ fn first_source() -> IdSource {
 }
 
 pub(crate) async fn with_a_fallback(fixture: impl Fixture) {
-    run(fixture, first_source().or(IdSource::header(ID_HEADER))).await;
+    run(fixture, first_source().or(IdSource::header(ID_HEADER)), first_source()).await;
 }
 
 pub(crate) async fn with_a_replaced_source(fixture: impl Fixture) {
-    run(fixture, IdSource::header(ID_HEADER)).await;
+    let right = || IdSource::header(ID_HEADER);
+    run(
+        fixture,
+        right().replacing(first_source()),
+        first_source().replacing(right()),
+    )
+    .await;
 }
 
 /// Needs a runtime with one thread, whose logs it reads.
-async fn run(fixture: impl Fixture, right_source: IdSource) {
+async fn run(fixture: impl Fixture, right_source: IdSource, rolled_back: IdSource) {
     let (logs, _collecting) = Logs::warnings();
     let mut service = Service {
         fixture,
@@ -57,7 +63,7 @@ async fn run(fixture: impl Fixture, right_source: IdSource) {
     }
     service.publish_and_wait().await;
 
-    for source in [&right_source, &first_source(), &right_source] {
+    for source in [&right_source, &rolled_back, &right_source] {
         for _ in 0..REPLICAS {
             service.start(source.clone()).await;
             service.publish_and_wait().await;

@@ -5,7 +5,7 @@
 //! | consuming (**required**) | [`fetch`](Broker::fetch), [`ack`](Broker::ack), [`nack`](Broker::nack), [`extend`](Broker::extend) and [`ack_deadline`](Broker::ack_deadline) |
 //! | message order and partitions | [`keep_order`](Broker::keep_order), [`is_current`](Broker::is_current), [`close`](Broker::close) |
 //! | recovery from database restores and broker replays | [`Log`], returned by [`Broker::log`] |
-//! | [sortable message ids](crate::OrderedIds) | [`id_source`](Broker::id_source) |
+//! | rejecting a changed id source, and [sortable message ids](crate::OrderedIds) | [`id_source`](Broker::id_source) |
 //! | publishing from an outbox | [`Publisher`](crate::Publisher) |
 //! | health and configuration checks | [`source`](Broker::source), [`ping`](Broker::ping) |
 //! | higher throughput and bounded memory | [`ack_batch`](Broker::ack_batch), [`fetch_within`](Broker::fetch_within) |
@@ -163,16 +163,18 @@ pub trait Broker: Send + Sync + 'static {
     /// meaning unknown.
     ///
     /// All clients that share the work must return the same string. The `inbox check` command warns if the consumers of
-    /// one group report different strings.
+    /// one group report different strings. Keep the string stable across versions, because the group's [id
+    /// source](Self::id_source) is stored under it.
     fn source(&self) -> Option<String> {
         None
     }
 
     /// Returns the id source that this broker uses to [identify](IdSource::identify) messages.
     ///
-    /// Turning [ordered ids](crate::OrderedIds) on or off changes message ids, so existing records would no longer
-    /// catch duplicates. The consumer checks the returned source at startup, and fails to start if it does not match
-    /// the group's records. The default implementation returns `None`, which counts as unordered.
+    /// Replacing the source, or turning [ordered ids](crate::OrderedIds) on or off, changes message ids, so existing
+    /// records would no longer catch duplicates. The consumer checks the returned source at startup, and fails to start
+    /// if it does not match the group's records. The default implementation returns `None`, which counts as unordered,
+    /// and leaves a replacement unnoticed.
     ///
     /// By convention, a broker lets applications set this source with an `ids(impl Into<IdSource>)` method, and exports
     /// the name of its id header as a constant.

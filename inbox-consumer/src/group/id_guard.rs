@@ -1,4 +1,5 @@
-//! Prevents a consumer from starting with message ids that would not match the group's existing records.
+//! Prevents a consumer from starting with message ids that would not match the group's existing records. This module
+//! checks the format of the ids, and [`IdSourceCheck`] checks where they are read from.
 //!
 //! A message's id has two possible formats. An *unordered* id is a plain hash. An *ordered* id starts with the
 //! message's sequence number or timestamp. A process that uses only one format cannot see records in the other, and
@@ -27,6 +28,7 @@ use crate::engine::options::{GroupKind, Sources};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, is_out_of_space, with_store_timeout};
 use crate::group::history::GroupHistory;
+use crate::group::id_source::IdSourceCheck;
 use crate::group::retention::Retention;
 
 const HOW_TO_SWITCH: &str = "deploy `.ordered().switching_at(..)` first, and `.switched_during(..)` one retention later. If \
@@ -41,6 +43,7 @@ const PAGE_SIZE: u32 = 1_000;
 pub(crate) struct IdGuard {
     /// `None` for a consumer without a broker.
     ids: Option<Ids>,
+    source: Option<IdSourceCheck>,
     /// Caches [`any_shard_has_run`], which queries every shard, so that each shard's check does not repeat it.
     has_used_shard: OnceCell<bool>,
 }
@@ -49,6 +52,7 @@ impl IdGuard {
     pub(crate) fn new(parts: &Parts) -> Result<Self> {
         Ok(Self {
             ids: Ids::of(parts)?,
+            source: IdSourceCheck::of(&*parts.broker),
             has_used_shard: OnceCell::new(),
         })
     }
@@ -129,9 +133,18 @@ impl Extension for IdGuard {
         if let GroupKind::Outbox(follow_ups) = parts.options.group {
             return health.retry(|| check_relay(inbox, follow_ups)).await;
         }
+        // Store nothing until both checks have passed. Otherwise, a rejected deployment could lock out the former.
+        let outdated = match &self.source {
+            Some(source) => health.retry(|| source.compare(inbox)).await?.map(|_| source),
+            None => None,
+        };
         match &self.ids {
-            Some(Ids::Unordered) => health.retry(|| check_unordered(inbox)).await,
-            Some(Ids::Ordered(ids)) => health.retry(|| self.check_ordered(parts, shard, ids)).await,
+            Some(Ids::Unordered) => health.retry(|| check_unordered(inbox)).await?,
+            Some(Ids::Ordered(ids)) => health.retry(|| self.check_ordered(parts, shard, ids)).await?,
+            None => {}
+        }
+        match outdated {
+            Some(source) => health.retry(|| source.store(inbox)).await,
             None => Ok(()),
         }
     }

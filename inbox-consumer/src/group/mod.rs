@@ -3,6 +3,7 @@
 mod history;
 pub(crate) mod home;
 pub(crate) mod id_guard;
+mod id_source;
 pub(crate) mod keep_records;
 pub(crate) mod outbox_mark;
 pub(crate) mod pause;

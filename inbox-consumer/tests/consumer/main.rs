@@ -29,6 +29,7 @@ mod full_disk;
 mod growth;
 mod handoff_logs;
 mod head_start;
+mod id_changes;
 mod idle_caps;
 mod ids;
 mod kills;

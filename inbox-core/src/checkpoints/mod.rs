@@ -8,7 +8,7 @@ mod checkpoint;
 mod evidence;
 pub(crate) mod health;
 mod invariants;
-mod json;
+pub(crate) mod json;
 mod notes;
 mod numbers;
 pub(crate) mod operators;

@@ -55,7 +55,8 @@ pub mod ordered {
 #[doc(hidden)]
 pub mod state {
     pub use crate::group_state::rows::{
-        GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, LimitRow, Pause, Rows, Term, is_refusal,
+        GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, IdSourceRow, LimitRow, Pause, Rows, Term,
+        is_refusal,
     };
 }
 

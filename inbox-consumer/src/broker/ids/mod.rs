@@ -1,6 +1,7 @@
 //! [`IdSource`]: how a broker derives message ids.
 
 mod cloud_events;
+mod description;
 mod field;
 mod header;
 mod ordered;
@@ -23,8 +24,10 @@ use crate::panics::{Callback, catch_panic};
 /// Tells a broker how to derive message ids. A message without a usable id becomes a dead letter whose error explains
 /// the problem.
 ///
-/// **Do not change the id source of a group that has records.** Redelivered messages would get different ids and be
-/// processed again. The only safe changes are adding a [fallback](Self::or) and switching to [ordered ids](OrderedIds).
+/// **A consumer fails to start if its group has read the same subscription with a different id source**, because
+/// redelivered messages would get different ids and be processed again. You can add a [fallback](Self::or), switch to
+/// [ordered ids](OrderedIds), or [declare the replacement](Self::replacing). The consumer cannot compare two functions,
+/// so never change which id a function returns. The check needs the checkpoints table.
 #[derive(Clone)]
 pub struct IdSource(Method);
 
@@ -68,6 +71,11 @@ enum Method {
     TextFunction(Arc<Derive>),
     Either {
         sources: Arc<[IdSource; 2]>,
+        has_position: bool,
+    },
+    Replacing {
+        source: Arc<IdSource>,
+        former: Arc<IdSource>,
         has_position: bool,
     },
     Ordered {
@@ -125,7 +133,10 @@ impl IdSource {
     pub const fn is_position(&self) -> bool {
         matches!(
             self.0,
-            Method::Position | Method::Either { has_position: true, .. } | Method::Ordered { has_position: true, .. }
+            Method::Position
+                | Method::Either { has_position: true, .. }
+                | Method::Replacing { has_position: true, .. }
+                | Method::Ordered { has_position: true, .. }
         )
     }
 
@@ -193,6 +204,28 @@ impl IdSource {
         })
     }
 
+    /// Declares that this source replaces `former`, so that a consumer starts although its group has used `former`.
+    ///
+    /// **Unless both sources derive the same ids, a redelivery or duplicate of an earlier message repeats its effect.**
+    /// Prefer a [fallback](Self::or). Otherwise, stop all consumers cleanly before you deploy. A consumer with `former`
+    /// then no longer starts, unless it declares the opposite replacement.
+    ///
+    /// The declaration accepts no other change, so it can stay in your code. Call it before [`ordered`](Self::ordered).
+    ///
+    /// ```
+    /// use inbox_consumer::IdSource;
+    ///
+    /// let ids = IdSource::json_field("event_id").replacing(IdSource::header("Nats-Msg-Id"));
+    /// ```
+    #[must_use]
+    pub fn replacing(self, former: Self) -> Self {
+        Self(Method::Replacing {
+            has_position: self.is_position(),
+            source: Arc::new(self),
+            former: Arc::new(former),
+        })
+    }
+
     /// Creates a message without an id. A broker implementation fills in the other fields and then calls
     /// [`identify`](Self::identify).
     pub fn unidentified(payload: impl Into<Vec<u8>>) -> Message {
@@ -254,6 +287,7 @@ impl IdSource {
                 position_millis: epoch_millis(message),
                 ..with_uuid_text(position(message)).into()
             }),
+            Method::Replacing { source, .. } => source.read(message),
             Method::Ordered { ids, .. } => ids.read(message),
             Method::Function(derive) | Method::TextFunction(derive) => {
                 let failed = |error| invalid("cannot derive the id of the message".into()).with_source(error);

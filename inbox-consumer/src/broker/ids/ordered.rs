@@ -77,6 +77,7 @@ impl IdSource {
     fn any_method(&self, is_wanted: fn(&Method) -> bool) -> bool {
         match &self.0 {
             Method::Either { sources, .. } => sources.iter().any(|source| source.any_method(is_wanted)),
+            Method::Replacing { source, .. } => source.any_method(is_wanted),
             method => is_wanted(method),
         }
     }

@@ -10,6 +10,7 @@
 //! | `limit/ID` | a rate limit's state | the limit starts fresh | the limit starts fresh | a consumer with rate limits does not start |
 //! | `home` | which shard stores schedules and rate limits | a consumer elects a shard | as if the table were missing | the first shard is used, with a warning if there are several |
 //! | `ids` | whether message ids are plain hashes or ordered (sorted by a number) | ids are plain hashes | no consumer that reads from a broker starts | a consumer with ordered ids does not start |
+//! | `id-source/ID` | where one subscription's message ids are read from | the next consumer stores its id source | no consumer of that subscription starts | the id source is not checked |
 //!
 //! Every read also returns the store's time. To get only the time, we read the name `clock`, which never has a row. If
 //! the table is missing, timers compute the store's time from the expiry of a temporary lease.
@@ -17,6 +18,7 @@
 #![allow(clippy::missing_errors_doc, reason = "`GroupState` names them once")]
 
 mod home;
+mod id_source;
 mod ids;
 mod limit;
 mod overview;
@@ -24,6 +26,7 @@ mod pause;
 mod table;
 
 pub use self::home::{HomeRole, HomeRow, Term};
+pub use self::id_source::IdSourceRow;
 pub use self::ids::{IdOrder, IdOrderRow};
 pub use self::limit::LimitRow;
 pub(crate) use self::overview::Overview;

@@ -1,0 +1,137 @@
+//! A deployment changes the id source.
+
+use inbox_consumer::{Consumer, IdSource, MemoryBroker};
+use inbox_core::{Checkpoints, ErrorKind, Headers, Message, MessageId, Result};
+
+use crate::store::handle;
+use crate::timers::{Billing, billing, effects};
+
+/// Runs a consumer that receives the same event as every other deployment.
+async fn deploy(inbox: &Billing, ids: impl Into<IdSource>) -> Result<()> {
+    let broker = MemoryBroker::new().ids(ids);
+    let headers = Headers::from_iter([("Message-Id", "message-17"), ("Event-Id", "event-17")]);
+    broker.publish_with_headers("orders", headers, r#"{"id":"order-17"}"#);
+    let consumer = Consumer::new(broker.clone(), inbox.clone()).until(async move { broker.drained().await });
+    consumer.run(handle).await.map(drop)
+}
+
+async fn assert_rejected(inbox: &Billing, ids: impl Into<IdSource>) {
+    let error = deploy(inbox, ids).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidInput);
+    assert!(error.to_string().contains("IdSource::replacing"), "{error}");
+}
+
+fn first() -> IdSource {
+    IdSource::header("Message-Id")
+}
+
+fn second() -> IdSource {
+    IdSource::header("Event-Id")
+}
+
+fn function() -> IdSource {
+    IdSource::from_fn(|message| MessageId::from_bytes(&message.payload))
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_source_is_rejected_before_it_repeats_an_effect() {
+    let inbox = billing();
+    deploy(&inbox, first()).await.unwrap();
+    for ids in [
+        second(),
+        second().or(first()),
+        IdSource::json_field("id"),
+        IdSource::cloud_events(),
+        IdSource::position(),
+        function(),
+    ] {
+        assert_rejected(&inbox, ids).await;
+    }
+    assert_rejected(&inbox, second().ordered().switching_at(0)).await;
+    deploy(&inbox, first()).await.unwrap();
+    assert_eq!(effects(&inbox).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn fallback_can_be_added_and_rolled_back_but_not_exchanged() {
+    let inbox = billing();
+    for ids in [first(), first().or(second()), first()] {
+        deploy(&inbox, ids).await.unwrap();
+    }
+    assert_rejected(&inbox, first().or(IdSource::json_field("id"))).await;
+    deploy(&inbox, first().or(second().or(function()))).await.unwrap();
+    deploy(&inbox, first().or(second()).or(function())).await.unwrap();
+    assert_eq!(effects(&inbox).len(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn other_spellings_and_other_functions_are_accepted() {
+    let text = IdSource::from_text_fn(|message: &Message| String::from_utf8(message.payload.clone()));
+    for (before, after) in [
+        (first(), IdSource::header("message-id")),
+        (first(), first().ordered().switching_at(100).into()),
+        (IdSource::json_field("id"), IdSource::json_field("/id")),
+        (function(), text),
+    ] {
+        let inbox = billing();
+        deploy(&inbox, before).await.unwrap();
+        deploy(&inbox, after).await.unwrap();
+        assert_eq!(effects(&inbox).len(), 1);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn declaration_accepts_only_the_replacement_that_it_names() {
+    let inbox = billing();
+    deploy(&inbox, first()).await.unwrap();
+    assert_rejected(&inbox, second().replacing(IdSource::position())).await;
+    for ids in [second().replacing(first()), second().replacing(first()), second()] {
+        deploy(&inbox, ids).await.unwrap();
+    }
+    assert_rejected(&inbox, function().replacing(first())).await;
+    assert_rejected(&inbox, first()).await;
+    deploy(&inbox, first().replacing(second())).await.unwrap();
+    assert_eq!(effects(&inbox).len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replacement_whose_ordered_ids_are_rejected_leaves_the_former_source() {
+    let inbox = billing();
+    deploy(&inbox, first()).await.unwrap();
+    let error = deploy(&inbox, second().replacing(first()).ordered()).await.unwrap_err();
+    assert!(error.to_string().contains("unordered ids"), "{error}");
+    deploy(&inbox, first()).await.unwrap();
+}
+
+#[tokio::test(start_paused = true)]
+async fn group_with_records_but_no_stored_source_starts_and_is_protected_from_then_on() {
+    let inbox = billing();
+    let id = MessageId::new("message-17").unwrap();
+    let processed = inbox.process(id, async |_| Result::<()>::Ok(())).await;
+    assert!(processed.unwrap().may_acknowledge());
+    deploy(&inbox, first()).await.unwrap();
+    assert_rejected(&inbox, second()).await;
+    assert!(effects(&inbox).is_empty());
+}
+
+/// Later versions must recognize this row, so never change the expected texts.
+#[tokio::test(start_paused = true)]
+async fn stored_description_is_stable() {
+    let inbox = billing();
+    let ids = first()
+        .or(IdSource::json_field("a/é~"))
+        .or(IdSource::json_field("/data/0"))
+        .or(IdSource::cloud_events())
+        .or(IdSource::position())
+        .or(function());
+    deploy(&inbox, ids).await.unwrap();
+    let read = inbox.store().read_checkpoints(inbox.group(), "id-source/").await;
+    let expected = concat!(
+        r#"{"locations":["header:message-id","json_field:/a~1\u00e9~0","json_field:/data/0","#,
+        r#""cloud_events","position","function"]}"#
+    );
+    assert_eq!(
+        Vec::from_iter(read.unwrap().rows),
+        [("id-source/c23dad06-7c50-56dd-b168-f19901b820e5".into(), expected.into())]
+    );
+}
