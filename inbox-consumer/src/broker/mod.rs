@@ -5,7 +5,7 @@
 //! | consuming (**required**) | [`fetch`](Broker::fetch), [`ack`](Broker::ack), [`nack`](Broker::nack), [`extend`](Broker::extend) and [`ack_deadline`](Broker::ack_deadline) |
 //! | message order and partitions | [`keep_order`](Broker::keep_order), [`key_scope`](Broker::key_scope), [`is_current`](Broker::is_current), [`close`](Broker::close) |
 //! | recovery from database restores and broker replays | [`Log`], returned by [`Broker::log`] |
-//! | [sortable message ids](crate::OrderedIds) | [`id_source`](Broker::id_source) |
+//! | rejecting a changed id source, and [sortable message ids](crate::OrderedIds) | [`id_source`](Broker::id_source) |
 //! | publishing from an outbox | [`Publisher`](crate::Publisher) |
 //! | health and configuration checks | [`source`](Broker::source), [`ping`](Broker::ping) |
 //! | higher throughput and bounded memory | [`ack_batch`](Broker::ack_batch), [`fetch_within`](Broker::fetch_within) |
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 #[cfg(doc)]
 use inbox_core::{Error, ErrorKind};
 use inbox_core::{Message, Result};
@@ -32,6 +32,13 @@ pub use self::fetched::{FetchLimit, Fetched, LogPosition};
 pub use self::log::{Excerpt, Log, LogProgress};
 use crate::broker::ids::IdSource;
 pub use crate::broker::publisher::is_named_follow_up;
+
+/// The lowest limit on a message's deliveries that a broker should accept.
+///
+/// Restarts and crashes raise the delivery count of messages that never ran. The consumer therefore moves a message to
+/// the store on its third delivery. That can take two more deliveries, for example if the message arrives behind newer
+/// ones, or if the process crashes before the commit.
+pub const MIN_DELIVERY_LIMIT: u32 = 5;
 
 /// A message broker that delivers each message at least once.
 ///
@@ -51,7 +58,7 @@ pub use crate::broker::publisher::is_named_follow_up;
 ///   [`Consumer::in_order_of_keys`](crate::Consumer::in_order_of_keys) reads. From incoming messages, strip
 ///   [`Message::REREAD_HEADER`] and any header that you set yourself.
 /// - **Warn at startup about broker settings that delete messages.** If you lack permission to read the settings, warn
-///   once and continue.
+///   once and continue. Reject a limit on deliveries that is below [`MIN_DELIVERY_LIMIT`].
 #[async_trait]
 pub trait Broker: Send + Sync + 'static {
     /// Identifies a delivery when it is acknowledged.
@@ -165,16 +172,18 @@ pub trait Broker: Send + Sync + 'static {
     /// meaning unknown.
     ///
     /// All clients that share the work must return the same string. The `inbox check` command warns if the consumers of
-    /// one group report different strings.
+    /// one group report different strings. Keep the string stable across versions, because the group's [id
+    /// source](Self::id_source) is stored under it.
     fn source(&self) -> Option<String> {
         None
     }
 
     /// Returns the id source that this broker uses to [identify](IdSource::identify) messages.
     ///
-    /// Turning [ordered ids](crate::OrderedIds) on or off changes message ids, so existing records would no longer
-    /// catch duplicates. The consumer checks the returned source at startup, and fails to start if it does not match
-    /// the group's records. The default implementation returns `None`, which counts as unordered.
+    /// Replacing the source, or turning [ordered ids](crate::OrderedIds) on or off, changes message ids, so existing
+    /// records would no longer catch duplicates. The consumer checks the returned source at startup, and fails to start
+    /// if it does not match the group's records. The default implementation returns `None`, which counts as unordered,
+    /// and leaves a replacement unnoticed.
     ///
     /// By convention, a broker lets applications set this source with an `ids(impl Into<IdSource>)` method, and exports
     /// the name of its id header as a constant.
@@ -197,6 +206,15 @@ pub trait Broker: Send + Sync + 'static {
     /// from this method never stop the consumer. Five seconds without a response also count as an outage.
     async fn ping(&self) -> Result<()> {
         Ok(())
+    }
+
+    /// Returns a future that completes once the subscription exists, if this client declares it only while the consumer
+    /// runs. The future must not complete if the client is dropped before then.
+    ///
+    /// A `Service` awaits the future before it starts a relay whose publisher [needs
+    /// subscriptions](crate::Publisher::needs_subscriptions). The default implementation returns `None`.
+    fn declared(&self) -> Option<BoxFuture<'static, ()>> {
+        None
     }
 
     /// Returns the broker's log, if its messages have positions and can be read again. The consumer then keeps

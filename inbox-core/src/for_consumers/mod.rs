@@ -30,7 +30,6 @@ pub use crate::message::age::AgeHint;
 use crate::message::{Delivery, Lease};
 pub use crate::pending::id_conflicts::{Enqueuing, OnConflict};
 #[doc(hidden)]
-pub use crate::pending::running_handler::handled_group;
 pub use crate::pending::running_handler::handling;
 use crate::store::Transactions;
 #[doc(hidden)]
@@ -56,7 +55,8 @@ pub mod ordered {
 #[doc(hidden)]
 pub mod state {
     pub use crate::group_state::rows::{
-        GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, LimitRow, Pause, Rows, Term, is_refusal,
+        GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, IdSourceRow, LimitRow, Pause, Rows, Term,
+        is_refusal,
     };
 }
 

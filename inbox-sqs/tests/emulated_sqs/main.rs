@@ -7,6 +7,9 @@ mod conformance;
 mod kills;
 mod messages;
 mod order;
+mod redrive;
+#[path = "../../../tests/delivery-limits/restarts.rs"]
+mod restarts;
 mod support;
 mod topics;
 

@@ -43,6 +43,7 @@ pub(crate) struct JobState {
     /// When the consumer got the message from the broker or the store.
     pub(crate) received_at: Instant,
     pub(crate) task: Task,
+    pub(crate) trust: Trust,
     pub(crate) batch_limit: BatchLimit,
     /// Neither this job nor later jobs with its ordering key may start before this time.
     pub(crate) not_before: Option<Instant>,
@@ -91,6 +92,14 @@ pub(crate) struct JobState {
 /// The result of a message's step (the hook that runs before the transaction), if it has one.
 #[derive(Debug, Default)]
 pub struct Stepped(pub(crate) Option<Box<dyn Any + Send + Sync>>);
+
+/// Whether a job must move to the store before it runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Trust {
+    Trusted,
+    /// A delivery that may have crashed a process. Never set if the store cannot keep messages.
+    Suspect,
+}
 
 /// What a delayed job waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -274,6 +283,7 @@ impl JobState {
             arrival: 0,
             received_at: Instant::now(),
             task: Task::Handle,
+            trust: Trust::Trusted,
             batch_limit: BatchLimit::AtMost(batch),
             not_before: None,
             waiting_for: None,
@@ -297,6 +307,10 @@ impl JobState {
 
     pub(crate) const fn message(&self) -> &Message {
         &self.pending.message
+    }
+
+    pub(crate) fn is_suspect(&self) -> bool {
+        self.trust == Trust::Suspect
     }
 
     pub(crate) fn stored_error(&self) -> StoredError<'_> {

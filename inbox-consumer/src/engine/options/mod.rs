@@ -75,8 +75,8 @@ pub(crate) struct Options {
     pub(crate) tombstone_keys: Option<Arc<TombstoneKeys>>,
     /// Set if the handler is `Routes`. Returns a description of a message that matches no route, and otherwise `None`.
     pub(crate) unknown_type: Option<Selector<Option<String>>>,
-    /// Whether a broker message that matches no route counts as processed (`Routes::ignore_unknown`).
-    pub(crate) ignores_unknown: bool,
+    /// Set by `Routes::ignore_unknown`. Returns whether a broker message that matches no route counts as processed.
+    pub(crate) drops_unknown: Option<Selector<bool>>,
     /// Returns whether a message has a handler to run in its transaction. `None` if every message has one.
     ///
     /// A message has no handler if it is ignored, or if its route has only a hook that runs before the transaction.
@@ -172,7 +172,7 @@ impl Default for Options {
             key_scope: None,
             tombstone_keys: None,
             unknown_type: None,
-            ignores_unknown: false,
+            drops_unknown: None,
             has_handler: None,
             shard: None,
             shard_version: None,

@@ -1,6 +1,5 @@
 //! [`Routes`]: one handler for each type of message.
 
-mod bypass;
 mod candidate;
 mod effects;
 mod endpoint;
@@ -20,7 +19,6 @@ use std::time::Duration;
 
 use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 
-use self::bypass::{BypassWarning, SharedSettings};
 use self::candidate::Candidate;
 use self::endpoint::{Direct, StatefulWrapperFn, Stateless, WithState, WithStep, Wrapper};
 pub use self::endpoint::{Next, WrapperFn};
@@ -33,7 +31,7 @@ pub use self::payload::Json;
 pub use self::payload::Payload;
 pub use self::route::Route;
 use self::route::{KeyFn, key_fn};
-use self::untyped::UntypedWarning;
+use self::untyped::require_type;
 use crate::engine::job::Stepped;
 use crate::engine::options::Selector;
 use crate::handler::Handler;
@@ -98,8 +96,6 @@ pub struct Routes<Tx, State = ()> {
     wrappers: Vec<Box<dyn Wrapper<Tx>>>,
     key: Option<KeyFn>,
     ignores_unknown: bool,
-    untyped: UntypedWarning,
-    bypass: BypassWarning,
     group: GroupName,
     has_steps: bool,
     lease: Option<Duration>,
@@ -117,8 +113,6 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
             wrappers: Vec::new(),
             key: None,
             ignores_unknown: false,
-            untyped: UntypedWarning::default(),
-            bypass: BypassWarning::default(),
             group: GroupName::default(),
             has_steps: false,
             lease: None,
@@ -301,7 +295,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     /// route matches [CloudEvents](Route::cloud_event), the function receives each event's data instead of its
     /// envelope.
     ///
-    /// Unless you call [`ignore_unknown`](Self::ignore_unknown), the function also runs for messages that match no
+    /// Unless [`ignore_unknown`](Self::ignore_unknown) drops them, the function also runs for messages that match no
     /// route. Such a message becomes a dead letter, which blocks later messages with its key.
     ///
     /// There are some exceptions:
@@ -337,14 +331,12 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
     ///
     /// Some messages are not ignored:
     ///
-    /// - If any route matches [CloudEvents](Route::cloud_event), an event whose type cannot be read becomes a dead
-    ///   letter.
-    /// - If any route matches on a [field](Route::json_field), a malformed JSON object becomes a dead letter.
+    /// - If your handlers' routes match on a header, a [field](Route::json_field) or a [CloudEvent](Route::cloud_event)
+    ///   type, a message that has none of them becomes a dead letter, because its type is unknown. Examples are a
+    ///   compressed payload, malformed JSON and a Kafka tombstone. To drop such messages, [`ignore`](Self::ignore) them
+    ///   by their subject or a header.
     /// - An [enqueued](inbox_core::Inbox::enqueue) message waits for a consumer that has a route for it, as a newer
     ///   version might during a rolling deployment. After an hour, the message becomes a dead letter.
-    ///
-    /// The consumer warns once if your routes match on a header, a field or a CloudEvent type, but an ignored message
-    /// has none of them.
     pub const fn ignore_unknown(mut self) -> Self {
         self.ignores_unknown = true;
         self
@@ -416,16 +408,23 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
 
     /// Handles a message that matches no route. Returns a poison error unless the message can be ignored.
     fn unknown(&self, candidate: &Candidate<'_>) -> Result<()> {
-        candidate.require_readable()?;
         if self.ignores_unknown {
-            let mut routes = self.table.iter().map(|(route, _)| route);
-            self.untyped.check(&mut routes, candidate, &self.group);
-            return Ok(());
+            let handled = self.table.iter().filter(|(_, handlers)| handlers.is_some());
+            return require_type(handled.map(|(route, _)| route), candidate);
         }
+        candidate.require_readable()?;
         let facts = candidate.describe(self.table.iter().flat_map(|(route, _)| route.facts(candidate)));
         Err(Error::poison(format!(
             "no route matches this message with {facts}; add one and retry it, or ignore its type"
         )))
+    }
+
+    /// Returns a function that tells whether `ignore_unknown` drops a message, given that no route matches it.
+    fn drops(&self) -> Option<Selector<bool>> {
+        let handled = self.table.iter().filter(|(_, handlers)| handlers.is_some());
+        let handled: Vec<Route> = handled.map(|(route, _)| route.clone()).collect();
+        let has_type = move |message: &Message| require_type(handled.iter(), &Candidate::new(message)).is_ok();
+        self.ignores_unknown.then(|| Selector(Arc::new(has_type)))
     }
 
     /// Returns a function that describes a message if it matches no route.
@@ -439,16 +438,6 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
                 !routes.iter().any(|route| route.matches(&candidate)) && candidate.require_readable().is_ok();
             is_unknown.then(|| candidate.describe(routes.iter().flat_map(|route| route.facts(&candidate))))
         }))
-    }
-
-    fn check_bypass(&self, message: &Message) {
-        let shared = SharedSettings {
-            has_key: self.key.is_some(),
-            has_lease: self.lease.is_some(),
-            has_schedules: !self.schedules.is_empty(),
-        };
-        let mut routes = self.table.iter().map(|(route, _)| route);
-        self.bypass.check(&mut routes, shared, &self.group, message);
     }
 
     fn config_error(&self) -> Option<String> {
@@ -471,16 +460,37 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Routes<Tx, State> {
 impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx, State> {
     type Error = BoxError;
 
-    /// Runs the matching route directly, for tests. The route's [step](Routes::on_prepared), which a consumer runs
-    /// before the transaction, runs while `tx` is open.
+    /// **A call of this method does not compile.** A handler that wrapped the routes would hide their ordering keys,
+    /// steps, lease, limits, attempts, failure handlers and schedules from the consumer. Add middleware with
+    /// [`Routes::around_with`], and test routes with a [`TestKit`](crate::TestKit).
     ///
-    /// **Do not call this from your own handler.** The consumer would not see the routes' ordering keys, steps, lease,
-    /// limits, attempts, failure handlers or schedules. An error is logged once if the routes use any of these. Use
-    /// [`Routes::around_with`] instead.
-    async fn handle(&self, tx: &mut Tx, message: &Message) -> Result<(), BoxError> {
-        self.check_bypass(message);
-        let stepped = self.route_step(message).await?;
-        self.route_handle(tx, message, &stepped).await
+    /// `cargo build` reports the error, but `cargo check` does not.
+    ///
+    /// ```compile_fail,E0080
+    /// # use inbox_consumer::{Consumer, Handler, MemoryBroker, Routes};
+    /// # use inbox_core::{BoxError, Inbox, MemoryInbox, MemoryTx, Message};
+    /// struct Layer(Routes<MemoryTx>);
+    ///
+    /// impl Handler<MemoryTx> for Layer {
+    ///     type Error = BoxError;
+    ///
+    ///     async fn handle(&self, tx: &mut MemoryTx, message: &Message) -> Result<(), BoxError> {
+    ///         self.0.handle(tx, message).await
+    ///     }
+    /// }
+    /// # #[tokio::main] async fn main() -> inbox_core::Result<()> {
+    /// # let consumer = Consumer::new(MemoryBroker::new(), Inbox::new(MemoryInbox::new(), "billing")?);
+    /// # consumer.until(async {}).run_parallel(Layer(Routes::new(()))).await?;
+    /// # Ok(()) }
+    /// ```
+    fn handle(&self, _: &mut Tx, _: &Message) -> impl Future<Output = Result<(), BoxError>> + Send {
+        const REASON: &str = "do not call `Routes::handle`, which hides the routes' order, limits and schedules from \
+                              the consumer; pass the routes to the consumer or a `TestKit`, and add middleware with \
+                              `Routes::around_with`";
+        // This assertion always fails. It mentions `Tx` so that the compiler can evaluate it only once a program calls
+        // this method. A plain `panic!` would break optimized builds of this crate. The consumer calls `route_handle`.
+        const { assert!(size_of::<Tx>() == usize::MAX, "{}", REASON) };
+        ready(Err(REASON.into()))
     }
 
     fn route_plan(&self) -> Result<Plan> {
@@ -494,7 +504,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
                 .map(|(route, handlers)| (route.clone(), handlers.is_none()))
                 .collect(),
             shared: self.key.clone(),
-            ignores_unknown: self.ignores_unknown,
+            drops: self.drops(),
             group: self.group.clone(),
         };
         Ok(Plan {
@@ -504,7 +514,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
             has_keys: keys.has_keys(),
             order: keys.into_selector(),
             unknown_type: Some(self.unknown_type()),
-            ignores_unknown: self.ignores_unknown,
+            drops: self.drops(),
             schedules: self.schedules.clone(),
             group: self.group.clone(),
             policies: policies.map_err(|problem| Error::new(ErrorKind::InvalidInput, problem))?,
