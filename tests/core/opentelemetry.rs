@@ -68,7 +68,7 @@ async fn enqueued_message_continues_the_trace_and_keeps_its_fingerprint() {
             .push("traceparent", format!("00-{trace}-00f067aa0ba902b7-01"));
         let _entered = cause.span(inbox.group()).entered();
         let enqueue = inbox.process(cause.id, async |tx| {
-            inbox.enqueue_checked(tx, NewMessage::new("mail", "")?).await
+            inbox.enqueue(tx, NewMessage::new("mail", "")?).await
         });
         assert_eq!(enqueue.await.unwrap(), Outcome::Processed(expected));
     }

@@ -191,7 +191,7 @@ groups:
           runbook: runbooks/id-conflicts.md
           summary: "{{ $labels.messaging_consumer_group_name }}: different messages have the same id"
           description: >-
-            The later ones were not enqueued or sent. First, read the warnings with the code message_id_conflict.
+            Enqueuing or sending the later ones failed. First, find that error in the application's log or dead letters.
             Then give each message its own id.
 
       - alert: InboxDifferingDuplicates

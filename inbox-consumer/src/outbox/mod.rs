@@ -115,14 +115,19 @@ impl<S: Transactions> Outbox<S> {
     /// [subject](NewMessage::subject).
     ///
     /// The id is derived from the outbox's group, the id of `cause`, and `name`. **Give each follow-up of one cause its
-    /// own name**, such as `invoice` or `item-3`.
+    /// own name**, such as `invoice` or `item-3`. If a handler sends two different follow-ups with one name,
+    /// [`send`](Self::send) fails.
     ///
-    /// After a database restore, `cause` may be processed again and send the follow-up a second time. The id is then
-    /// the same, so receivers recognize the duplicate even if its payload differs, for example in a timestamp.
+    /// `cause` may be processed again, for example after a database restore, and send the follow-up a second time. The
+    /// id is then the same, so the outbox and the receivers recognize the duplicate even if its payload differs, for
+    /// example in a timestamp.
+    ///
+    /// The outbox can tell these two cases apart only in a handler that a [`Consumer`](crate::Consumer),
+    /// [`Inbox::process`] or [`Inbox::process_batch`] runs. Elsewhere, `send` fails in both.
     pub fn follow_up_as(&self, cause: &Message, name: &str, payload: impl Into<Vec<u8>>) -> NewMessage {
         let mut follow_up = self.derive_follow_up(cause, [format!("name:{name}").into_bytes()], payload.into());
         follow_up.message.origin = format!("{FOLLOW_UP_ORIGIN}{}", cause.id);
-        follow_up
+        follow_up.with_follow_up_id()
     }
 
     fn derive_follow_up<const N: usize>(
@@ -180,10 +185,8 @@ impl<S: Transactions> Outbox<S> {
     /// own transaction.
     ///
     /// The outbox remembers each id until its record is purged, for example after the [retention
-    /// period](Relay::retention). Sending a remembered id again stores nothing and returns [`Enqueued::Duplicate`].
-    ///
-    /// That is the result even if the id was first used for a different message. Such a conflict is logged, and counted
-    /// in the `inbox.id_conflicts` metric. Use [`send_checked`](Self::send_checked) to get an error instead.
+    /// period](Relay::retention). Sending the same message again stores nothing and returns [`Enqueued::Duplicate`]. A
+    /// different message with that id fails, as in [`Inbox::enqueue`].
     ///
     /// The [ordering key](NewMessage::ordering_key()) is also published as the message's [key](Message::key). With the
     /// `opentelemetry` feature, the message continues the current trace.
@@ -191,39 +194,17 @@ impl<S: Transactions> Outbox<S> {
     /// # Errors
     ///
     /// - [`ErrorKind::InvalidInput`] if the message has no subject.
-    /// - [`ErrorKind::PayloadMismatch`] if the message comes from [`follow_up`](Self::follow_up), and its id was
-    ///   already used for a different message.
+    /// - [`ErrorKind::PayloadMismatch`] if the id belongs to a different message, unless this one has
+    ///   [`first_wins`](NewMessage::first_wins) set or repeats a [follow-up](Self::follow_up_as). `tx` is then unchanged
+    ///   and still usable.
     /// - The errors of [`Inbox::enqueue`].
     ///
-    /// After an error, or if you drop the future, roll back `tx`.
+    /// After any other error, or if you drop the future, roll back `tx`.
     pub async fn send<T: Send>(&self, tx: &mut T, outgoing: NewMessage) -> Result<Enqueued>
     where
         S: EnqueueIn<T>,
     {
-        let message_id = outgoing.message.id;
-        let sent = self.inbox.enqueue(tx, self.prepare(outgoing)?).await?;
-        if sent == Enqueued::Duplicate {
-            tracing::warn!(
-                code = "outbox_duplicate_skipped",
-                group = %self.inbox.group(), %message_id,
-                help = "If it is a different message, send it again with its own id.",
-                "the outbox did not send a message because its id was already sent; harmless if it is the same message"
-            );
-        }
-        Ok(sent)
-    }
-
-    /// Like [`send`](Self::send), but fails if the id belongs to a different message, as [`Inbox::enqueue_checked`] does.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorKind::PayloadMismatch`] if the id belongs to a different message. `tx` is then unchanged and
-    /// still usable. Other errors and cancel safety are the same as for [`send`](Self::send).
-    pub async fn send_checked<T: Send>(&self, tx: &mut T, outgoing: NewMessage) -> Result<Enqueued>
-    where
-        S: EnqueueIn<T>,
-    {
-        self.inbox.enqueue_checked(tx, self.prepare(outgoing)?).await
+        self.inbox.enqueue(tx, self.prepare(outgoing)?).await
     }
 
     /// Like [`send`](Self::send), but stores many messages in a few round trips. Returns one result per message.
@@ -231,34 +212,23 @@ impl<S: Transactions> Outbox<S> {
     ///
     /// # Errors
     ///
-    /// Errors and cancel safety are the same as for [`send`](Self::send). After an error, `tx` may contain some of the
-    /// messages, so roll it back.
+    /// Errors and cancel safety are the same as for [`send`](Self::send). One id conflict fails the whole call. After
+    /// any error, `tx` may contain some of the messages, so roll it back.
     pub async fn send_batch<T: Send>(&self, tx: &mut T, outgoing: impl Into<Vec<NewMessage>>) -> Result<Vec<Enqueued>>
     where
         S: EnqueueIn<T>,
     {
-        let sent = self.inbox.enqueue_batch(tx, self.prepare_all(outgoing.into())?).await?;
-        let messages = sent.iter().filter(|sent| **sent == Enqueued::Duplicate).count();
-        if messages > 0 {
-            tracing::warn!(
-                code = "outbox_duplicate_skipped",
-                group = %self.inbox.group(), messages,
-                help = "If they are different messages, send each again with its own id.",
-                "the outbox did not send some messages because their ids were already sent; harmless if they are the \
-                 same messages"
-            );
-        }
-        Ok(sent)
+        self.inbox.enqueue_batch(tx, self.prepare_all(outgoing.into())?).await
     }
 
-    /// Like [`send_batch`](Self::send_batch), but checks each id as [`send_checked`](Self::send_checked) does.
+    /// Like [`send_batch`](Self::send_batch), but reports each id conflict in its message's result. The other messages
+    /// are sent, and `tx` remains usable.
     ///
-    /// If an id was already used for a different message, that message's entry in the result is an error. The other
-    /// messages are sent, and `tx` remains usable.
+    /// **Inspect every result.** `?` alone drops these errors, and with them the messages.
     ///
     /// # Errors
     ///
-    /// Errors and cancel safety are the same as for [`send_batch`](Self::send_batch).
+    /// Other errors and cancel safety are the same as for [`send_batch`](Self::send_batch).
     pub async fn send_batch_checked<T: Send>(
         &self,
         tx: &mut T,

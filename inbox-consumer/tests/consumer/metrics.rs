@@ -260,10 +260,8 @@ fn outbox_reports_its_messages_its_conflicts_and_its_relays() {
         let mut tx = setup.store().begin().await.unwrap();
         for payload in ["first", "first", "second"] {
             let message = NewMessage::new("a", payload).unwrap().subject("invoices");
-            outbox
-                .send(&mut tx, message.delay(Duration::from_secs(3_600)))
-                .await
-                .unwrap();
+            let sent = outbox.send(&mut tx, message.delay(Duration::from_secs(3_600))).await;
+            assert_eq!(sent.is_ok(), payload == "first");
         }
         setup.store().commit(tx).await.unwrap();
         assert_eq!(value("inbox_id_conflicts_total", ""), 1);

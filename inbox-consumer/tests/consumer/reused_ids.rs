@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, Outbox};
-use inbox_core::{BoxError, Enqueued, ErrorKind, Message, MessageId, NewMessage, PendingState, Transactions};
-use inbox_test_support::warnings;
+use inbox_core::{BoxError, Enqueued, ErrorKind, Inbox, Message, MessageId, NewMessage, PendingState, Transactions};
 use tokio::time::sleep;
 
-use crate::store::{Setup, Store, handle};
+use crate::store::{Setup, Store, Tx, handle};
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
@@ -16,7 +15,7 @@ fn cancellation() -> NewMessage {
 }
 
 #[tokio::test(start_paused = true)]
-async fn other_content_is_reported_and_the_same_is_not() {
+async fn other_content_is_rejected_unless_the_first_wins() {
     let setup = Setup::new();
     let (inbox, outbox) = (&setup.inbox, Outbox::new(&setup.inbox).unwrap());
     let mut tx = setup.store().begin().await.unwrap();
@@ -33,25 +32,24 @@ async fn other_content_is_reported_and_the_same_is_not() {
         (cancellation().ordering_key("7"), true),
         (cancellation().header("reason", "fraud"), true),
     ] {
-        let lines = warnings("code=message_id_conflict", async {
-            assert_eq!(
-                inbox.enqueue(&mut tx, message.clone()).await.unwrap(),
-                Enqueued::Duplicate
-            );
-            assert_eq!(
-                outbox.send(&mut tx, message.clone()).await.unwrap(),
-                Enqueued::Duplicate
-            );
-        });
-        assert_eq!(lines.await.len(), 2 * usize::from(is_other), "{message:?}");
+        let repeat = || message.clone().first_wins();
+        assert_eq!(inbox.enqueue(&mut tx, repeat()).await.unwrap(), Enqueued::Duplicate);
+        assert_eq!(outbox.send(&mut tx, repeat()).await.unwrap(), Enqueued::Duplicate);
         let expected = if is_other {
             Err(ErrorKind::PayloadMismatch)
         } else {
             Ok(Enqueued::Duplicate)
         };
-        let enqueued = inbox.enqueue_checked(&mut tx, message.clone()).await;
+        let enqueued = inbox.enqueue(&mut tx, message.clone()).await;
         assert_eq!(enqueued.map_err(|error| error.kind()), expected);
-        let sent = outbox.send_checked(&mut tx, message).await;
+        let sent = outbox.send(&mut tx, message.clone()).await;
+        assert_eq!(sent.map_err(|error| error.kind()), expected);
+
+        let expected = expected.map(|enqueued| vec![Enqueued::Duplicate, enqueued]);
+        let batch = [cancellation(), message];
+        let enqueued = inbox.enqueue_batch(&mut tx, batch.clone()).await;
+        assert_eq!(enqueued.map_err(|error| error.kind()), expected);
+        let sent = outbox.send_batch(&mut tx, batch).await;
         assert_eq!(sent.map_err(|error| error.kind()), expected);
     }
     setup.store().commit(tx).await.unwrap();
@@ -63,18 +61,110 @@ async fn other_content_is_reported_and_the_same_is_not() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reminder_that_enqueues_its_own_id_is_reported() {
+async fn reminder_that_enqueues_its_own_id_fails() {
     let setup = Setup::new();
     let reminder = || NewMessage::new("reminder-17", "").unwrap();
     let mut tx = setup.store().begin().await.unwrap();
     setup.inbox.enqueue(&mut tx, reminder()).await.unwrap();
     setup.store().commit(tx).await.unwrap();
-    let lines = warnings("code=message_id_conflict", async {
-        let consumer = Consumer::from_store(setup.inbox.clone()).until(sleep(Duration::from_secs(1)));
-        let run = consumer.run(async |tx, _| setup.inbox.enqueue(tx, reminder().delay(DAY)).await.map(drop));
-        assert_eq!(run.await.unwrap().processed, 1);
+    let consumer = Consumer::from_store(setup.inbox.clone()).attempts(1);
+    let consumer = consumer.until(sleep(Duration::from_secs(1)));
+    let run = consumer.run(async |tx, _| setup.inbox.enqueue(tx, reminder().delay(DAY)).await.map(drop));
+    assert_eq!(run.await.unwrap().processed, 0);
+    assert_eq!(setup.find("reminder-17").await.unwrap().state, PendingState::Dead);
+}
+
+#[tokio::test(start_paused = true)]
+async fn two_jobs_with_the_id_of_their_order_commit_nothing() {
+    let setup = Setup::new();
+    let jobs = setup.inbox.for_group("jobs").unwrap();
+    setup.publish(["order-17"]);
+    let run = setup.consumer().run(async |tx, order| {
+        for job in ["invoice", "label"] {
+            jobs.enqueue(tx, NewMessage::new(&order.original_id, job)?).await?;
+        }
+        handle(tx, order).await
     });
-    assert_eq!(lines.await.len(), 1);
+    assert_eq!(run.await.unwrap().dead, 1);
+    assert!(setup.store().effects().is_empty());
+    assert_eq!(jobs.count_pending().await.unwrap().waiting, 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn follow_ups_with_one_name_fail_their_handler() {
+    for (payloads, delays) in [(["pen", "ink"], [DAY; 2]), (["pen"; 2], [DAY, 2 * DAY])] {
+        let setup = Setup::new();
+        let outbox = Outbox::new(&setup.inbox).unwrap();
+        let send_items = async |tx: &mut Tx, order: &Message| {
+            for (payload, delay) in payloads.into_iter().zip(delays) {
+                let item = outbox.follow_up_as(order, "item", payload).subject("items");
+                outbox.send(tx, item.delay(delay)).await?;
+            }
+            handle(tx, order).await
+        };
+        setup.publish(["order-17"]);
+        setup.consumer().run(send_items).await.unwrap();
+        let error = setup.find("order-17").await.unwrap().error;
+        assert!(error.contains("its own name"), "{error}");
+
+        let order = Message::new(MessageId::new("order-18").unwrap(), "");
+        let outcome = setup.inbox.process(order.id, async |tx| send_items(tx, &order).await);
+        assert!(outcome.await.is_err());
+
+        assert!(setup.store().effects().is_empty());
+        assert_eq!(outbox.inbox().count_pending().await.unwrap().waiting, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn follow_up_may_differ_when_its_cause_runs_again() {
+    let setup = Setup::new();
+    let outbox = Outbox::new(&setup.inbox).unwrap();
+    let order = Message::new(MessageId::new("order-17").unwrap(), "order-17");
+    let operator = Inbox::new(setup.store().memory.clone(), "billing").unwrap();
+    let send_at = async |time: &str, tx: &mut Tx| {
+        // Repeating a follow-up within one run is harmless too.
+        for _ in 0..2 {
+            let invoice = outbox.follow_up_as(&order, "invoice", time).subject("invoices");
+            outbox.send(tx, invoice).await?;
+        }
+        handle(tx, &order).await
+    };
+    for time in ["9:00", "9:01"] {
+        setup.publish(["order-17"]);
+        setup
+            .consumer()
+            .run(async |tx, _| send_at(time, tx).await)
+            .await
+            .unwrap();
+        assert!(operator.forget(order.id).await.unwrap());
+    }
+    let outcome = setup.inbox.process(order.id, async |tx| send_at("9:02", tx).await);
+    assert!(outcome.await.unwrap().may_acknowledge());
+    assert!(operator.forget(order.id).await.unwrap());
+    let (orders, inbox) = ([order.id], &setup.inbox);
+    let outcomes = inbox.process_batch(&orders, |id| *id, async |tx, _| send_at("9:03", tx).await);
+    assert!(outcomes.await[0].is_ok());
+
+    assert_eq!(setup.store().effects().len(), 4);
+    assert_eq!(outbox.inbox().count_pending().await.unwrap().waiting, 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn follow_ups_with_one_name_are_rejected_in_the_applications_own_transaction() {
+    let setup = Setup::new();
+    let outbox = Outbox::new(&setup.inbox).unwrap();
+    let order = Message::new(MessageId::new("order-17").unwrap(), "");
+    let item = |payload| outbox.follow_up_as(&order, "item", payload).subject("items");
+    let mut tx = setup.store().begin().await.unwrap();
+    for (item, expected) in [
+        (item("pen"), Ok(Enqueued::New)),
+        (item("pen"), Ok(Enqueued::Duplicate)),
+        (item("ink"), Err(ErrorKind::PayloadMismatch)),
+        (item("ink").first_wins(), Ok(Enqueued::Duplicate)),
+    ] {
+        assert_eq!(outbox.send(&mut tx, item).await.map_err(|error| error.kind()), expected);
+    }
 }
 
 #[tokio::test(start_paused = true)]

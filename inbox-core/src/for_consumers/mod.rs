@@ -28,7 +28,7 @@ pub use crate::inbox::registry::wakeups::Wakeup;
 #[doc(hidden)]
 pub use crate::message::age::AgeHint;
 use crate::message::{Delivery, Lease};
-pub use crate::pending::id_conflicts::{Enqueuing, OnConflict};
+pub use crate::pending::id_conflicts::Enqueuing;
 #[doc(hidden)]
 pub use crate::pending::running_handler::handled_group;
 pub use crate::pending::running_handler::handling;

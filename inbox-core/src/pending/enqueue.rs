@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 
 use super::dropped_enqueue::warn_if_dropped;
-use super::id_conflicts::{Enqueuing, OnConflict};
+use super::id_conflicts::Enqueuing;
 use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
 use crate::store::types::{Enqueued, NewMessage};
@@ -19,9 +19,10 @@ impl<S: InboxStore> Inbox<S> {
     /// With SQLite, use `SqliteTable` to enqueue in a transaction that you began yourself, because rusqlite is
     /// synchronous.
     ///
-    /// Each id is enqueued only once, for as long as its record is kept. If the id was already used for a different
-    /// message, the result is still [`Enqueued::Duplicate`], but the inbox logs a warning and increments the
-    /// `inbox.id_conflicts` metric. Use [`enqueue_checked`](Self::enqueue_checked) to get an error instead.
+    /// Each id is enqueued only once, for as long as its record is kept. Repeating a message returns
+    /// [`Enqueued::Duplicate`]. A different message with the same id is an *id conflict*, and fails unless it has
+    /// [`first_wins`](NewMessage::first_wins) set. Messages differ if their subject, payload, ordering key or headers
+    /// differ. Delays and trace headers are not compared.
     ///
     /// With sharded Redis, each shard is a separate store, and the message goes to the shard of `tx`. **Deduplication
     /// and ordering apply per shard**: if transactions on two shards enqueue the same id, the message is processed
@@ -51,10 +52,12 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// After any error, roll back `tx`; in a handler, return the error. If you commit anyway, the built-in stores
-    /// either fail the commit or make sure that no record is stored without its message.
+    /// Returns [`ErrorKind::PayloadMismatch`] for an id conflict, or if a consumer's handler enqueues the id of the
+    /// message that it is handling. `tx` is then unchanged and still usable.
     ///
-    /// Returns the errors of [`InboxStore::try_claim`], and:
+    /// After any other error, roll back `tx`; in a handler, return the error. If you commit anyway, the built-in stores
+    /// either fail the commit or make sure that no record is stored without its message. These are the errors of
+    /// [`InboxStore::try_claim`], and:
     ///
     /// - [`ErrorKind::InFlight`], which is retryable, if someone else is working on a message with this id.
     /// - [`ErrorKind::InvalidInput`] if the message is too large for the store.
@@ -64,30 +67,20 @@ impl<S: InboxStore> Inbox<S> {
         T: Send,
         S: EnqueueIn<T>,
     {
-        self.enqueue_with(tx, message, OnConflict::Warn).await
-    }
-
-    /// Like [`enqueue`](Self::enqueue), but fails if the id was already used for a different message.
-    ///
-    /// Messages differ if their subject, payload, ordering key or headers differ. Delays and trace headers are not
-    /// compared. The call also fails if a consumer's handler enqueues the id of the message that it is handling.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`ErrorKind::PayloadMismatch`] for an id conflict, which leaves `tx` unchanged and usable. Other errors
-    /// and cancel safety are the same as for [`enqueue`](Self::enqueue).
-    pub async fn enqueue_checked<T>(&self, tx: &mut T, message: NewMessage) -> Result<Enqueued>
-    where
-        T: Send,
-        S: EnqueueIn<T>,
-    {
-        self.enqueue_with(tx, message, OnConflict::Fail).await
+        let new = Enqueuing::new(message, self.group.clone());
+        let stored = self.store.enqueue_in(tx, &new.pending, new.delay);
+        let enqueued = new.finish(warn_if_dropped(&self.group, new.pending.message.id, stored).await)?;
+        tracing::debug!(group = %self.group, message_id = %new.pending.message.id, ?enqueued, "enqueued");
+        if enqueued == Enqueued::New && new.delay.is_zero() {
+            self.wakeups.enqueued(&self.group, new.pending.message.id);
+        }
+        Ok(enqueued)
     }
 
     /// Enqueues several messages like [`enqueue`](Self::enqueue), but in fewer round trips. Returns one result per
     /// message.
     ///
-    /// Messages with the same ordering key keep their order. If an id occurs twice, the second occurrence is a
+    /// Messages with the same ordering key keep their order. If a message occurs twice, the second occurrence is a
     /// duplicate.
     ///
     /// ```
@@ -104,26 +97,25 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Errors and cancel safety are the same as for [`enqueue`](Self::enqueue). After an error, `tx` may contain some
-    /// of the messages, so roll it back.
+    /// Errors and cancel safety are the same as for [`enqueue`](Self::enqueue). One id conflict fails the whole call.
+    /// After any error, `tx` may contain some of the messages, so roll it back.
     pub async fn enqueue_batch<T>(&self, tx: &mut T, messages: impl Into<Vec<NewMessage>>) -> Result<Vec<Enqueued>>
     where
         T: Send,
         S: EnqueueIn<T>,
     {
-        let results = self.enqueue_batch_with(tx, messages.into(), OnConflict::Warn).await?;
+        let results = self.enqueue_batch_checked(tx, messages).await?;
         results.into_iter().collect()
     }
 
-    /// Like [`enqueue_batch`](Self::enqueue_batch), but reports id conflicts as errors.
+    /// Like [`enqueue_batch`](Self::enqueue_batch), but reports each id conflict in its message's result. The other
+    /// messages are still enqueued, and `tx` remains usable.
     ///
-    /// If an id was already used for a different message, that message's result is the error that
-    /// [`enqueue_checked`](Self::enqueue_checked) would return. The other messages are still enqueued, and `tx` remains
-    /// usable.
+    /// **Inspect every result.** `?` alone drops these errors, and with them the messages.
     ///
     /// # Errors
     ///
-    /// Errors and cancel safety are the same as for [`enqueue_batch`](Self::enqueue_batch).
+    /// Other errors and cancel safety are the same as for [`enqueue_batch`](Self::enqueue_batch).
     pub async fn enqueue_batch_checked<T>(
         &self,
         tx: &mut T,
@@ -133,36 +125,8 @@ impl<S: InboxStore> Inbox<S> {
         T: Send,
         S: EnqueueIn<T>,
     {
-        self.enqueue_batch_with(tx, messages.into(), OnConflict::Fail).await
-    }
-
-    async fn enqueue_with<T>(&self, tx: &mut T, message: NewMessage, on_conflict: OnConflict) -> Result<Enqueued>
-    where
-        T: Send,
-        S: EnqueueIn<T>,
-    {
-        let new = Enqueuing::new(message, self.group.clone(), on_conflict);
-        let stored = self.store.enqueue_in(tx, &new.pending, new.delay);
-        let enqueued = new.finish(warn_if_dropped(&self.group, new.pending.message.id, stored).await)?;
-        tracing::debug!(group = %self.group, message_id = %new.pending.message.id, ?enqueued, "enqueued");
-        if enqueued == Enqueued::New && new.delay.is_zero() {
-            self.wakeups.enqueued(&self.group, new.pending.message.id);
-        }
-        Ok(enqueued)
-    }
-
-    async fn enqueue_batch_with<T>(
-        &self,
-        tx: &mut T,
-        messages: Vec<NewMessage>,
-        on_conflict: OnConflict,
-    ) -> Result<Vec<Result<Enqueued>>>
-    where
-        T: Send,
-        S: EnqueueIn<T>,
-    {
-        let enqueuing = |message| Enqueuing::new(message, self.group.clone(), on_conflict);
-        let batch: Vec<Enqueuing> = messages.into_iter().map(enqueuing).collect();
+        let enqueuing = |message| Enqueuing::new(message, self.group.clone());
+        let batch: Vec<Enqueuing> = messages.into().into_iter().map(enqueuing).collect();
         let mut results = vec![Ok(Enqueued::Duplicate); batch.len()];
         let mut first_due = None;
         for indexes in split_by_id_occurrence(&batch) {

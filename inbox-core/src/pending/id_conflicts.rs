@@ -1,40 +1,43 @@
-//! [`Enqueuing`]: detects id conflicts, where a new message is dropped because a different message already has its id.
+//! [`Enqueuing`]: detects id conflicts, where a different message already has the id of a new message.
 
 use std::time::Duration;
 
+use super::follow_ups::{self, Earlier};
 use super::running_handler::is_handled;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::ConsumerGroup;
 use crate::store::types::{Enqueued, NewMessage, PendingMessage};
 use crate::telemetry::meter;
 
-/// What to do if a new message's id was already used for a different message.
+/// Which earlier messages with its id a new message conflicts with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum OnConflict {
-    /// Log a warning, and treat the new message as a duplicate.
-    Warn,
-    /// Return an error to the caller.
-    Fail,
+enum ConflictsWith {
+    AnyOther,
+    /// For a follow-up, which may rightly differ when its cause runs again.
+    OtherOfThisRun,
+    Nothing,
 }
 
-/// A message that is being enqueued, together with its policy for id conflicts.
+/// A message that is being enqueued, together with its rule for id conflicts.
 #[derive(Debug)]
 pub struct Enqueuing {
     /// The message to pass to the store.
     pub pending: PendingMessage,
     /// The delay to pass to the store.
     pub delay: Duration,
-    on_conflict: OnConflict,
+    conflicts_with: ConflictsWith,
 }
 
 impl Enqueuing {
     /// Prepares a message for the store, and attaches a hash of its content. If the id already exists, the store
     /// compares the hashes to tell a true duplicate from a different message with the same id.
-    pub fn new(message: NewMessage, group: ConsumerGroup, on_conflict: OnConflict) -> Self {
-        let on_conflict = if message.has_derived_id() {
-            OnConflict::Fail
+    pub fn new(message: NewMessage, group: ConsumerGroup) -> Self {
+        let conflicts_with = if message.is_first_wins() {
+            ConflictsWith::Nothing
+        } else if message.is_follow_up() {
+            ConflictsWith::OtherOfThisRun
         } else {
-            on_conflict
+            ConflictsWith::AnyOther
         };
         let content = message.fingerprint();
         let (mut pending, delay) = message.into_pending(group);
@@ -43,42 +46,65 @@ impl Enqueuing {
         Self {
             pending,
             delay,
-            on_conflict,
+            conflicts_with,
         }
     }
 
-    /// Converts the store's result into the result for the caller. If there was an id conflict, counts it and applies
-    /// the [`OnConflict`] policy.
+    /// Converts the store's result into the result for the caller, and counts an id conflict.
     ///
     /// # Errors
     ///
-    /// Returns the store's error. An id conflict is an error only with [`OnConflict::Fail`].
+    /// Returns the store's error, or [`ErrorKind::PayloadMismatch`] for an id conflict.
     pub fn finish(&self, result: Result<Enqueued>) -> Result<Enqueued> {
-        let group = &self.pending.group;
-        let message = &self.pending.message;
-        let conflict = match result {
-            Err(error) if error.kind() == ErrorKind::PayloadMismatch => error,
-            Ok(Enqueued::Duplicate) if is_handled(group, message.id) => {
-                let text = format!(
-                    "the handler of message {:?} has enqueued this id again, so the new message was not stored; give each \
-                     run its own id",
-                    message.original_id
-                );
-                Error::new(ErrorKind::PayloadMismatch, text)
+        let mismatch = match result {
+            Ok(Enqueued::New) => {
+                if self.conflicts_with == ConflictsWith::OtherOfThisRun {
+                    follow_ups::record_stored(&self.pending, self.delay);
+                }
+                return Ok(Enqueued::New);
             }
-            result => return result,
+            Ok(Enqueued::Duplicate) => None,
+            Err(error) if error.kind() == ErrorKind::PayloadMismatch => Some(error),
+            Err(error) => return Err(error),
         };
-        meter::id_conflict(group);
-        if self.on_conflict == OnConflict::Fail {
-            return Err(conflict);
-        }
-        tracing::warn!(
-            code = "message_id_conflict",
-            %group, message_id = %message.id, error = %conflict,
-            help = "The message was not stored, so you cannot retry it. If it is a different event, enqueue or send it \
-                    again with its own id. If it only repeats the earlier event, a new id would repeat the effects.",
-            "dropped a new message because its id was already used; it will not be processed or sent"
+        let conflict = match self.conflicts_with {
+            ConflictsWith::AnyOther => mismatch.or_else(|| self.handled_id_conflict()),
+            ConflictsWith::OtherOfThisRun => self.follow_up_conflict(mismatch.is_some()),
+            ConflictsWith::Nothing => None,
+        };
+        conflict.map_or(Ok(Enqueued::Duplicate), |conflict| {
+            meter::id_conflict(&self.pending.group);
+            Err(conflict)
+        })
+    }
+
+    fn handled_id_conflict(&self) -> Option<Error> {
+        let PendingMessage { group, message, .. } = &self.pending;
+        is_handled(group, message.id).then(|| {
+            let text = format!(
+                "the handler of message {:?} has enqueued this id again, so the new message was not stored; give each \
+                 run its own id",
+                message.original_id
+            );
+            Error::new(ErrorKind::PayloadMismatch, text)
+        })
+    }
+
+    fn follow_up_conflict(&self, differs_from_record: bool) -> Option<Error> {
+        let advice = match follow_ups::record_skipped(&self.pending, self.delay) {
+            Earlier::DifferentInThisRun => "give each follow-up of a message its own name, such as `item-3`",
+            // The record may have been written by the caller's own transaction, and skipping would then lose an event.
+            Earlier::Unknown if differs_from_record => {
+                "give each follow-up of a message its own name or, if the message is only running again, call \
+                 `NewMessage::first_wins`"
+            }
+            Earlier::Unknown | Earlier::NoneDifferentInThisRun => return None,
+        };
+        let PendingMessage { group, message, .. } = &self.pending;
+        let text = format!(
+            "group {group} already has a different {} with this name, so this one was not stored; {advice}",
+            message.origin
         );
-        Ok(Enqueued::Duplicate)
+        Some(Error::new(ErrorKind::PayloadMismatch, text))
     }
 }

@@ -1,6 +1,7 @@
 //! Tracks in a task-local which messages the current handler is processing, so that enqueues and timers can refer to
 //! those messages.
 
+use super::follow_ups;
 use crate::message::{ConsumerGroup, MessageId};
 
 tokio::task_local! {
@@ -11,13 +12,14 @@ tokio::task_local! {
 /// Runs `handler` with `ids` registered as the messages that it is processing.
 ///
 /// This lets us detect a handler that enqueues its own message id for `group`, such as a reminder that wants to run
-/// again. The new message is dropped as a duplicate, so we report an id conflict, even if the content is identical.
+/// again. The new message would never run, so we report an id conflict, even if the content is identical. We also detect
+/// two different follow-ups with one name.
 pub fn handling<F: Future>(
     group: &ConsumerGroup,
     ids: Vec<MessageId>,
     handler: F,
 ) -> impl Future<Output = F::Output> + use<F> {
-    HANDLED.scope((group.clone(), ids), handler)
+    HANDLED.scope((group.clone(), ids), follow_ups::track(handler))
 }
 
 /// Returns the consumer group of the current handler, or `None` if the caller is not running inside a consumer's

@@ -2,8 +2,8 @@
 
 use std::fmt;
 
+use inbox_core::for_consumers::Enqueuing;
 use inbox_core::for_consumers::timers::{Rest, TimerChange};
-use inbox_core::for_consumers::{Enqueuing, OnConflict};
 use inbox_core::{
     Cancellation, Claim, ConsumerGroup, Delivery, Enqueued, MessageId, NewMessage, Result, SchemaVersion, Timer,
     check_name,
@@ -118,27 +118,13 @@ impl SqliteTable {
     ///
     /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
     pub fn enqueue_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, message: NewMessage) -> Result<Enqueued> {
-        self.enqueue(tx, &Enqueuing::new(message, group.clone(), OnConflict::Warn))
-    }
-
-    /// Enqueues a message for `group` in `tx`, like [`Inbox::enqueue_checked`](inbox_core::Inbox::enqueue_checked).
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`Inbox::enqueue_checked`](inbox_core::Inbox::enqueue_checked).
-    pub fn enqueue_checked_in(
-        &self,
-        tx: &Transaction<'_>,
-        group: &ConsumerGroup,
-        message: NewMessage,
-    ) -> Result<Enqueued> {
-        self.enqueue(tx, &Enqueuing::new(message, group.clone(), OnConflict::Fail))
+        self.enqueue(tx, &Enqueuing::new(message, group.clone()))
     }
 
     /// Enqueues messages for `group` in `tx`, like [`Inbox::enqueue_batch`](inbox_core::Inbox::enqueue_batch). Returns
     /// one result per message.
     ///
-    /// Messages with the same ordering key keep their order. If an id occurs twice, the second is a duplicate.
+    /// Messages with the same ordering key keep their order. If a message occurs twice, the second is a duplicate.
     ///
     /// # Errors
     ///

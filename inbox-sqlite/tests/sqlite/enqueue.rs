@@ -21,7 +21,8 @@ async fn message_joins_the_callers_transaction_unless_it_is_too_large() {
         let enqueue = |size| table.enqueue_in(&tx, inbox.group(), NewMessage::new("a", vec![0; size]).unwrap());
         assert_eq!(enqueue(200_000).unwrap_err().kind(), ErrorKind::InvalidInput);
         assert_eq!(enqueue(1).unwrap(), Enqueued::New);
-        assert_eq!(enqueue(2).unwrap(), Enqueued::Duplicate);
+        assert_eq!(enqueue(1).unwrap(), Enqueued::Duplicate);
+        assert_eq!(enqueue(2).unwrap_err().kind(), ErrorKind::PayloadMismatch);
         if commits { tx.commit() } else { tx.rollback() }.unwrap();
         assert_eq!(inbox.count_pending().await.unwrap().waiting, u64::from(commits));
     }

@@ -26,7 +26,7 @@ async fn book_payment(conn: &mut AsyncPgConnection, payments: &Group, mails: &Gr
                     .execute(conn)
                     .await?;
                 let mail = NewMessage::new(id, "Thank you for your payment.")?.subject("mail");
-                mails.enqueue_checked(conn, mail).await?;
+                mails.enqueue(conn, mail).await?;
             }
             Ok(())
         })

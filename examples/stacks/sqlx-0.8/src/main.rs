@@ -74,7 +74,7 @@ async fn book_payment(shop: &Shop, order: i64, payment: &str) -> Result<(), BoxE
     if !shop.api.is_duplicate(&mut tx, MessageId::new(&id)?).await? {
         orders::count_payment(&mut tx, order).await?;
         let mail = NewMessage::new(id, "Thank you for your payment.")?.subject("mail");
-        shop.mails.enqueue_checked(&mut tx, mail).await?;
+        shop.mails.enqueue(&mut tx, mail).await?;
     }
     Ok(tx.commit().await?)
 }

@@ -15,7 +15,7 @@ pub async fn insert(conn: &mut PgConnection, mails: &Mails, item: &str) -> Resul
     let insert = sqlx::query_scalar("INSERT INTO orders (item) VALUES ($1) RETURNING id");
     let order: i64 = insert.bind(item).fetch_one(&mut *tx).await?;
     let mail = NewMessage::new(format!("order-{order}"), format!("You have ordered {item}."))?;
-    mails.enqueue_checked(&mut tx, mail.subject("mail")).await?;
+    mails.enqueue(&mut tx, mail.subject("mail")).await?;
     tx.commit().await?;
     Ok(order)
 }

@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::Enqueued::{Duplicate, New};
-use inbox_core::for_consumers::{Enqueuing, OnConflict};
+use inbox_core::for_consumers::Enqueuing;
 use inbox_core::{Enqueued, Error, ErrorKind, Message, MessageId, PendingMessage, PendingState, Result};
 
 use super::enqueue::enqueue;
@@ -104,11 +104,7 @@ async fn mismatch(cx: &Context, consumer: &Consumer) -> Check {
     );
     let [same, changed, before, after, later] = [(); 5].map(|()| cx.new_id());
     let checked = |id: MessageId, payload: &str| {
-        let mut message = Enqueuing::new(
-            Message::new(id, payload).into(),
-            consumer.group.clone(),
-            OnConflict::Fail,
-        );
+        let mut message = Enqueuing::new(Message::new(id, payload).into(), consumer.group.clone());
         message.pending.ordering_key = Some("a".into());
         message.pending
     };

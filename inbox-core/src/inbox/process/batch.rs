@@ -9,6 +9,7 @@ use crate::inbox::deadline::Deadline;
 use crate::inbox::{Inbox, boxed};
 use crate::message::Delivery;
 use crate::outcome::Outcome;
+use crate::pending::follow_ups;
 use crate::store::Transactions;
 use crate::store::internal::fitting;
 use crate::telemetry::meter;
@@ -258,7 +259,7 @@ impl<S: Transactions> Inbox<S> {
                     self.handler_error(cause)
                 })
             };
-            let result = deadline.wait(run).await;
+            let result = deadline.wait(follow_ups::track(run)).await;
             if let Err(mut failure) = self.commit_or_roll_back(tx, result, deadline).await {
                 failure.failed_positions = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
                 match failure.remains {

@@ -11,6 +11,7 @@ use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
 use crate::message::Delivery;
 use crate::outcome::Outcome;
+use crate::pending::follow_ups;
 use crate::store::Transactions;
 use crate::telemetry::meter;
 #[cfg(doc)]
@@ -121,7 +122,7 @@ impl<S: Transactions> Inbox<S> {
                     let _time = meter::time(self.group(), "handle");
                     handler(&mut tx).await.map_err(|error| self.handler_error(error))
                 };
-                let result = deadline.wait(run).await;
+                let result = deadline.wait(follow_ups::track(run)).await;
                 self.commit_or_roll_back(tx, result, deadline)
                     .await
                     .map(Outcome::Processed)

@@ -233,7 +233,7 @@ async fn finish_outbox(inbox: &Inbox<impl Store>) {
     assert_eq!(ids, ["event", "reminder"]);
 
     let mut tx = inbox.store().begin().await.unwrap();
-    let copy = outbox.send_checked(&mut tx, message("event")).await;
+    let copy = outbox.send(&mut tx, message("event")).await;
     assert_eq!(copy.unwrap(), Enqueued::Duplicate);
     inbox.store().commit(tx).await.unwrap();
 }
