@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::{
-    CheckpointRows, CheckpointSwap, Checkpoints, Claim, ErrorKind, Key, MessageId, Processed, Purge, to_ticks,
+    CheckpointRows, CheckpointSwap, Checkpoints, Claim, Delivery, ErrorKind, Fingerprint, Key, MessageId, Processed,
+    Purge, to_ticks,
 };
 
 use crate::Law;
@@ -27,6 +28,7 @@ pub(super) async fn law(cx: &Context) -> Check {
     large_text(cx, &one.of_group("large")).await?;
     upkeep(cx, &one.of_group("upkeep")).await?;
     redating(cx, &one.of_group("seal"), &other.of_group("seal")).await?;
+    redating_keeps_contents(cx, &one.of_group("reused")).await?;
     recorded_ids(cx, &one.of_group("old"), &other.of_group("old")).await?;
     processed_messages(cx, &one.of_group("new")).await?;
     clock(cx, &one.of_group("clock")).await
@@ -259,6 +261,59 @@ async fn redating(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         "`redate_record` leaves the old timestamp in an index, so a purge deletes the marker record that detects \
          restores",
     )
+}
+
+async fn redating_keeps_contents(cx: &Context, consumer: &Consumer) -> Check {
+    const ANSWER: &[u8] = b"created";
+    cx.case(
+        "records with a fingerprint and a stored answer or a pending message, whose timestamps are changed",
+        "`redate_record` skips a record that holds more than a timestamp, or changes more than the timestamp",
+    );
+    let fingerprint = Fingerprint::of("first");
+    let redate = async |id| {
+        let first = consumer.time_of(id).await?;
+        let seconds = to_ticks(first, Duration::from_secs(1)).unsigned_abs();
+        let new = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds + 2);
+        let kept = consumer.expect_duplicate(id).await?.fingerprint;
+        let result = consumer.redate(id, first, new).await?;
+        let record = consumer.expect_duplicate(id).await?;
+        expect(
+            (result, record.at, record.fingerprint) == (Some(new), Some(new), kept),
+            format!("the timestamp {new:?}, and the fingerprint {kept:?}"),
+            format!("{result:?}, and {record:?}"),
+        )
+    };
+
+    let key = consumer.key(cx.new_id());
+    let has_answers = consumer.store.find_answer(&key).await.is_ok();
+    let mut tx = consumer.begin().await?;
+    consumer
+        .claim_new(&mut tx, Delivery::new(key.id()).with_fingerprint(fingerprint))
+        .await?;
+    if has_answers {
+        consumer.store.write_answer(&mut tx, &key, ANSWER).await?;
+    }
+    consumer.commit(tx).await?;
+    redate(key.id()).await?;
+    if has_answers {
+        let answer = cx.retry(|| consumer.store.find_answer(&key)).await?;
+        expect(
+            answer.as_deref() == Some(ANSWER),
+            "the stored answer",
+            format!("{answer:?}"),
+        )?;
+    }
+
+    if consumer.store.pending().is_none() || !can_test(Law::Park, cx) {
+        return Ok(());
+    }
+    let messages = consumer.messages(&[None]);
+    let id = messages[0].message.id;
+    consumer.park(&messages, HOUR).await?;
+    let before = consumer.find_pending(id).await?;
+    redate(id).await?;
+    let after = consumer.find_pending(id).await?;
+    expect(after == before, format!("{before:?}"), format!("{after:?}"))
 }
 
 async fn recorded_ids(cx: &Context, one: &Consumer, other: &Consumer) -> Check {

@@ -52,7 +52,12 @@ impl Checkpoints for Store {
 
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
         let key = Key::new(self.group(key.group())?, key.id());
-        let current = self.memory.find(&key).await?.and_then(|record| record.processed_at);
+        let record = self.memory.find(&key).await?;
+        let has_fingerprint = record.as_ref().is_some_and(|record| record.fingerprint.is_some());
+        if has_fingerprint && self.mistake == Mistake::RedateSkipsFingerprints {
+            return Ok(None);
+        }
+        let current = record.and_then(|record| record.processed_at);
         let compared = current.filter(|_| self.mistake == Mistake::RedateIgnoresTime);
         self.memory.redate_record(&key, compared.unwrap_or(expected), new).await
     }

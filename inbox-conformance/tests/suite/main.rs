@@ -111,6 +111,7 @@ broken_stores! {
     swap_in_any_timeline: SwapIgnoresTimeline breaks Checkpoints, "does not compare the timeline";
     swap_that_looks_first: SwapLooksFirst breaks Checkpoints, "reads the row and then writes";
     redating_that_compares_nothing: RedateIgnoresTime breaks Checkpoints, "does not compare the old timestamp";
+    redating_only_of_bare_records: RedateSkipsFingerprints breaks Checkpoints, "holds more than a timestamp";
     look_up_with_a_limit: LookUpStopsEarly breaks Checkpoints, "misses a record";
     waiting_message_as_processed: WaitingCountsAsProcessed breaks Checkpoints, "or a pending message";
     group_that_always_seems_new: FindsNothingProcessed breaks Checkpoints, "switching to ordered ids";

@@ -76,6 +76,7 @@ pub(crate) enum Mistake {
     SwapIgnoresTimeline,
     SwapLooksFirst,
     RedateIgnoresTime,
+    RedateSkipsFingerprints,
     LookUpStopsEarly,
     WaitingCountsAsProcessed,
     FindsNothingProcessed,

@@ -65,17 +65,21 @@ pub trait Checkpoints: Send + Sync {
     /// Returns `None` and changes nothing unless the record exists and its timestamp is exactly `expected`. Compare
     /// with the timestamp that a claim would report for a [duplicate](crate::Processed::at).
     ///
-    /// Consumers call this on one marker record per group, the [seal](Checkpoint::sealed_at), and keep moving its
-    /// timestamp forward. If they later find an older timestamp, they know that the records were restored from a
-    /// backup.
+    /// Consumers call this on two kinds of record:
     ///
-    /// Implementations can assume that:
+    /// - One marker record per group, the [seal](Checkpoint::sealed_at), whose timestamp they keep moving forward. If
+    ///   they later find an older timestamp, they know that the records were restored from a backup.
+    /// - The record of a message whose id a different message has reused. That record must outlast the duplicates of
+    ///   the second message, which would otherwise count as new.
     ///
-    /// - The record has no payload hash, stored answer or pending message.
-    /// - `new` is later than `expected`, and is a whole number of milliseconds.
+    /// Implementations can assume that `new` is later than `expected`, and is a whole number of milliseconds.
     ///
-    /// After the update, the record's age counts from `new`. Rules 1 (one history) and 2 (one winner) of this trait
-    /// also apply to this update. If the future is dropped, the update either takes effect completely or not at all.
+    /// Only the timestamp changes. The record keeps its fingerprint, its stored answer and its pending message, and the
+    /// record of a pending message still must not expire.
+    ///
+    /// After the update, the record's age counts from `new`, even for a purge that is already running. Rules 1 (one
+    /// history) and 2 (one winner) of this trait also apply to this update. If the future is dropped, the update either
+    /// takes effect completely or not at all.
     ///
     /// # Errors
     ///

@@ -40,7 +40,7 @@ pub(crate) async fn swap(db: &Database, group: &ConsumerGroup, swap: CheckpointS
 }
 
 /// Changes a record's timestamp from `expected` to `new` with a compare-and-swap. Returns `false` if the record is
-/// missing or has a different value.
+/// missing or has a different timestamp.
 pub(crate) async fn redate(db: &Database, key: &Key, expected: SystemTime, new: SystemTime) -> Result<bool> {
     let call = db.script(SCRIPT, key.group());
     let call = call.arg(("redate", key.id().to_string(), record::at(expected), record::at(new)));

@@ -1,9 +1,12 @@
 //! The keys of checkpoints, their timeline, and the checkpoints of shards.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::{Canary, CheckpointTable, GroupNotes};
-use inbox_core::{BoxError, Checkpoint, CheckpointRows, Checkpoints, ErrorKind, Inbox, Purge, Transactions, Upkeep};
+use inbox_core::{
+    BoxError, Checkpoint, CheckpointRows, Checkpoints, ErrorKind, Inbox, InboxStore, Message, Purge, Transactions,
+    Upkeep,
+};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, Shards};
 use inbox_test_servers::{Redis, redis_url, unique_name};
@@ -63,6 +66,44 @@ async fn connections_to_a_replaced_primary_are_not_used_after_the_timeline_has_c
     store.rollback(open).await.unwrap();
     assert!(database.process(&inbox, "a").await.is_ok());
     assert_eq!(database.count_effects("a").await, 1);
+}
+
+#[tokio::test]
+async fn redating_renews_the_ttl_of_a_record_and_its_answer_but_gives_a_pending_record_none() {
+    let database = Database::new().await;
+    let (inbox, prefix) = (&database.inbox, &database.prefix);
+    let store = inbox.store();
+    let mut tx = store.begin().await.unwrap();
+    assert!(
+        inbox
+            .try_claim(&mut tx, id("a").with_payload("a"))
+            .await
+            .unwrap()
+            .is_new()
+    );
+    store
+        .write_answer(&mut tx, &inbox.key(id("a")), b"created")
+        .await
+        .unwrap();
+    inbox.enqueue(&mut tx, Message::new(id("b"), "b").into()).await.unwrap();
+    store.commit(tx).await.unwrap();
+    let keys = [id("a").to_string(), format!("answer:{}", id("a")), id("b").to_string()];
+    let [record, answer, pending] = keys.map(|name| format!("{prefix}:{name}:group"));
+    for key in [&record, &answer] {
+        assert!(database.run::<bool>(cmd("EXPIRE").arg(key).arg(600)).await);
+    }
+
+    for id in [id("a"), id("b")] {
+        let at = inbox.find(id).await.unwrap().unwrap().processed_at.unwrap();
+        let redated = store
+            .redate_record(&inbox.key(id), at, at + Duration::from_secs(1))
+            .await;
+        assert!(redated.unwrap().is_some());
+    }
+    for key in [record, answer] {
+        assert!(database.run::<i64>(cmd("TTL").arg(key)).await > 600);
+    }
+    assert_eq!(database.run::<i64>(cmd("TTL").arg(pending)).await, -1);
 }
 
 #[tokio::test]

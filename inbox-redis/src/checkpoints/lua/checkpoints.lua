@@ -1,5 +1,5 @@
 -- Arguments: `read` and the beginning of the names; or `swap`, the name, the timeline, and the expected and the new text;
--- or `redate`, the id of a record, and its expected and its new value.
+-- or `redate`, the id of a record, and its expected and its new time.
 -- An empty text means no row. It needs only its own permissions, and asks for them before it writes.
 local names = key('checkpoints')
 local function row(name) return key('checkpoint:' .. name) end
@@ -49,10 +49,14 @@ local function swap(name, expected_timeline, expected, new)
 end
 
 local function redate(record_id, expected, new)
-  local record = key(record_id)
-  need('GET', record) need('SET', record, 0)
-  if redis.call('GET', record) ~= expected then return 0 end
-  redis.call('SET', record, new, 'PX', retention)
+  local record, answer = key(record_id), key('answer:' .. record_id)
+  need('GET', record) need('SET', record, 0) need('PEXPIRE', record, 0) need('PEXPIRE', answer, 0)
+  local value = redis.call('GET', record)
+  if not value or string.sub(value, 1, #expected) ~= expected then return 0 end
+  redis.call('SET', record, new .. string.sub(value, #expected + 1), 'KEEPTTL')
+  -- `GT` leaves a key without a TTL alone, such as the record of a pending message.
+  redis.call('PEXPIRE', record, retention, 'GT')
+  redis.call('PEXPIRE', answer, retention, 'GT')
   return 1
 end
 
