@@ -3,7 +3,7 @@
 //! ```text
 //! PATH=$PATH:$(scripts/program kafka)
 //! cargo bench --features kafka,postgres --bench kafka          # everything
-//! cargo bench --features kafka,postgres --bench kafka -- order # or: pipeline, payloads, compared, replay, memory
+//! cargo bench --features kafka,postgres --bench kafka -- order # or: pipeline, payloads, replay, memory
 //! ```
 
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]

@@ -1,6 +1,6 @@
 //! What the benchmarks of Kafka, RabbitMQ and SQS share. Each program writes one row per message to PostgreSQL.
 //!
-//! The cases are `pipeline`, `payloads`, `compared`, `replay`, `order` and `memory`. The programs of a comparison take turns
+//! The cases are `pipeline`, `payloads`, `replay`, `order` and `memory`. The programs of a comparison take turns
 //! on the same servers, and each figure is the median over all rounds. The variable `ROUNDS` sets their number, and `PAYLOAD` the
 //! bytes of a payload.
 
@@ -96,12 +96,6 @@ pub async fn main<B: Bench, S>(start: impl FnOnce() -> (S, String)) {
         let singles = [Program::UncomparedSingles, Program::Singles];
         compare(&bench, &database, 15, singles.map(|program| (program, 5_000))).await;
     }
-    if is_wanted("compared") {
-        let batches = [Program::BatchConsumer, Program::ComparedBatches];
-        compare(&bench, &database, 7, batches.map(|program| (program, B::MESSAGES))).await;
-        let singles = [Program::Singles, Program::ComparedSingles];
-        compare(&bench, &database, 7, singles.map(|program| (program, 5_000))).await;
-    }
     if is_wanted("replay") && B::IS_LOG {
         let programs = [Program::BatchConsumer, Program::Replay].map(|program| (program, B::MESSAGES));
         compare(&bench, &database, 5, programs).await;
@@ -144,9 +138,6 @@ enum Program {
     /// Sixteen workers with one message per transaction.
     Singles,
     UncomparedSingles,
-    /// The consumer of batches with `compare_payloads`.
-    ComparedBatches,
-    ComparedSingles,
     Loop,
     OrderedConsumer,
 }
@@ -168,11 +159,9 @@ async fn compare(bench: &impl Bench, database: &Database, rounds: usize, program
                     whole_batches(bench.broker(&backlog).await, messages, database).await;
                     whole_batches(bench.broker(&backlog).await, messages, database).await
                 }
-                Program::UncomparedBatches
-                | Program::Singles
-                | Program::UncomparedSingles
-                | Program::ComparedBatches
-                | Program::ComparedSingles => consume(program, bench.broker(&backlog).await, messages, database).await,
+                Program::UncomparedBatches | Program::Singles | Program::UncomparedSingles => {
+                    consume(program, bench.broker(&backlog).await, messages, database).await
+                }
                 Program::Loop => bench.sequential(&backlog, messages, database).await,
                 Program::OrderedConsumer => in_order(bench.broker(&backlog).await, messages, database).await,
             };
@@ -257,12 +246,11 @@ async fn whole_batches(broker: impl Broker, messages: u32, database: &Database) 
 async fn consume(program: Program, broker: impl Broker, messages: u32, database: &Database) -> Duration {
     let (consumer, time) = consumer(broker, messages, database);
     let consumer = match program {
-        Program::Singles | Program::UncomparedSingles | Program::ComparedSingles => consumer.concurrency(16),
+        Program::Singles | Program::UncomparedSingles => consumer.concurrency(16),
         _ => consumer.batch(BATCH).concurrency(CONCURRENCY).prefetch(PREFETCH),
     };
     let consumer = match program {
         Program::UncomparedBatches | Program::UncomparedSingles => consumer.ignore_payloads(),
-        Program::ComparedBatches | Program::ComparedSingles => consumer.compare_payloads(),
         _ => consumer,
     };
     let run = consumer.run_batches(async |tx, messages| {

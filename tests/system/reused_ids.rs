@@ -1,4 +1,4 @@
-//! A consumer with its defaults notices two messages with one id, on each store.
+//! A consumer with its defaults dead-letters the second of two messages with one id, on each store.
 
 use std::time::Duration;
 
@@ -46,14 +46,21 @@ async fn check<S: Transactions + Upkeep + Pending>(connect: impl AsyncFn() -> S)
     let in_one_batch = async { assert_eq!(run(&[("1", "placed"), ("1", "paid"), ("1", "placed")]).await, 1) };
     assert_eq!(differing(in_one_batch).await, 1);
 
+    let first = async || operator.find("1".parse().unwrap()).await.unwrap().unwrap();
+    let before = first().await;
     let after_a_restart = async { assert_eq!(run(&[("1", "paid"), ("1", "placed"), ("2", "placed")]).await, 1) };
     assert_eq!(differing(after_a_restart).await, 1);
+
+    let after = first().await;
+    assert!(after.processed_at > before.processed_at && after.fingerprint == before.fingerprint);
+    assert_eq!(operator.count_pending().await.unwrap().dead, 1);
 
     let at_once = async {
         let (first, second) = tokio::join!(run(&[("3", "placed")]), run(&[("3", "paid")]));
         assert_eq!(first + second, 1);
     };
     assert_eq!(differing(at_once).await, 1);
+    assert_eq!(operator.count_pending().await.unwrap().dead, 2);
 
     let after_a_repair = async {
         assert_eq!(run(&[("4", "bad")]).await, 0);

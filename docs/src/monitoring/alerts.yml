@@ -204,10 +204,10 @@ groups:
           severity: warning
         annotations:
           runbook: runbooks/differing-duplicates.md
-          summary: "{{ $labels.messaging_consumer_group_name }}: skipped duplicates have a different payload"
+          summary: "{{ $labels.messaging_consumer_group_name }}: messages reuse an id with a different payload"
           description: >-
-            If the producer reuses ids, their effects are missing. First, read the warnings with the code
-            duplicate_payload_differs.
+            They have not run, and are kept as dead letters. First, find out whether they are different events, because
+            retrying a duplicate repeats its effect.
 
       - alert: InboxPurgeBehind
         # Allows a margin of half the retention, clamped to between an hour and a day. An instance's shards take turns

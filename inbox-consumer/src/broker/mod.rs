@@ -13,6 +13,7 @@
 pub(crate) mod aliases;
 pub(crate) mod erased;
 mod fetched;
+pub(crate) mod follow_up_mark;
 pub(crate) mod ids;
 mod log;
 pub(crate) mod memory;

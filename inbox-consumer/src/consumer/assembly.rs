@@ -13,6 +13,7 @@ use crate::engine::run::Engine;
 use crate::group::home::Home;
 use crate::group::id_guard::IdGuard;
 use crate::group::keep_records::KeepRecords;
+use crate::group::old_collisions::CollisionLookups;
 use crate::group::outbox_mark::{self, OutboxGuard};
 use crate::group::pause::PauseWatcher;
 use crate::group::retention::PurgeTasks;
@@ -42,6 +43,7 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
         Box::new(LimitTasks { home, limits }),
         Box::new(OutboxGuard),
         Box::new(IdGuard::new(&parts)?),
+        Box::new(CollisionLookups),
         Box::new(PauseWatcher),
         Box::new(PurgeTasks::new(&parts)),
     ];

@@ -281,33 +281,17 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
-    /// Dead-letters a delivery whose id was already processed with a different payload.
-    ///
-    /// By default, such a delivery is skipped as a duplicate, logged as a warning and counted in the
-    /// `inbox.differing_duplicates` metric. Only a delivery with a placeholder id, such as `null`, becomes a dead
-    /// letter by default.
-    ///
-    /// The comparison uses a [hash of the payload](inbox_core::Fingerprint) in the first message's record. Records
-    /// without a hash are not compared.
-    ///
-    /// The dead letter keeps its [`original_id`](Message::original_id) but gets a new [`id`](Message::id). Retrying it
-    /// therefore applies its effect once, in addition to the first message's effect.
-    ///
-    /// **Keep this option enabled for as long as a duplicate of such a dead letter can arrive.** Once the first
-    /// message's record is purged, the duplicate can be recognized only by the new id. Only a consumer with this option
-    /// looks up that id, which costs one extra lookup per batch.
-    ///
-    /// This requires a store that keeps [pending messages](inbox_core::Pending).
-    pub fn compare_payloads(mut self) -> Self {
-        self.options.comparison = Comparison::DeadLetter;
-        self
-    }
-
     /// Skips duplicates without comparing payloads, and stores no [payload hashes](inbox_core::Fingerprint). Use this
-    /// if duplicates of a message can differ, for example in a send timestamp.
+    /// if duplicates of a message can differ, for example in a send timestamp. If the producer then reuses an id for a
+    /// different message, that message is lost without a warning.
     ///
-    /// If the producer then reuses an id for a different message, that message is lost without a warning. If you call
-    /// both this method and [`compare_payloads`](Self::compare_payloads), the last call wins.
+    /// By default, a delivery becomes a dead letter if its id is recorded with a different payload. The dead letter
+    /// keeps its [`original_id`](Message::original_id) but gets a new [`id`](Message::id), and never blocks its
+    /// ordering key. Retrying it applies its effect in addition to the first message's, so an operator must
+    /// [confirm](inbox_core::Selection::effects_checked) the retry. If the store keeps no [pending
+    /// messages](inbox_core::Pending), the delivery is nacked instead.
+    ///
+    /// Records without a hash are never compared, and neither are an outbox's [follow-ups](crate::Outbox::follow_up_as).
     pub fn ignore_payloads(mut self) -> Self {
         self.options.comparison = Comparison::Off;
         self

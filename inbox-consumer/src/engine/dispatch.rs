@@ -135,7 +135,9 @@ impl<'p> Dispatcher<'p> {
             self.store.refill(&mut self.scheduler.limiter, now);
         }
         let has_ready_jobs = self.scheduler.has_ready_jobs();
-        parts.commits.next.set_wanted(has_ready_jobs);
+        // A lookup before the transaction needs a second connection, and a connection pooler may have none left.
+        let looks_up = parts.shards[0].reused_ids.looks_up_collisions();
+        parts.commits.next.set_wanted(has_ready_jobs && !looks_up);
         if !has_ready_jobs {
             parts.acks.flush_soon();
         }

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::broker::DeliveryOrder;
 use crate::engine::extension::{Background, Extension};
-use crate::engine::options::{Comparison, GroupKind, Options, Sources};
+use crate::engine::options::{GroupKind, Options, Sources};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::source::standby::{Election, Role};
 use crate::engine::source::store::listen_loop;
@@ -24,13 +24,10 @@ use crate::engine::waits::{clock_steps, expired_leases};
 /// warn if another consumer of the same group in this process reads a different one.
 pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<Option<Reading>> {
     let options = &parts.options;
-    let needs_pending = options.ordering_key.is_some()
-        || options.is_leased()
-        || options.comparison == Comparison::DeadLetter
-        || options.sources == Sources::Store;
+    let needs_pending = options.ordering_key.is_some() || options.is_leased() || options.sources == Sources::Store;
     if needs_pending && !parts.supports_pending() {
-        let message = "this store cannot keep pending messages, which enqueued messages, ordering keys, leases and \
-                       `compare_payloads` require";
+        let message = "this store cannot keep pending messages, which enqueued messages, ordering keys and leases \
+                       require";
         return Err(Error::new(ErrorKind::Unsupported, message));
     }
     let can_block = |shard: &Shard| shard.inbox.store().pending().is_some_and(Pending::can_block_keys);
@@ -143,13 +140,13 @@ async fn startup_probe(inbox: &AnyInbox) -> Result<()> {
 /// Verifies that the store's transactions work: claims a test message id, rolls back, and checks that the claim is
 /// gone.
 ///
-/// By default (`Comparison::Warn`), a consumer with a broker stores a *fingerprint*, a hash of the payload, with each
-/// claim. The test claim then includes one too. If the store accepts the claim only without a fingerprint, we turn
-/// fingerprints off instead of failing to start, because the application never asked for them.
+/// By default, a consumer with a broker stores a *fingerprint*, a hash of the payload, with each claim. The test claim
+/// then includes one too. If the store accepts the claim only without a fingerprint, as a nats-outbox table does, we
+/// turn fingerprints off instead of failing to start.
 async fn verify_rollback(shard: &Shard, options: &Options) -> Result<()> {
     let Shard { inbox, health, .. } = shard;
     let plain = || with_store_timeout(inbox, try_rollback(inbox.store(), inbox.group()));
-    if options.comparison != Comparison::Warn || options.sources == Sources::Store {
+    if !options.compares_payloads() {
         return health.retry(plain).await;
     }
     let with_fingerprint = || with_store_timeout(inbox, try_rollback_with_fingerprint(inbox.store(), inbox.group()));

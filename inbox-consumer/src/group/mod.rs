@@ -4,6 +4,7 @@ mod history;
 pub(crate) mod home;
 pub(crate) mod id_guard;
 pub(crate) mod keep_records;
+pub(crate) mod old_collisions;
 pub(crate) mod outbox_mark;
 pub(crate) mod pause;
 pub(crate) mod retention;

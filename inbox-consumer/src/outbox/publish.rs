@@ -21,6 +21,7 @@ use tracing::Span;
 
 use super::destinations::{Admission, Destinations};
 use super::settle::Outcomes;
+use crate::broker::follow_up_mark;
 use crate::broker::publisher::Publisher;
 use crate::engine::job::Job;
 use crate::engine::parts::Parts;
@@ -165,7 +166,7 @@ impl Sender {
         has_capacity
     }
 
-    /// Groups the publishable jobs by destination, and strips their internal headers. Jobs that must not be published
+    /// Groups the publishable jobs by destination, and updates their reserved headers. Jobs that must not be published
     /// now are moved to the batch's `unsent` list.
     fn by_subject(&self, round: Vec<Job>, state: &mut BatchState) -> BTreeMap<String, Vec<Job>> {
         let mut subjects: BTreeMap<String, Vec<Job>> = BTreeMap::new();
@@ -185,6 +186,7 @@ impl Sender {
             let message = &mut job.pending.message;
             message.headers.remove(PendingMessage::ORIGINAL_PAYLOAD_HEADER);
             outbox_mark::remove(message);
+            follow_up_mark::add(message);
             let destination = self.publisher.destination(&message.subject);
             match subjects.get_mut(destination) {
                 Some(jobs) => jobs.push(job),

@@ -13,7 +13,7 @@ use crate::store::{Commit, Setup, Store, handle, write};
 const LATENCY: Duration = Duration::from_millis(10);
 
 fn remote() -> Setup {
-    let mut store = Store::new();
+    let mut store = Store::with_checkpoints();
     store.latency = Some(LATENCY);
     Setup::with(store)
 }
@@ -78,7 +78,7 @@ async fn only_one_transaction_begins_early() {
 /// Also returns the number of chained transactions.
 fn chaining() -> (Setup, Arc<AtomicU32>) {
     let chained = Arc::default();
-    let mut store = Store::new();
+    let mut store = Store::with_checkpoints();
     store.latency = Some(LATENCY);
     store.chained = Some(Arc::clone(&chained));
     (Setup::with(store), chained)
@@ -122,12 +122,14 @@ async fn nothing_is_chained_for_a_lone_message_or_with_a_step() {
 
 /// On a small pool, the look for a separate id would wait until that transaction has expired.
 #[tokio::test(start_paused = true)]
-async fn no_transaction_begins_early_if_payloads_are_compared() {
-    let setup = remote();
+async fn no_transaction_begins_early_if_collisions_are_looked_up() {
+    let mut store = Store::new();
+    store.latency = Some(LATENCY);
+    let setup = Setup::with(store);
     setup.publish(["a", "b", "c"]);
     setup.store().next_commits([Commit::Hangs]);
     let has_run = Notify::new();
-    let run = setup.consumer().compare_payloads().run(async |tx, message| {
+    let run = setup.consumer().run(async |tx, message| {
         has_run.notify_one();
         handle(tx, message).await
     });

@@ -145,7 +145,7 @@ async fn copy_may_have_another_payload() {
     let setup = dead_letters_before(fallback(), &[("order-17", "sent on Monday")]).await;
     publish(&setup, "order-17", "sent on Tuesday");
     for effects in [1, 1, 2] {
-        setup.consumer().compare_payloads().run(handle).await.unwrap();
+        setup.consumer().run(handle).await.unwrap();
         assert_eq!(setup.store().effects().len(), effects);
         retry_all(&setup).await;
     }
@@ -412,16 +412,13 @@ async fn retry_with_a_hashed_id_claims_no_id_of_another_source() {
 
 /// That consumer cannot tell whether its source has replaced the one that found no id.
 #[tokio::test(start_paused = true)]
-async fn warning_names_a_message_whose_id_a_retry_from_another_stream_has_taken() {
+async fn message_whose_id_a_retry_from_another_stream_has_taken_is_a_dead_letter() {
     let setup = dead_letters_before(IdSource::header("Event-Id"), &[("17", "order 17")]).await;
     retry_all(&setup).await;
     setup.consumer().run(handle).await.unwrap();
     publish(&setup, "17", "payment 17");
-    let warnings = warnings_of(setup.consumer(), "code=duplicate_payload_differs").await;
-    assert!(
-        matches!(&warnings[..], [one] if one.contains("message 1")),
-        "{warnings:?}"
-    );
+    setup.consumer().run(handle).await.unwrap();
+    assert_eq!(dead_letters(&setup).await[0].message.origin, "message 1");
 }
 
 /// The batch commits the record of the redelivery's new id, although that message has not run.

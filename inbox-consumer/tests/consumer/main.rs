@@ -56,6 +56,7 @@ mod read_ahead;
 mod requests;
 mod retention;
 mod reused_ids;
+mod reused_ids_and_purges;
 mod route_policies;
 #[cfg(feature = "json")]
 mod routes;

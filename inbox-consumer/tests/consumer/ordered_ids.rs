@@ -7,8 +7,8 @@ use futures_util::future::join_all;
 use inbox_consumer::{Broker, Consumer, IdSource, MemoryBroker, OrderedIds, Outbox};
 use inbox_core::store::internal::{Call, Hook, Hooked};
 use inbox_core::{
-    BoxError, Checkpoints, Error, ErrorKind, Inbox, MemoryInbox, Message, MessageId, NewMessage, PendingState, Timer,
-    Transactions,
+    BoxError, Checkpoints, Error, ErrorKind, Inbox, MemoryInbox, Message, MessageId, NewMessage, PendingChange,
+    PendingFilter, PendingState, Timer, Transactions,
 };
 use inbox_test_support::{Random, warnings};
 use tokio::time::{sleep, timeout};
@@ -415,9 +415,7 @@ async fn roll_out(inbox: &Billing, versions: [IdSource; 2], orders: &[u32], rand
         for order in copies {
             publish(&broker, order);
         }
-        let consumer = Consumer::new(broker, inbox.clone())
-            .retention(RETENTION)
-            .compare_payloads();
+        let consumer = Consumer::new(broker, inbox.clone()).retention(RETENTION);
         let consumer = consumer.batch(1 + random.below(6) as usize).concurrency(2).attempts(2);
         let running = consumer.run(async |tx, message| {
             write(tx, message);
@@ -445,7 +443,7 @@ async fn run_released_version(inbox: &Billing, orders: &[u32]) {
     for order in orders {
         publish(&broker, *order);
     }
-    let consumer = Consumer::new(broker, inbox.clone()).compare_payloads().attempts(1);
+    let consumer = Consumer::new(broker, inbox.clone()).attempts(1);
     let running = consumer.until(sleep(5 * SECOND)).run(async |tx, message| {
         write(tx, message);
         if message.payload.ends_with(b"3") {
@@ -455,6 +453,14 @@ async fn run_released_version(inbox: &Billing, orders: &[u32]) {
     });
     Box::pin(running).await.unwrap();
     replace_row(inbox, row.as_deref()).await;
+    let (store, group) = (inbox.store(), inbox.group());
+    let read = store.read_checkpoints(group, "collisions").await.unwrap();
+    assert!(
+        store
+            .swap_checkpoint(group, read.swap("collisions", None))
+            .await
+            .unwrap()
+    );
 }
 
 /// The last two of every ten orders have the same id.
@@ -488,9 +494,10 @@ async fn rolling_deployments_with_redeliveries_give_each_effect_once() {
         // This ends the leases of crashed processes.
         inbox.store().advance_clock(RETENTION / 2);
         process(&inbox, last(), &[]).run(handle).await.unwrap();
-        for dead in inbox.list_pending(PendingState::Dead, None, 500).await.unwrap() {
-            assert!(inbox.retry_checked(dead.message.id).await.unwrap());
-        }
+        let dead = inbox.select(&PendingFilter::new().state(PendingState::Dead)).await;
+        let dead = dead.unwrap().effects_checked();
+        let retried = inbox.apply(PendingChange::Retry, &dead, |_| ()).await;
+        assert_eq!(retried.unwrap().len(), dead.len());
         process(&inbox, last(), &[]).run(handle).await.unwrap();
         let effects = inbox.store().state(Clone::clone);
         let mut effects: Vec<u32> = effects.iter().map(|order| order.parse().unwrap()).collect();
@@ -507,9 +514,7 @@ async fn second_message_from_before_a_switch_is_skipped_when_the_first_record_is
 
     let broker = MemoryBroker::new().ids(ordered().switching_at(0));
     publish(&broker, 9);
-    let consumer = Consumer::new(broker, inbox.clone())
-        .retention(RETENTION)
-        .compare_payloads();
+    let consumer = Consumer::new(broker, inbox.clone()).retention(RETENTION);
     let counts = consumer.until(sleep(5 * SECOND)).run(handle).await.unwrap();
     assert_eq!(counts.duplicates, 1);
     assert_eq!(inbox.store().state(Clone::clone), ["8"]);

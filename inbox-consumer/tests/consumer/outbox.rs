@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use inbox_consumer::{ConsumerCounts, Outbox, Publisher};
 use inbox_core::{
-    Error, ErrorKind, Headers, Message, MessageId, NewMessage, Pending, PendingMessage, Result, Transactions,
-    async_trait,
+    Error, ErrorKind, Fingerprint, Headers, Message, MessageId, NewMessage, Pending, PendingMessage, Result,
+    Transactions, async_trait,
 };
 use tokio::time::{Instant, sleep};
 
@@ -136,8 +136,14 @@ async fn only_committed_follow_ups_are_published_with_their_key_and_trace() {
     let cause = format!("billing-outbox/{}", MessageId::new("good").unwrap());
     let id = |name| MessageId::from_parts([cause.as_str(), name]).unwrap().to_string();
     assert_eq!(broker.ids(), [id("name:pen"), id("name:ink")]);
-    let headers = Headers::from_iter([("traceparent", "00-trace"), ("Inbox-Key", "customer")]);
-    assert_eq!(broker.stored()[0].headers, headers);
+    // Receivers of other versions recompute this mark.
+    let mark = Fingerprint::of([id("name:pen").as_bytes(), Fingerprint::of("pen").as_bytes()].concat()).to_string();
+    let headers = [
+        ("traceparent", "00-trace"),
+        ("Inbox-Key", "customer"),
+        ("Inbox-Follow-Up", &mark),
+    ];
+    assert_eq!(broker.stored()[0].headers, Headers::from_iter(headers));
 }
 
 #[tokio::test]

@@ -169,7 +169,7 @@ async fn commits_without_effects_cost_no_attempt_on_a_full_disk() {
     let consumer = application.consumer().attempts(1);
     let status = consumer.status();
     let setup = application.setup.clone();
-    setup.broker.publish("views", "duplicate", "");
+    setup.broker.publish("views", "duplicate", "duplicate");
     let traffic = async move {
         for number in 0..30 {
             setup.publish(["duplicate"]);

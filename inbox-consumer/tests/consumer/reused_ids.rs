@@ -196,16 +196,17 @@ async fn delivery_with_another_payload_becomes_one_dead_letter_that_can_be_retri
         for payload in ["first", "second", "first", "second"] {
             setup.broker.publish("orders", "order-17", payload);
         }
-        let run = || setup.consumer().batch(batch).compare_payloads().run(handle);
+        let run = || setup.consumer().batch(batch).run(handle);
         assert_eq!(run().await.unwrap().dead, 1);
         assert_eq!(setup.store().effects(), ["first"]);
 
         let dead = setup.inbox.list_pending(PendingState::Dead, None, 10).await.unwrap();
         assert_eq!(dead[0].message.original_id, "order-17");
-        for words in ["different payload", "neither remove `compare_payloads`"] {
+        for words in ["different payload", "`Consumer::ignore_payloads`"] {
             assert!(dead[0].error.contains(words), "{}", dead[0].error);
         }
-        assert!(setup.inbox.retry_checked(dead[0].message.id).await.unwrap());
+        assert!(setup.inbox.retry_checked(dead[0].message.id).await.is_err());
+        setup.retry_confirmed(dead[0].message.id).await;
         setup.broker.publish("orders", "order-17", "second");
         assert_eq!(run().await.unwrap().dead, 0);
         assert_eq!(setup.store().effects(), ["first", "second"]);
@@ -219,7 +220,7 @@ async fn comparing_payloads_counts_one_claim_per_delivery() {
         for id in ["order-17", "null", "order-17"] {
             setup.broker.publish("orders", id, id);
         }
-        let consumer = setup.consumer().batch(batch).concurrency(1).compare_payloads();
+        let consumer = setup.consumer().batch(batch).concurrency(1);
         consumer.run(handle).await.unwrap();
         let counts = setup.inbox.counts();
         assert_eq!((counts.claimed, counts.duplicate), (2, 1));
@@ -233,7 +234,7 @@ async fn claim_that_is_undone_makes_no_dead_letter_of_another_payload() {
     let setup = Setup::with(store);
     setup.broker.publish("orders", "17", "bad");
     setup.broker.publish("orders", "17", "good");
-    let consumer = setup.consumer().compare_payloads().batch(2).attempts(1);
+    let consumer = setup.consumer().batch(2).attempts(1);
     let consuming = consumer.run(async |tx, message| {
         sleep(Duration::from_millis(100)).await;
         handle(tx, message).await

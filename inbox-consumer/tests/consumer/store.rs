@@ -5,15 +5,15 @@ use std::error::Error as StdError;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{BrokerEvent, Consumer, MemoryBroker};
 use inbox_core::store::Due;
 use inbox_core::store::internal::OfferSlot;
 use inbox_core::{
-    Acquired, BoxError, Claim, ConsumerGroup, Delivery, EarlyEnd, EnqueueIn, Error, ErrorKind, Inbox, InboxStore, Key,
-    Lease, MemoryInbox, MemoryTx, Message, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result,
-    Take, Transactions, async_trait,
+    Acquired, BoxError, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd,
+    EnqueueIn, Error, ErrorKind, Inbox, InboxStore, Key, Lease, MemoryInbox, MemoryTx, Message, MessageId, Pending,
+    PendingChange, PendingCounts, PendingMessage, PendingState, Result, Take, Transactions, async_trait,
 };
 use tokio::sync::{Notify, RwLock};
 
@@ -23,6 +23,7 @@ pub(crate) type Tx = MemoryTx<Effects>;
 
 /// An in-memory store that can be unavailable, and whose commits can fail.
 #[derive(Clone)]
+#[allow(clippy::struct_excessive_bools, reason = "the capabilities are independent")]
 pub(crate) struct Store {
     pub(crate) memory: MemoryInbox<Effects>,
     is_down: Arc<AtomicBool>,
@@ -33,6 +34,11 @@ pub(crate) struct Store {
     /// The results of the next commits. Later commits succeed.
     commits: Arc<Mutex<VecDeque<Commit>>>,
     keeps_pending: bool,
+    keeps_checkpoints: bool,
+    /// Whether `redate_record` changes records that have a fingerprint.
+    pub(crate) can_redate: bool,
+    /// The number of calls to `may_have_records`.
+    pub(crate) lookups: Arc<AtomicU32>,
     pub(crate) can_block_keys: bool,
     pub(crate) can_replace: bool,
     /// Stands for the commits of other processes.
@@ -81,6 +87,9 @@ impl Store {
             ended: Arc::default(),
             commits: Arc::default(),
             keeps_pending: true,
+            keeps_checkpoints: false,
+            can_redate: true,
+            lookups: Arc::default(),
             can_block_keys: true,
             can_replace: false,
             notifications: Arc::default(),
@@ -103,6 +112,14 @@ impl Store {
     pub(crate) fn without_pending() -> Self {
         Self {
             keeps_pending: false,
+            ..Self::new()
+        }
+    }
+
+    /// Creates a store that keeps checkpoints and can redate records, as all built-in stores do.
+    pub(crate) fn with_checkpoints() -> Self {
+        Self {
+            keeps_checkpoints: true,
             ..Self::new()
         }
     }
@@ -186,6 +203,38 @@ impl InboxStore for Store {
             record.is_unfinished = self.unfinished.lock().unwrap().contains(&delivery.id());
         }
         Ok(claim)
+    }
+
+    fn checkpoints(&self) -> Option<&dyn Checkpoints> {
+        self.keeps_checkpoints.then_some(self)
+    }
+}
+
+#[async_trait]
+impl Checkpoints for Store {
+    async fn read_checkpoints(&self, group: &ConsumerGroup, prefix: &str) -> Result<CheckpointRows> {
+        self.up()?.read_checkpoints(group, prefix).await
+    }
+
+    async fn swap_checkpoint(&self, group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> Result<bool> {
+        self.up()?.swap_checkpoint(group, swap).await
+    }
+
+    async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
+        self.round_trip().await;
+        if !self.can_redate {
+            return Ok(None);
+        }
+        self.up()?.redate_record(key, expected, new).await
+    }
+
+    async fn may_have_records(&self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<Vec<MessageId>> {
+        self.lookups.fetch_add(1, Ordering::Relaxed);
+        self.up()?.may_have_records(group, ids).await
+    }
+
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        self.up()?.has_processed_messages(group).await
     }
 }
 
@@ -443,6 +492,19 @@ impl Setup {
     pub(crate) async fn pending(&self) -> PendingCounts {
         let group = self.inbox.group();
         self.store().memory.count_pending(group).await.unwrap()
+    }
+
+    /// Returns an inbox on the same data that has all of an operator's methods, and never fails.
+    pub(crate) fn operator(&self) -> Inbox<MemoryInbox<Effects>> {
+        Inbox::new(self.store().memory.clone(), self.inbox.group().clone()).unwrap()
+    }
+
+    /// Retries a dead letter, and confirms that its effects were checked.
+    pub(crate) async fn retry_confirmed(&self, id: MessageId) {
+        let operator = self.operator();
+        let selection = operator.select_ids(&[id]).await.unwrap().effects_checked();
+        let retried = operator.apply(PendingChange::Retry, &selection, |_| ()).await;
+        assert_eq!(retried.unwrap().len(), 1);
     }
 
     pub(crate) async fn find(&self, id: &str) -> Option<PendingMessage> {

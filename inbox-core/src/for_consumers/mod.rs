@@ -56,7 +56,8 @@ pub mod ordered {
 #[doc(hidden)]
 pub mod state {
     pub use crate::group_state::rows::{
-        GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, LimitRow, Pause, Rows, Term, is_refusal,
+        GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, LimitRow, OldCollisions, Pause, Rows, Term,
+        is_refusal,
     };
 }
 

@@ -53,7 +53,7 @@ impl Delivery {
     }
 
     /// Adds a payload hash that is stored if the message is new, but is not checked if the message is a duplicate. For
-    /// callers that only want to warn about a different payload, instead of failing.
+    /// callers that know that duplicates of this message can differ.
     #[doc(hidden)]
     #[must_use]
     pub const fn with_unverified_fingerprint(mut self, fingerprint: Fingerprint) -> Self {

@@ -393,7 +393,7 @@ async fn dead_letter_of_a_reused_id_is_no_lost_commit() {
     let (server, inbox) = (Server::with_durable(json!({})).await, inbox());
     let start = async |checkpointing| {
         let consumer = Consumer::new(server.broker().await.id_header("Id"), inbox.clone());
-        Process::start(consumer.compare_payloads().checkpoints(checkpointing))
+        Process::start(consumer.checkpoints(checkpointing))
     };
     server.publish(&[("Id", "order")], "0").await;
     let crashing = start(Checkpointing::StopAtLoss).await;

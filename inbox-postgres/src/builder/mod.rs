@@ -178,7 +178,7 @@ impl<P> Builder<P> {
     /// - synchronous standbys
     /// - a sharded consumer
     /// - steps (functions that run before the transaction opens, as with `Consumer::prepare`)
-    /// - `compare_payloads` on a consumer that reads from a broker
+    /// - a consumer that looks up reused ids before each batch, as it does without the checkpoint table
     pub const fn chained_transactions(mut self, are_chained: bool) -> Self {
         self.chains_transactions = Some(are_chained);
         self

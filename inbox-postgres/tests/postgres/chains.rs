@@ -243,10 +243,11 @@ async fn consumer_on_a_pool_of_one_never_chains() {
 
 /// Behind a pooler, its look could wait for the connection that its own next transaction holds.
 #[tokio::test]
-async fn consumer_that_compares_payloads_never_chains() {
+async fn consumer_that_looks_up_collisions_never_chains() {
     let (database, proxy, inbox) = behind_proxy(6).await;
+    database.run("DROP TABLE inbox_checkpoints").await;
     let broker = broker(MESSAGES.try_into().unwrap());
-    let consumer = Consumer::new(broker.clone(), inbox).compare_payloads();
+    let consumer = Consumer::new(broker.clone(), inbox);
     let consumer = consumer.run(async |tx, message| write_effect(tx, &message.original_id).await);
     run_during(consumer, finished(&broker, &database)).await;
     assert_eq!(database.counts().await, (MESSAGES, MESSAGES));

@@ -173,19 +173,21 @@ async fn consumer_waits_while_the_database_refuses_connections() {
 }
 
 #[tokio::test]
-async fn comparing_payloads_leaves_no_dead_row_per_message_and_needs_one_connection() {
+async fn looking_up_collisions_leaves_no_dead_row_per_message_and_needs_one_connection() {
     for batch in [1, 20] {
         let database = Database::new(1).await;
         let inbox = database.inbox().await;
+        // A group with earlier records may have collisions of version 0.1.
+        assert!(process(&inbox, "earlier").await.unwrap().may_acknowledge());
         // No rollback undoes a sequence, so it counts dead rows too.
         database
             .run("ALTER TABLE inbox_events ADD COLUMN number bigserial")
             .await;
         let broker = broker(60);
-        let consumer = Consumer::new(broker.clone(), inbox).compare_payloads().batch(batch);
+        let consumer = Consumer::new(broker.clone(), inbox).batch(batch);
         let consumer = consumer.run(async |tx, message| write_effect(tx, &message.original_id).await);
         run_during(consumer, finished(&broker, &database)).await;
-        assert_eq!(database.counts().await, (60, 60));
+        assert_eq!(database.counts().await, (61, 61));
         // The probes of the start leave a few.
         let dead = database.number("SELECT max(number) - count(*) FROM inbox_events").await;
         assert!(dead < 10, "{dead} with batches of {batch}");

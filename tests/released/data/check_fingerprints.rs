@@ -15,7 +15,7 @@ pub(crate) async fn open_whole_and_identify_copies<S: Transactions + Pending + U
 
     let deliveries = [&DELIVERED[..], &[("order-1", "third")]].concat();
     let handler = async |_: &mut S::Tx, _: &Message| Ok::<_, BoxError>(());
-    let run = Box::pin(consumer_of(&inbox, &deliveries).compare_payloads().run(handler));
+    let run = Box::pin(consumer_of(&inbox, &deliveries).run(handler));
     let patience = Duration::from_secs(300);
     let counts = tokio::time::timeout(patience, run).await.unwrap().unwrap();
 

@@ -73,9 +73,12 @@ async fn effects_after_rewind(world: &mut World) -> Vec<usize> {
 /// Runs a history with and without checkpoints. With checkpoints, the history must pass the checker, and each message
 /// must have exactly one effect, or as many as without checkpoints.
 fn compare(setting: Setting, excuse: Excuse, history: impl AsyncFn(&mut World) + Copy) -> Outcome {
-    const SEED: u64 = 0;
-    let baseline = simulate(SEED, async {
-        let mut world = World::with(setting, Random::new(SEED)).await;
+    compare_with_seed(0, setting, excuse, history)
+}
+
+fn compare_with_seed(seed: u64, setting: Setting, excuse: Excuse, history: impl AsyncFn(&mut World) + Copy) -> Outcome {
+    let baseline = simulate(seed, async {
+        let mut world = World::with(setting, Random::new(seed)).await;
         world.has_checkpoints = false;
         world.truth.lock().judges_effects = false;
         history(&mut world).await;
@@ -98,8 +101,8 @@ fn compare(setting: Setting, excuse: Excuse, history: impl AsyncFn(&mut World) +
         let effects = [repaired, effects_after_rewind(world).await];
         measured.set((excusable, effects)).unwrap();
     };
-    let verdict = simulate(SEED, async {
-        World::with(setting, Random::new(SEED)).await.follow(measure).await
+    let verdict = simulate(seed, async {
+        World::with(setting, Random::new(seed)).await.follow(measure).await
     });
     assert!(verdict.violation.is_none(), "{verdict}");
 
@@ -139,8 +142,8 @@ enum Disk {
 const MESSAGES_ON_FIRST_DISK: usize = 5;
 const REUSED_OFFSETS: usize = 3;
 
-fn revert_disk_and_restore(variant: Disk) -> Outcome {
-    compare(OWNED, Excuse::DiskReplaced, async |world| {
+fn revert_disk_and_restore(variant: Disk, seed: u64) -> Outcome {
+    compare_with_seed(seed, OWNED, Excuse::DiskReplaced, async |world| {
         process(world, 0, MESSAGES_ON_FIRST_DISK).await;
         world.stop_all().await;
         world.swap_volume(SECOND);
@@ -178,7 +181,9 @@ fn restore_after_a_reverted_disk_loses_no_more_than_without_checkpoints() {
         excusable: REUSED_OFFSETS,
         harmed: REUSED_OFFSETS,
     };
-    assert_eq!(revert_disk_and_restore(Disk::RevertedUnderConsumers), expected);
+    // The harm depends on a race, which the requests' random delays decide.
+    let mut outcomes = (0..10).map(|seed| revert_disk_and_restore(Disk::RevertedUnderConsumers, seed));
+    assert_eq!(outcomes.find(|outcome| outcome.harmed > 0), Some(expected));
 }
 
 #[test]
@@ -188,7 +193,7 @@ fn other_restores_after_a_reverted_disk_get_no_exception() {
         Disk::MessageBeforeBackup,
         Disk::FormerLogNoLonger,
     ] {
-        assert_eq!(revert_disk_and_restore(variant), NO_EXCEPTION, "{variant:?}");
+        assert_eq!(revert_disk_and_restore(variant, 0), NO_EXCEPTION, "{variant:?}");
     }
 }
 

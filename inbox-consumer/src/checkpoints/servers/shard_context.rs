@@ -12,9 +12,10 @@ use tokio::sync::Mutex;
 use super::reader::LogReader;
 use super::store::RecordStore;
 use crate::broker::Log;
+use crate::broker::follow_up_mark;
 use crate::checkpoints::ledger::{Reason, Report, Unchecked, Warning};
 use crate::engine::counts::LiveCounts;
-use crate::engine::options::{Checkpointing, Comparison};
+use crate::engine::options::Checkpointing;
 use crate::engine::outage::StoreHealth;
 use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::parts::{Parts, Pause};
@@ -88,12 +89,13 @@ impl ShardContext {
         self.has_checkpointer.store(false, Ordering::Relaxed);
     }
 
-    /// Returns what a record must match to prove that `message` was processed. That is normally just the id. If the
-    /// consumer dead-letters messages that reuse another message's id, the payload must match too.
+    /// Returns what a record must match to prove that `message` was processed: the id, and also the payload if the
+    /// consumer would dead-letter `message` for reusing another message's id.
     pub(crate) fn delivery(&self, message: &Message) -> Delivery {
-        match self.reused_ids.comparison(message) {
-            Comparison::Off | Comparison::Warn => Delivery::new(message.id),
-            Comparison::DeadLetter => message.id.with_payload(&message.payload),
+        let delivery = self.reused_ids.comparison().delivery(message.id, message);
+        match delivery.fingerprint() {
+            Some(payload) if follow_up_mark::is_marked(message, payload) => Delivery::new(message.id),
+            _ => delivery,
         }
     }
 

@@ -31,7 +31,7 @@ impl LateId {
     pub(crate) fn new(Fetched { message, aliases, .. }: Fetched<()>, comparison: Comparison) -> Self {
         let ids = [message.id].into_iter().chain(aliases.alternate_id);
         Self {
-            deliveries: ids.map(|id| comparison.delivery(id, &message.payload)).collect(),
+            deliveries: ids.map(|id| comparison.delivery(id, &message)).collect(),
             text: message.original_id,
         }
     }

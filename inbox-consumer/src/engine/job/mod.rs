@@ -235,6 +235,7 @@ impl Progress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PayloadMatch {
     Same,
+    /// Only for a follow-up, whose duplicates can differ. Any other message becomes a dead letter.
     Different,
     /// One of the two payload hashes is missing. Or the first message came from `Inbox::enqueue`, whose hash covers
     /// different data and so is not comparable.
@@ -383,7 +384,7 @@ impl JobState {
     pub(crate) fn delivery(&self, comparison: Comparison) -> Delivery {
         let message = self.message();
         match self.origin {
-            Origin::Broker(_) => comparison.delivery(message.id, &message.payload),
+            Origin::Broker(_) => comparison.delivery(message.id, message),
             Origin::Store => Delivery::new(message.id).with_lease(message.token),
         }
     }

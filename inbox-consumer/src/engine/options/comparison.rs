@@ -1,25 +1,29 @@
-//! [`Comparison`]: how to handle a duplicate whose payload differs from that of the recorded message.
+//! [`Comparison`]: whether to compare a duplicate's payload with that of the recorded message.
 
-use inbox_core::{Delivery, Fingerprint, MessageId};
+use inbox_core::{Delivery, Fingerprint, Message, MessageId};
+
+use crate::broker::follow_up_mark;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Comparison {
     /// Payloads are not compared, and no payload hash is recorded.
     Off,
-    /// A differing duplicate is skipped like any other, but counted and logged.
-    Warn,
-    /// A differing duplicate becomes a dead letter under a new id.
-    DeadLetter,
+    /// A differing duplicate becomes a dead letter under a new id, unless it is a [follow-up](follow_up_mark).
+    On,
 }
 
 impl Comparison {
-    /// Builds the [`Delivery`] under which a broker message is recorded as processed. Unless comparison is off, it
-    /// includes a hash of the payload to compare duplicates with.
-    pub(crate) fn delivery(self, id: MessageId, payload: &[u8]) -> Delivery {
-        match self {
-            Self::Off => Delivery::new(id),
-            Self::Warn => Delivery::new(id).with_unverified_fingerprint(Fingerprint::of(payload)),
-            Self::DeadLetter => id.with_payload(payload),
+    /// Builds the [`Delivery`] under which a broker message is recorded as processed. `id` is one of the message's ids.
+    /// Unless comparison is off, the delivery includes a hash of the payload to compare duplicates with.
+    pub(crate) fn delivery(self, id: MessageId, message: &Message) -> Delivery {
+        if self == Self::Off {
+            return Delivery::new(id);
+        }
+        let fingerprint = Fingerprint::of(&message.payload);
+        if follow_up_mark::is_marked(message, fingerprint) {
+            Delivery::new(id).with_unverified_fingerprint(fingerprint)
+        } else {
+            Delivery::new(id).with_fingerprint(fingerprint)
         }
     }
 }

@@ -158,7 +158,7 @@ impl Default for Options {
             poll_interval: Duration::from_millis(500),
             lease: Duration::from_secs(30),
             step: StepMode::None,
-            comparison: Comparison::Warn,
+            comparison: Comparison::On,
             checkpointing: Checkpointing::On,
             retention: None,
             ordering_key: None,
@@ -175,12 +175,9 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Returns whether each batch from the broker needs an extra query before its transaction.
-    ///
-    /// With `Comparison::DeadLetter`, a message that reuses an id is stored under a new id. The query looks for those
-    /// new ids, so that we recognize a redelivery of such a message.
-    pub(crate) fn looks_up_before_claim(&self) -> bool {
-        self.comparison == Comparison::DeadLetter && self.sources != Sources::Store
+    /// Returns whether the consumer receives messages from a broker, and compares their payloads.
+    pub(crate) fn compares_payloads(&self) -> bool {
+        self.comparison == Comparison::On && self.sources != Sources::Store
     }
 
     pub(crate) fn policy_for(&self, message: &Message) -> Option<Arc<Policy>> {

@@ -154,7 +154,7 @@ impl Parts {
             marked_backlog_changed: watch::channel(()).0,
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
-            reused_ids: Arc::new(ReusedIds::new(options.comparison, inbox.store().pending().is_some())),
+            reused_ids: Arc::new(ReusedIds::new(&options, inbox.store().pending().is_some())),
             lookup_batcher: LookupBatcher::default(),
             throttle: Throttle::new(&options),
             lock_timeouts: LockTimeouts::default(),

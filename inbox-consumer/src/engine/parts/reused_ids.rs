@@ -3,14 +3,14 @@
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use inbox_core::for_consumers::meter;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Error, Message, MessageId};
 use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use crate::engine::job::log::WarningBudget;
-use crate::engine::job::{Job, Origin, PayloadMatch, Progress};
-use crate::engine::options::Comparison;
+use crate::engine::job::{Job, PayloadMatch, Progress};
+use crate::engine::options::{Comparison, Options};
 
 /// The strings that Java, JavaScript and Python produce when they format a missing id.
 const PLACEHOLDERS: [&str; 3] = ["null", "undefined", "None"];
@@ -20,17 +20,32 @@ const PLACEHOLDERS: [&str; 3] = ["null", "undefined", "None"];
 /// Each shard has its own instance, because one shard's table may lack the `fingerprint` column.
 pub(crate) struct ReusedIds {
     setting: Comparison,
-    keeps_dead_letters: bool,
+    /// Whether this consumer can store dead letters under collision ids.
+    stores_collisions: bool,
     stores_fingerprints: AtomicBool,
+    lookups: Mutex<Lookups>,
     warnings: Mutex<WarningBudget>,
 }
 
+/// For how long each batch must start with a lookup of its messages' [collision ids](crate::engine::job::collision_id).
+///
+/// The lookup is needed while a dead letter can outlive the record of the message whose id it reused.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Lookups {
+    /// The store cannot redate records.
+    Always,
+    /// An earlier version may have stored such dead letters without redating the records.
+    Until(Instant),
+    Never,
+}
+
 impl ReusedIds {
-    pub(crate) fn new(setting: Comparison, keeps_dead_letters: bool) -> Self {
+    pub(crate) fn new(options: &Options, keeps_dead_letters: bool) -> Self {
         Self {
-            setting,
-            keeps_dead_letters,
+            setting: options.comparison,
+            stores_collisions: options.compares_payloads() && keeps_dead_letters,
             stores_fingerprints: AtomicBool::new(true),
+            lookups: Mutex::new(Lookups::Always),
             warnings: Mutex::new(WarningBudget::new()),
         }
     }
@@ -49,60 +64,48 @@ impl ReusedIds {
         );
     }
 
-    /// Returns what to do if `message` has the id of an earlier message but a different payload.
-    pub(crate) fn comparison(&self, message: &Message) -> Comparison {
-        match self.setting {
-            _ if !self.stores_fingerprints.load(Ordering::Relaxed) => Comparison::Off,
-            Comparison::Warn if self.keeps_dead_letters && has_placeholder_id(message) => Comparison::DeadLetter,
-            setting => setting,
+    pub(crate) fn comparison(&self) -> Comparison {
+        if self.stores_fingerprints.load(Ordering::Relaxed) {
+            self.setting
+        } else {
+            Comparison::Off
         }
     }
 
-    /// Returns whether an earlier delivery of this message may be recorded under a different id.
-    ///
-    /// If a producer reuses an id for a different payload, we may dead-letter the second message. The dead letter gets
-    /// a *collision id*, which is derived from the reused id and the payload.
-    pub(crate) fn may_have_collision_id(&self, job: &Job) -> bool {
-        job.origin != Origin::Store && self.comparison(job.message()) == Comparison::DeadLetter
+    pub(crate) fn set_lookups(&self, lookups: Lookups) {
+        *self.lookups.lock() = lookups;
     }
 
-    /// Warns if a message that we skipped as a duplicate looks like a different message with a reused id.
+    /// Returns whether a batch from the broker must start with [a lookup](Lookups).
+    pub(crate) fn looks_up_collisions(&self) -> bool {
+        let is_due = || match *self.lookups.lock() {
+            Lookups::Always => true,
+            Lookups::Until(end) => Instant::now() < end,
+            Lookups::Never => false,
+        };
+        self.stores_collisions && self.comparison() == Comparison::On && is_due()
+    }
+
+    /// Warns if a message that we skipped without comparing its payload looks like a different message.
     ///
     /// Call this only after the transaction ends. The earlier message with that id may be in the same batch, and until
     /// that batch commits, the skip is not final.
     pub(crate) fn check_skipped(&self, job: &Job) {
         let group = &job.pending.group;
         let message = job.message();
-        match job.progress {
-            Progress::Duplicate(PayloadMatch::Different) => {
-                meter::differing_duplicate(group);
-                if self.warnings.lock().try_acquire() {
-                    tracing::warn!(
-                        code = "duplicate_payload_differs",
-                        %group, id = message.original_id, subject = message.subject, origin = message.origin,
-                        help = "Compare the two messages with this `id` at the producer. If they are different events, \
-                                have this one resent with a new id; `compare_payloads` keeps future ones as dead \
-                                letters. Otherwise, nothing is lost, and `ignore_payloads` turns this check off. See \
-                                docs/src/runbooks/differing-duplicates.md.",
-                        "skipped a message with a known id but a different payload; unless it is a duplicate, its \
-                         effect is missing"
-                    );
-                }
-            }
-            Progress::Duplicate(PayloadMatch::NotCompared)
-                if has_placeholder_id(message) && self.warnings.lock().try_acquire() =>
-            {
-                tracing::warn!(
-                    code = "duplicate_placeholder_id",
-                    %group, id = message.original_id, subject = message.subject, origin = message.origin,
-                    help = "Have the producer set unique ids. Check your data for this message's effect; if it is \
-                            missing, have the message resent with a new id. `origin` locates it in the broker. See \
-                            docs/src/runbooks/differing-duplicates.md.",
-                    "skipped a message as a duplicate, but its id is a placeholder like `null`; its effect is probably \
-                     missing"
-                );
-            }
-            _ => {}
+        if matches!(job.progress, Progress::Duplicate(PayloadMatch::NotCompared))
+            && has_placeholder_id(message)
+            && self.warnings.lock().try_acquire()
+        {
+            tracing::warn!(
+                code = "duplicate_placeholder_id",
+                %group, id = message.original_id, subject = message.subject, origin = message.origin,
+                help = "Have the producer set unique ids. Check your data for this message's effect; if it is missing, \
+                        have the message resent with a new id. `origin` locates it in the broker. See \
+                        docs/src/runbooks/differing-duplicates.md.",
+                "skipped a message as a duplicate, but its id is a placeholder like `null`; its effect is probably \
+                 missing"
+            );
         }
     }
 }

@@ -56,7 +56,7 @@ pub(crate) fn find_late_id(parts: &Parts, job: &mut Job, warnings: &mut WarningB
         warn_unchecked_duplicates(job, warnings);
         return;
     };
-    let comparison = parts.shards[job.shard].reused_ids.comparison(&current.message);
+    let comparison = parts.shards[job.shard].reused_ids.comparison();
     // The id that we just derived may really belong to a different message. Once we record the id, that message will
     // look like a duplicate. A consumer that compares payloads reports the mismatch when that message arrives.
     // Otherwise the message is silently skipped, so warn now.

@@ -1,21 +1,124 @@
 //! Handles a producer that sends two different payloads with the same id.
 //!
-//! The second message becomes a dead letter. Its id is already in use, so we store it under a *collision id*, which we
-//! derive from that id and a hash of the payload.
+//! Suppose that message B reuses the id of message A. B becomes a dead letter. Its id is already in use, so we store it
+//! under a *collision id*, which we derive from that id and a hash of the payload.
+//!
+//! A duplicate of B finds A's record, and so arrives at the same collision id. If A's record had been purged, the
+//! duplicate would look new and run. We therefore redate A's record whenever B arrives, which costs other messages
+//! nothing. Where [that is not enough](Lookups), each batch first looks up its collision ids.
 
-use inbox_core::{Claim, Delivery, Error, ErrorKind, Fingerprint, MessageId, Result, Transactions, for_consumers};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, SystemTime};
 
-use crate::engine::job::{Job, collision_id};
-use crate::engine::options::Options;
+use inbox_core::for_consumers::state::{GroupState, is_refusal};
+use inbox_core::for_consumers::{self, meter};
+use inbox_core::store::internal::fitting;
+use inbox_core::{
+    Claim, Delivery, Error, ErrorKind, Fingerprint, InboxStore, MessageId, Processed, Result, Transactions, from_ticks,
+    to_ticks,
+};
+
+use crate::engine::job::{BatchLimit, Job, Progress, collision_id};
 use crate::engine::parts::Shard;
-use crate::engine::parts::commits::NextTransactions;
-use crate::engine::store::{AnyInbox, AnyTx, begin_own, may_have_records};
+use crate::engine::parts::reused_ids::Lookups;
+use crate::engine::store::{AnyInbox, begin_own, may_have_records, with_store_timeout};
+
+/// The precision that `Checkpoints::redate_record` requires.
+const PRECISION: Duration = Duration::from_millis(1);
+
+/// Decides what happens to jobs whose claims found a different payload. Call this after the rollback.
+///
+/// If the other message's record still exists, the job becomes a dead letter. Otherwise, the job claims its id again:
+/// the record has been purged, or belonged to an earlier message in the batch that we have just rolled back.
+pub(super) async fn resolve_mismatches(shard: &Shard, jobs: Vec<&mut Job>) -> Result<()> {
+    let inbox = &shard.inbox;
+    let claims = peek(inbox, jobs.iter().flat_map(|job| ids(job)).collect()).await?;
+    let records = redate_all(shard, claims).await?;
+    for job in jobs {
+        let payload = Fingerprint::of(&job.message().payload);
+        let differs = |id| records.get(&id).is_some_and(|stored| stored.contradicts(payload));
+        if ids(job).any(differs) {
+            meter::differing_duplicate(inbox.group());
+            assign_collision_id(job)?;
+            // After a restart, Debezium resends many changes with new timestamps. Blocking would stop all their keys.
+            job.pending.blocks_key = false;
+            job.progress = Progress::Mismatch(mismatch_error(inbox));
+        } else {
+            // Alone, the job can only find a committed record.
+            job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
+        }
+    }
+    Ok(())
+}
+
+/// Moves the timestamps of the records in `claims` to now. Returns the fingerprints of those that still exist.
+async fn redate_all(shard: &Shard, claims: BTreeMap<MessageId, Claim>) -> Result<BTreeMap<MessageId, Fingerprint>> {
+    let (mut now, mut fingerprints) = (None, BTreeMap::new());
+    for (id, claim) in claims {
+        let Claim::Duplicate(record) = claim else { continue };
+        let record = match redate(shard, id, record, &mut now).await {
+            Err(error) if is_refusal(&error) => {
+                shard.reused_ids.set_lookups(Lookups::Always);
+                Some(record)
+            }
+            redated => redated?,
+        };
+        fingerprints.extend(record.and_then(|record| Some((id, record.fingerprint?))));
+    }
+    Ok(fingerprints)
+}
+
+/// Moves a record's timestamp to now, by compare-and-swap. Returns the id's current record, if it still has one. `now`
+/// caches the store's time.
+async fn redate(
+    Shard { inbox, .. }: &Shard,
+    id: MessageId,
+    record: Processed,
+    now: &mut Option<SystemTime>,
+) -> Result<Option<Processed>> {
+    let unsupported = || Error::new(ErrorKind::Unsupported, "this store cannot redate the record");
+    let (store, expected) = inbox.store().checkpoints().zip(record.at).ok_or_else(unsupported)?;
+    let time = match *now {
+        Some(time) => time,
+        None => *now.insert(GroupState::of(inbox).now().await?),
+    };
+    let Some(new) = from_ticks(to_ticks(time, PRECISION), PRECISION).filter(|new| *new > expected) else {
+        return Ok(Some(record));
+    };
+    let key = inbox.key(id);
+    let redated = with_store_timeout(inbox, store.redate_record(&key, expected, new)).await?;
+    if redated.is_some() {
+        return Ok(Some(record));
+    }
+    match peek(inbox, [id].into()).await?.remove(&id) {
+        Some(Claim::Duplicate(current)) if current.at == record.at => Err(unsupported()),
+        // Another consumer has just written or redated the record.
+        Some(Claim::Duplicate(current)) => Ok(Some(current)),
+        _ => Ok(None),
+    }
+}
+
+fn mismatch_error(inbox: &AnyInbox) -> Error {
+    const CAUSE: &str = "a message with a different payload already has this id, so this one has not run";
+    if inbox.store().pending().is_none() {
+        let text = format!(
+            "{CAUSE}. This store cannot keep dead letters, so the message stays with the broker. Have the producer \
+             give each message its own id or, if duplicates can differ, call `Consumer::ignore_payloads`"
+        );
+        return Error::new(ErrorKind::PayloadMismatch, text);
+    }
+    let text = format!(
+        "{CAUSE}. If it is a different event, retry it. If it is a duplicate that differs, for example in a timestamp, \
+         discard it and call `Consumer::ignore_payloads`"
+    );
+    Error::new(ErrorKind::PayloadMismatch, text).with_possible_effects()
+}
 
 /// Gives the message a new id, because a message with a different payload already uses its current one.
 ///
 /// The new *collision id* is derived from the old id and the payload, so every redelivery gets the same one. Collision
 /// ids are stored, so the derivation must never change.
-pub(super) fn assign_collision_id(job: &mut Job) -> Result<()> {
+fn assign_collision_id(job: &mut Job) -> Result<()> {
     let message = &mut job.pending.message;
     let fingerprint = Fingerprint::of(&message.payload);
     message.id = collision_id(message.id, fingerprint)?;
@@ -25,45 +128,18 @@ pub(super) fn assign_collision_id(job: &mut Job) -> Result<()> {
     Ok(())
 }
 
-/// Returns the error to store with a message that became a dead letter because it reused another message's id.
-///
-/// The text tells operators to leave payload comparison on. Only then does [`restore_collision_ids`] run, which
-/// recognizes redeliveries of this message.
-pub(super) fn dead_letter_error(mismatch: &Error) -> Error {
-    let text = format!(
-        "{mismatch}. While a copy of this message can still arrive, neither remove `compare_payloads` nor add \
-         `ignore_payloads`: the copy would count as new once the first message's record is purged"
-    );
-    Error::new(mismatch.kind(), text)
-}
-
 /// Recognizes redeliveries of messages that were dead-lettered for reusing an id, and gives each the id that its dead
 /// letter was stored under (its *collision id*).
-///
-/// Suppose that message B reuses the id of message A, and is recorded under a collision id. A's record is older, so it
-/// is purged first. A redelivery of B that claimed only the original id would then look new, and would run.
-pub(super) async fn restore_collision_ids(
-    shard: &Shard,
-    options: &Options,
-    next: &NextTransactions,
-    jobs: Vec<&mut Job>,
-) -> Result<()> {
-    let inbox = &shard.inbox;
+pub(super) async fn restore_collision_ids(shard: &Shard, jobs: Vec<&mut Job>) -> Result<()> {
     let ids_per_job = jobs.iter().map(|job| collision_ids(job)).collect::<Result<Vec<_>>>()?;
-    let mut candidates = ids_per_job.concat();
-    if options.looks_up_before_claim() {
-        candidates = look_up(shard, candidates).await?;
+    let candidates = look_up(shard, ids_per_job.concat()).await?;
+    let claims = peek(&shard.inbox, candidates.into_iter().collect()).await?;
+    if claims.values().any(Claim::is_in_flight) {
+        let text = "another transaction has a copy of this message";
+        return Err(Error::new(ErrorKind::InFlight, text));
     }
-    if candidates.is_empty() {
-        return Ok(());
-    }
-    let tx = match next.take().await {
-        Some(tx) => tx?,
-        None => begin_own(inbox).await?,
-    };
-    let recorded = find_recorded(inbox, tx, candidates).await?;
     for (job, ids) in jobs.into_iter().zip(ids_per_job) {
-        if ids.iter().any(|id| recorded.contains(id)) {
+        if ids.iter().any(|id| claims.get(id).is_some_and(Claim::is_duplicate)) {
             assign_collision_id(job)?;
         }
     }
@@ -84,45 +160,32 @@ async fn look_up(shard: &Shard, ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
     }
 }
 
-/// Returns the `ids` that have a record, by claiming them in the empty transaction `tx` and rolling back. That is the
-/// only exact lookup that every store supports.
-async fn find_recorded(inbox: &AnyInbox, tx: AnyTx, mut ids: Vec<MessageId>) -> Result<Vec<MessageId>> {
-    // Claim each id only once. A second claim would mistake the first claim for an existing record.
-    ids.sort_unstable();
-    ids.dedup();
-    let deliveries: Vec<Delivery> = ids.iter().copied().map(Delivery::new).collect();
-    // Use a new inbox handle with separate counters, so that these claims do not show up in the application's
-    // statistics.
-    let uncounted = inbox.for_group(inbox.group().clone())?;
-    let (tx, claims) = for_consumers::claim(&uncounted, tx, &deliveries).await?;
-    for_consumers::roll_back(inbox, tx).await?;
-
-    let mut recorded = Vec::new();
-    for (id, claim) in ids.into_iter().zip(claims) {
-        match claim {
-            Ok(Claim::New) => {}
-            Ok(Claim::InFlight(_)) => {
-                return Err(Error::new(
-                    ErrorKind::InFlight,
-                    "another transaction has a copy of this message",
-                ));
-            }
-            Ok(Claim::Duplicate(_)) => recorded.push(id),
-            // The id has a record, which a handler left unfinished by running its own `COMMIT`.
-            Err(error) if error.may_have_effects() => recorded.push(id),
-            Err(error) => return Err(error),
-        }
+/// Reads the records of `ids`, by claiming them and rolling back. That is the only exact lookup that every store
+/// supports.
+async fn peek(inbox: &AnyInbox, ids: BTreeSet<MessageId>) -> Result<BTreeMap<MessageId, Claim>> {
+    let deliveries: Vec<Delivery> = ids.into_iter().map(Delivery::new).collect();
+    let mut claims = BTreeMap::new();
+    for chunk in deliveries.chunks(fitting(inbox.store(), deliveries.len()).max(1)) {
+        let mut tx = begin_own(inbox).await?;
+        // Call the store directly, because `Inbox` would count these claims in the application's statistics.
+        let claimed = with_store_timeout(inbox, inbox.store().try_claim_batch(&mut tx, inbox.group(), chunk)).await;
+        let rolled_back = for_consumers::roll_back(inbox, tx).await;
+        claims.extend(chunk.iter().map(Delivery::id).zip(claimed?));
+        rolled_back?;
     }
-    Ok(recorded)
+    Ok(claims)
 }
 
-/// Returns the ids that [`assign_collision_id`] would give this job.
+/// Returns the ids that the job records with a payload hash.
 ///
 /// While the group migrates between id formats, there is one id for each format. We need both, because a process from
 /// before the migration recorded only the old format.
+fn ids(job: &Job) -> impl Iterator<Item = MessageId> + use<> {
+    [job.message().id].into_iter().chain(job.aliases.alternate_id)
+}
+
+/// Returns the ids that [`assign_collision_id`] would give this job.
 fn collision_ids(job: &Job) -> Result<Vec<MessageId>> {
-    let message = job.message();
-    let fingerprint = Fingerprint::of(&message.payload);
-    let ids = [message.id].into_iter().chain(job.aliases.alternate_id);
-    ids.map(|id| collision_id(id, fingerprint)).collect()
+    let fingerprint = Fingerprint::of(&job.message().payload);
+    ids(job).map(|id| collision_id(id, fingerprint)).collect()
 }

@@ -10,16 +10,15 @@ use inbox_core::for_consumers::{self, is_early_end};
 use inbox_core::{Claim, Delivery, Error, ErrorKind, PendingMessage, PendingState, Result, Transactions};
 
 use super::duplicates;
-use super::id_collision::{assign_collision_id, dead_letter_error, restore_collision_ids};
+use super::id_collision::{resolve_mismatches, restore_collision_ids};
 use crate::broker::aliases;
 use crate::engine::job::conflicts::is_contention;
 use crate::engine::job::decision::TxOutcome;
 use crate::engine::job::late_id::error_to_store;
-use crate::engine::job::{BatchLimit, Job, Origin, ParkReason, PayloadMatch, Progress, Task};
-use crate::engine::options::Options;
+use crate::engine::job::{Job, Origin, ParkReason, PayloadMatch, Progress, Task};
+use crate::engine::options::{Comparison, Options};
 use crate::engine::parts::Shard;
 use crate::engine::parts::commits::NextTransactions;
-use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// Why a transaction was not committed.
@@ -62,25 +61,19 @@ pub(super) async fn begin_and_claim(
     jobs: &mut [Job],
 ) -> Result<AnyTx, Abort> {
     let Shard { inbox, reused_ids, .. } = shard;
-    let to_look_up: Vec<&mut Job> = jobs
-        .iter_mut()
-        .filter(|job| reused_ids.may_have_collision_id(job))
-        .collect();
-    if !to_look_up.is_empty() {
-        Box::pin(restore_collision_ids(shard, options, next, to_look_up)).await?;
+    let is_from_broker = |job: &Job| job.origin != Origin::Store;
+    if reused_ids.looks_up_collisions() && jobs.iter().any(is_from_broker) {
+        let from_broker = jobs.iter_mut().filter(|job| is_from_broker(job)).collect();
+        Box::pin(restore_collision_ids(shard, from_broker)).await?;
     }
-    let deliveries = deliveries(reused_ids, jobs);
+    let deliveries = deliveries(reused_ids.comparison(), jobs);
     let (tx, mut claims) = match next.take().await {
         Some(tx) => for_consumers::claim(inbox, tx?, &deliveries).await?,
         None => for_consumers::begin_limited(inbox, &deliveries, max_handler_timeout(options, jobs)).await?,
     };
     let mut alias_claims = claims.split_off(jobs.len()).into_iter();
+    let mut mismatches = Vec::new();
     for (index, (job, claim)) in jobs.iter_mut().zip(claims).enumerate() {
-        let repeats_id = || {
-            deliveries[..index]
-                .iter()
-                .any(|earlier| earlier.id() == job.message().id)
-        };
         let others = alias_claims.by_ref().take(job.aliases.count());
         let claim = others.fold(claim, aliases::combine);
         job.progress = match claim {
@@ -94,16 +87,9 @@ pub(super) async fn begin_and_claim(
                 (job.task, job.pending.error) = (Task::Park(ParkReason::Dead), error_to_store(&job.pending, &error));
                 Progress::Claimed
             }
-            // An earlier message in this batch has the same id, so the mismatch may be with a claim that we are about
-            // to roll back. That would leave the id unrecorded. If we dead-lettered this message now, a duplicate of it
-            // could claim the id and run. Rerun this message alone instead.
-            Err(error) if error.kind() == ErrorKind::PayloadMismatch && repeats_id() => {
-                job.batch_limit = job.batch_limit.min(BatchLimit::AtMost(1));
-                Progress::Untouched
-            }
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
-                assign_collision_id(job)?;
-                Progress::Mismatch(dead_letter_error(&error))
+                mismatches.push(index);
+                Progress::Untouched
             }
             Err(error) => Progress::Failed(error),
         };
@@ -117,10 +103,16 @@ pub(super) async fn begin_and_claim(
         _ => false,
     };
     if jobs.iter().all(can_proceed) {
-        Ok(tx)
-    } else {
-        Err(roll_back(inbox, tx, Abort::Messages).await)
+        return Ok(tx);
     }
+    let abort = roll_back(inbox, tx, Abort::Messages).await;
+    if !mismatches.is_empty() {
+        let indexed = jobs.iter_mut().enumerate();
+        let jobs = indexed.filter_map(|(index, job)| mismatches.contains(&index).then_some(job));
+        let jobs = jobs.collect();
+        Box::pin(resolve_mismatches(shard, jobs)).await?;
+    }
+    Err(abort)
 }
 
 /// Returns every id that the batch must claim, in this order:
@@ -128,14 +120,12 @@ pub(super) async fn begin_and_claim(
 /// 1. The primary id of each job.
 /// 2. The jobs' aliases: the ids that differently configured consumers derive for the same messages.
 /// 3. The ids that we derived on retry for messages that arrived without one.
-fn deliveries(reused_ids: &ReusedIds, jobs: &[Job]) -> Vec<Delivery> {
+fn deliveries(comparison: Comparison, jobs: &[Job]) -> Vec<Delivery> {
     let mut deliveries = Vec::with_capacity(jobs.len());
     let mut aliases = Vec::new();
     for job in jobs {
-        let message = job.message();
-        let comparison = reused_ids.comparison(message);
         deliveries.push(job.delivery(comparison));
-        aliases.extend(job.aliases.deliveries(|id| comparison.delivery(id, &message.payload)));
+        aliases.extend(job.aliases.deliveries(|id| comparison.delivery(id, job.message())));
     }
     deliveries.extend(aliases);
     deliveries.extend(duplicates::deliveries(jobs));

@@ -30,10 +30,10 @@ async fn never_runs_for_possible_effects_bad_ids_unknown_types_bad_payloads_or_r
             .on_prepared(orders(1), step, run)
             .or_else(any_payload)
     };
-    let counts = finish(setup.consumer().compare_payloads(), routes()).await;
+    let counts = finish(setup.consumer(), routes()).await;
     assert_eq!((counts.dead, app.count("else")), (7, 0));
     let dead = setup.inbox.list_pending(PendingState::Dead, None, 99).await.unwrap();
-    let mismatches = dead.iter().filter(|dead| dead.error.contains("compare_payloads"));
+    let mismatches = dead.iter().filter(|dead| dead.error.contains("different payload"));
     assert_eq!(mismatches.count(), 2, "{dead:#?}");
 
     // After an operator's retry, only the missing id and the reread are still known.
@@ -41,7 +41,7 @@ async fn never_runs_for_possible_effects_bad_ids_unknown_types_bad_payloads_or_r
     for dead in &dead {
         assert!(setup.inbox.retry(dead.message.id).await.unwrap());
     }
-    let counts = finish(setup.consumer().compare_payloads(), routes()).await;
+    let counts = finish(setup.consumer(), routes()).await;
     assert_eq!((counts.dead, counts.handled_failures), (5, 1));
 }
 

@@ -10,12 +10,14 @@
 //! | `limit/ID` | a rate limit's state | the limit starts fresh | the limit starts fresh | a consumer with rate limits does not start |
 //! | `home` | which shard stores schedules and rate limits | a consumer elects a shard | as if the table were missing | the first shard is used, with a warning if there are several |
 //! | `ids` | whether message ids are plain hashes or ordered (sorted by a number) | ids are plain hashes | no consumer that reads from a broker starts | a consumer with ordered ids does not start |
+//! | `collisions` | until when version 0.1 may have dead-lettered reused ids | a consumer writes the row | as if the row were missing | each batch looks up such dead letters |
 //!
 //! Every read also returns the store's time. To get only the time, we read the name `clock`, which never has a row. If
 //! the table is missing, timers compute the store's time from the expiry of a temporary lease.
 
 #![allow(clippy::missing_errors_doc, reason = "`GroupState` names them once")]
 
+mod collisions;
 mod home;
 mod ids;
 mod limit;
@@ -23,6 +25,7 @@ mod overview;
 mod pause;
 mod table;
 
+pub use self::collisions::OldCollisions;
 pub use self::home::{HomeRole, HomeRow, Term};
 pub use self::ids::{IdOrder, IdOrderRow};
 pub use self::limit::LimitRow;

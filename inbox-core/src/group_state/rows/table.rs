@@ -15,6 +15,7 @@ pub(super) const TIMERS_PAUSED: &str = "timers-paused";
 pub(super) const LIMITS: &str = "limit/";
 pub(super) const HOME: &str = "home";
 pub(super) const IDS: &str = "ids";
+pub(super) const COLLISIONS: &str = "collisions";
 
 /// How long to wait before polling a group's state again if its table is missing or access to the table is denied. The
 /// interval is long because every failed read leaves an error in the database server's log.
@@ -129,7 +130,7 @@ mod tests {
     fn no_name_begins_with_another() {
         let of_checkpoints = ["state/", "part/", "forgotten/"];
         let names = [
-            &[PAUSED, TIMERS_PAUSED, LIMITS, HOME, IDS, CLOCK_PREFIX][..],
+            &[PAUSED, TIMERS_PAUSED, LIMITS, HOME, IDS, COLLISIONS, CLOCK_PREFIX][..],
             &of_checkpoints,
         ]
         .concat();

@@ -14,7 +14,8 @@ pub struct Record {
     /// The message id and the consumer group.
     pub key: Key,
     /// When the record was written, by the store's clock. If the message was saved in the store and retried later, this
-    /// is the time of the attempt that succeeded. `None` if another application wrote the record without a timestamp.
+    /// is the time of the attempt that succeeded. A consumer also moves it to the time when a different message reuses
+    /// the id. `None` if another application wrote the record without a timestamp.
     pub processed_at: Option<SystemTime>,
     /// The payload's fingerprint, if the message was claimed with one.
     pub fingerprint: Option<Fingerprint>,

@@ -83,7 +83,7 @@ fn describe() {
         describe_counter!(OUT_OF_ORDER, Count, "Times that the order of messages could not be kept");
         describe_counter!(NOT_STORED, Count, "Times that the store refused to take a message over");
         describe_counter!(ID_CONFLICTS, Count, "Messages that were not enqueued or sent, because a different one has their id");
-        describe_counter!(DIFFERING_DUPLICATES, Count, "Skipped duplicates with another payload than the first");
+        describe_counter!(DIFFERING_DUPLICATES, Count, "Deliveries that were not processed, because a different payload has their id");
         describe_counter!(CANCELLED_ENQUEUES, Count, "Calls of enqueue or send that were cancelled before they had finished");
         describe_gauge!(OUTAGES, Count, "Above 0 while a consumer waits for its store or broker");
         describe_gauge!(PAUSED, Count, "Consumers and relays that an operator has paused");
@@ -197,7 +197,7 @@ pub fn not_stored(group: &ConsumerGroup) {
     counter!(NOT_STORED, GROUP => name(group)).increment(1);
 }
 
-/// Counts a message that was skipped as a duplicate although its payload differs from the original's.
+/// Counts a message that was not processed because a message with a different payload has its id.
 #[doc(hidden)]
 pub fn differing_duplicate(group: &ConsumerGroup) {
     counter!(DIFFERING_DUPLICATES, GROUP => name(group)).increment(1);

@@ -35,7 +35,6 @@ async fn survives<Old: Store, New: Store>(old: &Inbox<Old>, change: impl AsyncFn
         "code=follow_up_may_repeat",
         "code=records_gone",
         "code=out_of_order_*",
-        "code=duplicate_payload_differs",
     ] {
         assert_eq!(logs.count_lines(&[search]), 0, "{}", logs.take_text());
     }

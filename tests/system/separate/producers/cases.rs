@@ -2,11 +2,11 @@
 
 use std::thread;
 
-use self::ByDefault::{DeadLetters, Repeats, Right, Warns};
+use self::ByDefault::{DeadLetters, Repeats, ReusesIds, Right};
 use crate::PAGE;
 use crate::captures::CAPTURES;
 use crate::recipes::{self, Recipe};
-use crate::replay::{REUSED_ID, Replay};
+use crate::replay::Replay;
 
 /// The capture, its recipe, the effects of its events, and what happens without the recipe's source of ids.
 type Case = (&'static str, fn() -> Recipe, &'static [&'static str], ByDefault);
@@ -15,7 +15,7 @@ type Case = (&'static str, fn() -> Recipe, &'static [&'static str], ByDefault);
 enum ByDefault {
     Right,
     DeadLetters,
-    Warns,
+    ReusesIds,
     /// The producer gives a copy another id, which no consumer can notice.
     Repeats,
 }
@@ -32,10 +32,10 @@ const CASES: [Case; 26] = [
     ("debezium-cdc", recipes::debezium_changes, CHANGES, DeadLetters),
     ("debezium-ce", recipes::debezium_cloud_events, ROWS, DeadLetters),
     ("debezium-outbox", recipes::debezium_outbox, ONE_OUTBOX, Right),
-    ("debezium-serial", recipes::debezium_serial, TWO_OUTBOXES, Warns),
+    ("debezium-serial", recipes::debezium_serial, TWO_OUTBOXES, ReusesIds),
     ("faststream-amqp", recipes::plain_json, UNTYPED, Repeats),
     ("faststream-kafka", recipes::plain_json, UNTYPED, DeadLetters),
-    ("kafka-streams", recipes::plain_json, LINES, Warns),
+    ("kafka-streams", recipes::plain_json, LINES, ReusesIds),
     ("masstransit", recipes::masstransit, EQUAL_PRICES, Right),
     ("nats-outbox", recipes::nats_outbox, ORDERS, Right),
     ("nest-amqp", recipes::nest, ORDERS, DeadLetters),
@@ -128,19 +128,17 @@ fn each_event_has_one_effect_with_its_recipe() {
         let seen = replay.run();
         assert!(seen.dead_letters.is_empty(), "{seen:?}");
         assert_eq!(seen.effects, effects);
-        assert_eq!(seen.warnings.count(REUSED_ID), 0, "{seen:?}");
     });
 }
 
 #[test]
-fn the_defaults_give_the_right_effects_or_dead_letters_or_a_warning() {
+fn the_defaults_give_the_right_effects_or_dead_letters() {
     for_each_case(|(capture, recipe, effects, by_default)| {
         let seen = Replay::new(capture, None, recipe().routes()).run();
-        let has_warned = seen.warnings.count(REUSED_ID) > 0;
-        assert_eq!(has_warned, matches!(by_default, Warns), "{seen:?}");
+        assert_eq!(seen.reused_ids() > 0, matches!(by_default, ReusesIds), "{seen:?}");
         match by_default {
             Right => assert_eq!(seen.effects, effects),
-            Warns => assert!(seen.effects.len() < effects.len(), "{seen:?}"),
+            ReusesIds => assert_eq!(seen.effects.len() + seen.reused_ids(), effects.len(), "{seen:?}"),
             Repeats => assert_eq!(seen.effects.len(), effects.len() + 1),
             DeadLetters => {
                 assert!(seen.effects.is_empty(), "{seen:?}");

@@ -3,7 +3,7 @@
 use inbox::{BoxError, IdSource, Json, Route, Routes};
 
 use crate::recipes::{self, Tx};
-use crate::replay::{REUSED_ID, Replay};
+use crate::replay::Replay;
 
 const UNTYPED: &str = "code=message_type_unreadable";
 
@@ -87,5 +87,5 @@ fn changed_rows_that_share_the_id_of_a_cloud_event_are_noticed() {
     let routes = recipes::debezium_cloud_events().routes();
     let seen = Replay::new("debezium-ce", Some(IdSource::cloud_events()), routes).run();
     assert_eq!(seen.effects.len(), 5);
-    assert!(seen.warnings.count(REUSED_ID) > 0, "{seen:?}");
+    assert!(seen.reused_ids() > 0, "{seen:?}");
 }

@@ -11,9 +11,6 @@ use crate::brokers;
 use crate::captures::{BrokerKind, CAPTURES, Capture};
 use crate::recipes::Tx;
 
-/// Finds the warning about two messages with the same id.
-pub(crate) const REUSED_ID: &str = "code=duplicate_payload_differs";
-
 pub(crate) struct Replay {
     capture: &'static Capture,
     routes: Routes<Tx>,
@@ -28,6 +25,14 @@ pub(crate) struct Seen {
     /// Their errors.
     pub(crate) dead_letters: Vec<String>,
     pub(crate) warnings: Logs,
+}
+
+impl Seen {
+    /// Counts the dead letters that have another message's id.
+    pub(crate) fn reused_ids(&self) -> usize {
+        let errors = self.dead_letters.iter();
+        errors.filter(|error| error.contains("different payload")).count()
+    }
 }
 
 impl Replay {

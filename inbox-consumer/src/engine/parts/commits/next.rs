@@ -38,9 +38,7 @@ impl NextTransactions {
         // Do not begin a transaction in advance if:
         // - There are several shards. We cannot know which shard the next batch needs.
         // - The application has a hook that runs before the transaction (a step). The transaction would sit idle.
-        // - Each batch starts with a lookup outside the transaction. That lookup needs a second connection, and a
-        //   connection pooler may have none left.
-        let is_used_at_once = options.step == StepMode::None && !options.looks_up_before_claim();
+        let is_used_at_once = options.step == StepMode::None;
         let idle_limit = match shards {
             [only] if is_used_at_once && only.store().can_begin_early() => {
                 Some(idle_limit(only.store(), options.max_timeout()))
