@@ -1,8 +1,8 @@
 //! What the benchmarks of Kafka, RabbitMQ and SQS share. Each program writes one row per message to PostgreSQL.
 //!
-//! The cases are `pipeline`, `payloads`, `compared`, `replay`, `order`, `keys` and `memory`. The programs of a
-//! comparison take turns on the same servers, and each figure is the median over all rounds. The variable `ROUNDS` sets
-//! their number, `PAYLOAD` the bytes of a payload, and `KEYS` the number of message keys, which can be 0.
+//! The cases are `pipeline`, `payloads`, `replay`, `order`, `keys` and `memory`. The programs of a comparison take
+//! turns on the same servers, and each figure is the median over all rounds. The variable `ROUNDS` sets their number,
+//! `PAYLOAD` the bytes of a payload, and `KEYS` the number of message keys, which can be 0.
 
 use std::collections::HashSet;
 use std::process::Command;
@@ -99,12 +99,6 @@ pub async fn main<B: Bench, S>(start: impl FnOnce() -> (S, String)) {
         let singles = [Program::UncomparedSingles, Program::Singles];
         compare(&bench, &database, 15, singles.map(|program| (program, 5_000))).await;
     }
-    if is_wanted("compared") {
-        let batches = [Program::BatchConsumer, Program::ComparedBatches];
-        compare(&bench, &database, 7, batches.map(|program| (program, B::MESSAGES))).await;
-        let singles = [Program::Singles, Program::ComparedSingles];
-        compare(&bench, &database, 7, singles.map(|program| (program, 5_000))).await;
-    }
     if is_wanted("replay") && B::IS_LOG {
         let programs = [Program::BatchConsumer, Program::Replay].map(|program| (program, B::MESSAGES));
         compare(&bench, &database, 5, programs).await;
@@ -153,9 +147,6 @@ enum Program {
     /// Sixteen workers with one message per transaction.
     Singles,
     UncomparedSingles,
-    /// The consumer of batches with `compare_payloads`.
-    ComparedBatches,
-    ComparedSingles,
     /// The consumer of batches with its default ordering. The programs above turn ordering off, like the handwritten
     /// ones.
     KeyedBatches,
@@ -184,11 +175,8 @@ async fn compare(bench: &impl Bench, database: &Database, rounds: usize, program
                 Program::UncomparedBatches
                 | Program::Singles
                 | Program::UncomparedSingles
-                | Program::ComparedBatches
-                | Program::ComparedSingles => consume(program, bench.broker(&backlog).await, messages, database).await,
-                Program::KeyedBatches | Program::KeyedSingles => {
-                    consume(program, bench.broker(&backlog).await, messages, database).await
-                }
+                | Program::KeyedBatches
+                | Program::KeyedSingles => consume(program, bench.broker(&backlog).await, messages, database).await,
                 Program::Loop => bench.sequential(&backlog, messages, database).await,
                 Program::OrderedConsumer => in_order(bench.broker(&backlog).await, messages, database).await,
             };
@@ -273,14 +261,11 @@ async fn whole_batches(broker: impl Broker, messages: u32, database: &Database) 
 async fn consume(program: Program, broker: impl Broker, messages: u32, database: &Database) -> Duration {
     let (consumer, time) = consumer(broker, messages, database);
     let consumer = match program {
-        Program::Singles | Program::UncomparedSingles | Program::ComparedSingles | Program::KeyedSingles => {
-            consumer.concurrency(16)
-        }
+        Program::Singles | Program::UncomparedSingles | Program::KeyedSingles => consumer.concurrency(16),
         _ => consumer.batch(BATCH).concurrency(CONCURRENCY).prefetch(PREFETCH),
     };
     let consumer = match program {
         Program::UncomparedBatches | Program::UncomparedSingles => consumer.ignore_payloads(),
-        Program::ComparedBatches | Program::ComparedSingles => consumer.compare_payloads(),
         _ => consumer,
     };
     let consumer = match program {

@@ -28,7 +28,7 @@ pub use crate::inbox::registry::wakeups::Wakeup;
 #[doc(hidden)]
 pub use crate::message::age::AgeHint;
 use crate::message::{Delivery, Lease};
-pub use crate::pending::id_conflicts::{Enqueuing, OnConflict};
+pub use crate::pending::id_conflicts::Enqueuing;
 #[doc(hidden)]
 pub use crate::pending::running_handler::handling;
 use crate::store::Transactions;
@@ -55,8 +55,8 @@ pub mod ordered {
 #[doc(hidden)]
 pub mod state {
     pub use crate::group_state::rows::{
-        GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, IdSourceRow, LimitRow, Pause, Rows, Term,
-        is_refusal,
+        GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, IdSourceRow, LimitRow, OldCollisions, Pause,
+        Rows, Term, is_refusal,
     };
 }
 
