@@ -32,7 +32,9 @@ async fn share_the_work<S: AnyStore>(store: S, url: &str) {
     inbox.setup().await.unwrap();
     let mut released = Process(Released.command("examples/jobs", url).spawn().unwrap());
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
-    let today = configure(Consumer::from_store(inbox.clone())).until(async { drop(stopped.await) });
+    let today = configure(Consumer::from_store(inbox.clone()))
+        .dead_letters_release_keys()
+        .until(async { drop(stopped.await) });
     let counts = today.counts();
     // Either version can win the race for a round's keys, so continue until both have had their share.
     let producer = async {

@@ -60,7 +60,9 @@ async fn lookups(Shard { inbox, .. }: &Shard, retention: Option<&Retention<'_>>)
     let OldCollisions::Before(upgrade) = old_collisions else {
         return Ok(Lookups::Never);
     };
-    let period = retention.map(Retention::duration).or(inbox.store().retention());
+    let period = retention
+        .map(Retention::duration)
+        .or(inbox.store().retention(inbox.group()));
     let elapsed = now.duration_since(upgrade).unwrap_or_default();
     let remaining = period.unwrap_or(ASSUMED_RETENTION).saturating_sub(elapsed);
     if remaining.is_zero() {
