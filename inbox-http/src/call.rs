@@ -11,7 +11,7 @@ use crate::tx::TxSlot;
 /// One run of a handler.
 ///
 /// A call can outlive its transaction. If the handler has not taken [`Tx`](crate::Tx), a rollback undoes none of its
-/// effects, so neither a timeout nor a failed commit may cancel or repeat the call.
+/// effects, so the call continues past the transaction's timeout, and no failure repeats it.
 pub(crate) struct Call<S: InboxStore, E> {
     pub(crate) slot: TxSlot<S>,
     reply: MaybeDone<BoxFuture<'static, Result<Reply, E>>>,

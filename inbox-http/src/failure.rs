@@ -12,8 +12,9 @@ use crate::problem;
 /// A catch-all error type for handlers. The client gets a 500 response with no details, and the transaction is rolled
 /// back.
 ///
-/// `?` converts any error to `Failure`. If the error is transient, such as a deadlock, the layer reruns the handler.
-/// The layer cannot retry other 500 responses, because it does not know their cause.
+/// `?` converts any error to `Failure`. If the error is transient, such as a deadlock, and the handler has taken
+/// [`Tx`](crate::Tx), the layer reruns the handler. The layer cannot retry other 500 responses, because it does not
+/// know their cause.
 ///
 /// ```
 /// use inbox_http::{Failure, Tx};

@@ -50,8 +50,8 @@ use crate::options::{KeySource, Options};
 /// # Transactions
 ///
 /// The layer opens a transaction for each request, which handlers access through the [`Tx`](crate::Tx) extractor. After
-/// a transaction conflict, such as a deadlock, the layer reruns the handler according to the inbox's [retry
-/// policy](Inbox::with_retry). The inbox's timeout does not apply; use [`time_limit`](Self::time_limit) instead.
+/// a transaction conflict, such as a deadlock, the layer reruns a handler that has taken `Tx`, according to the inbox's
+/// [retry policy](Inbox::with_retry). The inbox's timeout does not apply; use [`time_limit`](Self::time_limit) instead.
 ///
 /// # Closed connections
 ///
@@ -121,7 +121,8 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// The layer renews the lease while the handler runs. After a crash, a retry can run the handler again once the
     /// `lease` duration has elapsed.
     ///
-    /// `PUT` and `DELETE` requests get a lease if they have a key, and otherwise pass through.
+    /// `PUT` and `DELETE` requests get a lease if they have a key, and otherwise pass through. Their bodies can exceed
+    /// [`max_request_body`](Self::max_request_body), in which case only the start is compared with a retry.
     pub fn leased(mut self, lease: Duration) -> Self {
         self.options.lease = Some(lease);
         self
@@ -174,6 +175,7 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     ///
     /// - Middleware or an extractor between the layer and `Tx` reads the body.
     /// - You use a [lease](Self::leased), and the handler needs one even if the request has no key.
+    /// - The handler has no `Tx`, and must not run again for the same key. Prefer a [lease](Self::leased) for that.
     /// - You get the transaction with [`Tx::take`](crate::Tx::take) instead of the extractor.
     pub fn method(mut self, method: Method) -> Self {
         self.options.methods.push(method);
@@ -220,10 +222,13 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     /// Sets the timeout for a request's transaction, including the handler, waiting for a connection, and retries. The
     /// default is 10 seconds. On timeout, the transaction is rolled back and the client gets a 503 response.
     ///
-    /// A handler that has not taken [`Tx`](crate::Tx) is not canceled, because a rollback would undo none of its
+    /// A handler that has not taken [`Tx`](crate::Tx) keeps running, because a rollback would undo none of its
     /// effects. On timeout, the layer marks the request as running in the database and frees the connection. Retries
     /// get 409 until the handler's response is stored. If the process crashes, a retry can run the handler again after
     /// at most a minute. The clocks of your instances must agree to within 30 seconds.
+    ///
+    /// The layer cancels such a handler after ten more minutes, or after `limit` again if that is longer. The client
+    /// then gets a 503 response, and a retry runs the handler again.
     ///
     /// Under a [lease](Self::leased), the handler has no timeout. The timeout then applies to acquiring the lease and
     /// to storing the response.

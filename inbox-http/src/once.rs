@@ -110,7 +110,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
                 // Withdraw the transaction before the check, so that the handler cannot take it afterward.
                 let tx = call.slot.take();
                 if !call.slot.is_used() {
-                    return Box::pin(self.after_transaction(call, tx, identity)).await;
+                    return Box::pin(self.after_transaction(call, tx, identity, delivery)).await;
                 }
             }
             _ => {}
@@ -122,10 +122,10 @@ impl<S: Transactions> IdempotencyLayer<S> {
         }
     }
 
-    /// Runs the handler with the transaction and stores a successful response in that transaction. An error response is
-    /// returned as an [`Undone`] error, which triggers a rollback.
+    /// Runs the handler with the transaction and stores a successful response in that transaction. After an error
+    /// response, returns an error, which triggers a rollback.
     ///
-    /// `latest` holds the call of the previous attempt, if that attempt failed to commit.
+    /// `latest` keeps a call that has not taken `Tx` across attempts, so that its handler runs only once.
     async fn run_handler<H: Handler>(
         self: &Arc<Self>,
         tx: &mut Option<S::Tx>,
@@ -144,10 +144,13 @@ impl<S: Transactions> IdempotencyLayer<S> {
             if let (Some(tx), Some(answer)) = (tx, answer) {
                 self.inbox.write_answer(tx, request.identity.id(), answer).await?;
             }
-        } else if let Some(failed) = latest.take() {
-            return Err(Undone::boxed(failed.finish().await));
+            return Ok(());
         }
-        Ok(())
+        Err(match latest.take_if(|call| call.slot.is_used()) {
+            Some(failed) => Undone::boxed(failed.finish().await),
+            // Withhold the cause, because the inbox would retry a transient one.
+            None => "a handler without `Tx` failed".into(),
+        })
     }
 
     fn new_call<H: Handler>(self: &Arc<Self>, request: &Arc<BufferedRequest<H>>) -> Call<S, H::Failure> {
@@ -163,32 +166,32 @@ impl<S: Transactions> IdempotencyLayer<S> {
         )
     }
 
-    /// Builds the response of a handler that has not taken `Tx`, after the transaction has timed out or failed.
+    /// Builds the response of a handler that has not taken `Tx`, after the handler or its transaction has failed, or
+    /// the transaction has timed out.
     async fn after_transaction<E: Send + 'static>(
         &self,
-        call: Call<S, E>,
+        mut call: Call<S, E>,
         tx: Option<S::Tx>,
         identity: &Identity,
+        delivery: Delivery,
     ) -> Result<Response, EarlyExit<E>> {
-        match self.finish_without_tx(call, tx, identity).await {
-            (
-                Ok(Reply {
-                    response,
-                    answer: Some(_),
-                }),
-                outcome,
-            ) => {
-                meter::message(self.inbox.group(), outcome.as_ref());
-                self.log_if_not_stored(outcome, identity);
-                Ok(response)
+        // A handler that failed before the timeout has been rolled back, and needs no reservation.
+        let reply = if tx.is_none() && call.run().await.is_none() {
+            call.finish().await
+        } else {
+            match self.finish_without_tx(call, tx, identity).await {
+                (Ok(reply), outcome) if reply.answer.is_some() => {
+                    meter::message(self.inbox.group(), outcome.as_ref());
+                    self.log_if_not_stored(outcome, identity);
+                    return Ok(reply.response);
+                }
+                // If we failed to release the reservation, it expires.
+                (reply, _) => reply,
             }
-            // If we failed to release the reservation, it expires.
-            (reply, _) => {
-                let error = self.inbox.handler_error(Undone::boxed(reply));
-                meter::message::<()>(self.inbox.group(), Err(&error));
-                self.after_rollback(error, identity, identity.delivery).await
-            }
-        }
+        };
+        let error = self.inbox.handler_error(Undone::boxed(reply));
+        meter::message::<()>(self.inbox.group(), Err(&error));
+        self.failed_response(error, identity, delivery).await
     }
 
     /// Runs the handler outside a transaction, then stores the response. While the handler runs, a lease (an expiring
@@ -258,31 +261,41 @@ impl<S: Transactions> IdempotencyLayer<S> {
     }
 
     /// Builds the response after the handler's transaction was rolled back or its lease was released.
-    ///
-    /// Some error responses, such as a 404, must be replayed to retries. The rollback left no record of the request, so
-    /// we store such a response in a new transaction.
     async fn after_rollback<E: Send + 'static>(
         &self,
         error: Error,
         identity: &Identity,
         delivery: Delivery,
     ) -> Result<Response, EarlyExit<E>> {
-        let reply = match error.downcast_ref::<Undone<E>>() {
-            Some(undone) if !error.is_retryable() && error.kind() != ErrorKind::TransactionEnded => {
-                if undone.cause.is_some() {
-                    let (group, message_id) = (self.inbox.group(), identity.id());
-                    tracing::error!(
-                        code = "http_handler_failed",
-                        %group, %message_id, error = error.details(),
-                        help = "Fix the cause in `error`. Effects outside the transaction, such as calls to other \
-                                services, were not undone, and repeat if a retry runs the handler again.",
-                        "an HTTP handler failed; any writes through the inbox's transaction were rolled back"
-                    );
-                }
-                undone.reply.take()
+        if error.is_retryable() || error.kind() == ErrorKind::TransactionEnded {
+            return Err(error.into());
+        }
+        self.failed_response(error, identity, delivery).await
+    }
+
+    /// Returns the handler's error response if `error` carries one.
+    ///
+    /// Some error responses, such as a 404, must be replayed to retries. The rollback left no record of the request, so
+    /// we store such a response in a new transaction.
+    async fn failed_response<E: Send + 'static>(
+        &self,
+        error: Error,
+        identity: &Identity,
+        delivery: Delivery,
+    ) -> Result<Response, EarlyExit<E>> {
+        let reply = error.downcast_ref::<Undone<E>>().and_then(|undone| {
+            if undone.cause.is_some() {
+                let (group, message_id) = (self.inbox.group(), identity.id());
+                tracing::error!(
+                    code = "http_handler_failed",
+                    %group, %message_id, error = error.details(),
+                    help = "Fix the cause in `error`. Effects outside the transaction, such as calls to other \
+                            services, were not undone, and repeat if a retry runs the handler again.",
+                    "an HTTP handler failed; any writes through the inbox's transaction were rolled back"
+                );
             }
-            _ => None,
-        };
+            undone.reply.take()
+        });
         let Some(reply) = reply else {
             return Err(error.into());
         };

@@ -10,8 +10,13 @@ use tokio::time::timeout;
 use crate::call::Call;
 use crate::identity::Identity;
 use crate::layer::IdempotencyLayer;
+use crate::problem;
 use crate::reply::Reply;
 use crate::reservation::{LIFETIME, Reservation};
+
+/// How long a handler can run on after the timeout, unless the timeout itself is longer. A handler that hangs would
+/// otherwise hold its key until the process exits.
+const MAX_OVERRUN: Duration = Duration::from_secs(10 * 60);
 
 impl<S: Transactions> IdempotencyLayer<S> {
     /// Lets the handler finish under a [`Reservation`]. Returns its result, and the outcome of replacing the
@@ -27,9 +32,9 @@ impl<S: Transactions> IdempotencyLayer<S> {
     ) -> (Result<Reply, E>, Result<Outcome<()>>) {
         let (owner, finished) = (Uuid::new_v4(), Notify::new());
         let handle = async {
-            let reply = call.finish().await;
+            let reply = timeout(MAX_OVERRUN.max(self.options.time_limit), call.finish()).await;
             finished.notify_one();
-            reply
+            reply.unwrap_or_else(|_| Ok(self.canceled(identity)))
         };
         // Never cancel a renewal, because its commit could then race with the response's.
         let reserve = async {
@@ -59,6 +64,19 @@ impl<S: Transactions> IdempotencyLayer<S> {
         };
         let outcome = self.replace_answer(identity, owner, answer).await;
         (reply, outcome)
+    }
+
+    /// Logs that a handler was canceled, and returns the reply for its client.
+    fn canceled(&self, identity: &Identity) -> Reply {
+        tracing::error!(
+            code = "http_handler_canceled",
+            group = %self.inbox.group(), message_id = %identity.id(),
+            help = "Check whether the handler's calls to other services took effect, and give those calls a timeout. \
+                    If the handler needs this long, use `IdempotencyLayer::leased`.",
+            "canceled a handler without `Tx` that ran far past the timeout; responding with status 503, and a retry \
+             can repeat its effects"
+        );
+        Reply::unstored(problem::unavailable())
     }
 
     async fn commit_answer(&self, mut tx: S::Tx, identity: &Identity, answer: &[u8]) -> Result<()> {

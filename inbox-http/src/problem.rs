@@ -166,6 +166,16 @@ pub(crate) fn internal() -> Response {
     )
 }
 
+pub(crate) fn unavailable() -> Response {
+    let response = problem(
+        StatusCode::SERVICE_UNAVAILABLE,
+        "unavailable",
+        "The server cannot process the request now",
+        "Repeat the request later, with the same idempotency key.",
+    );
+    retry_after(response, None)
+}
+
 /// Maps an inbox error to a response: 422 for a reused key, 503 for a retryable error, and 500 otherwise.
 pub(crate) fn from_error(error: &Error) -> Response {
     if error.kind() == ErrorKind::PayloadMismatch {
@@ -187,13 +197,7 @@ pub(crate) fn from_error(error: &Error) -> Response {
             "a request hit a temporary error and got status 503; a retry with the same idempotency key repeats no \
              committed transaction"
         );
-        let response = problem(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "unavailable",
-            "The server cannot process the request now",
-            "Repeat the request later, with the same idempotency key.",
-        );
-        return retry_after(response, None);
+        return unavailable();
     }
     tracing::error!(
         code = "http_request_failed",

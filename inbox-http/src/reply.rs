@@ -26,7 +26,7 @@ pub(crate) struct Reply {
 }
 
 impl Reply {
-    const fn unstored(response: Response) -> Self {
+    pub(crate) const fn unstored(response: Response) -> Self {
         Self { response, answer: None }
     }
 

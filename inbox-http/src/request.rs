@@ -30,9 +30,12 @@ impl<H: Handler> BufferedRequest<H> {
     pub(crate) async fn read(request: Request, handler: H, options: &Options) -> Result<Self, Response> {
         let (parts, body) = request.into_parts();
         let limit = options.max_request_body;
+        // Under a lease, a `PUT` without a key has no size limit, so adding a key must not get it rejected.
+        let is_optional = options.lease.is_some() && !options.methods.contains(&parts.method);
+        let passes_large_body = options.passes_large_bodies || is_optional;
         let (prefix, large_body) = match body::read(body, limit, None).await {
             ReadOutcome::Complete(body) => (body, None),
-            ReadOutcome::Partial { prefix, full_body } if options.passes_large_bodies => (prefix, Some(full_body)),
+            ReadOutcome::Partial { prefix, full_body } if passes_large_body => (prefix, Some(full_body)),
             ReadOutcome::Partial { .. } => return Err(problem::request_too_large(limit)),
             ReadOutcome::Failed { .. } => return Err(problem::unreadable_body()),
         };

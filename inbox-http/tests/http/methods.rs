@@ -97,3 +97,19 @@ async fn lease_rejects_no_put_without_a_key() {
         assert_eq!(send(&app, without_key("PUT")).await.body, "body");
     }
 }
+
+#[tokio::test]
+async fn lease_runs_a_large_put_with_a_key_once() {
+    const SIZE: usize = 1_500_000;
+    let leased = || IdempotencyLayer::single_caller(inbox()).leased(Duration::from_secs(30));
+    for layer in [leased(), leased().key(header("idempotency-key"))] {
+        let upload = async |body: String| body.len().to_string();
+        let app = app(layer, put(upload).post(upload));
+        let large = |method| with_key(method).map(|_| Body::from("a".repeat(SIZE)));
+        for is_replayed in [false, true] {
+            let reply = send(&app, large("PUT")).await;
+            assert_eq!((reply.is_replayed(), reply.body), (is_replayed, SIZE.to_string()));
+        }
+        assert_eq!(send(&app, large("POST")).await.status, 413);
+    }
+}

@@ -13,7 +13,7 @@ use axum::routing::{MethodRouter, post};
 use inbox_core::input::http_id;
 use inbox_core::store::internal::{Call, Hook, Hooked};
 use inbox_core::{Error, ErrorKind, Inbox, MemoryInbox, MessageId, Result, Transactions, Upkeep};
-use inbox_http::IdempotencyLayer;
+use inbox_http::{Failure, IdempotencyLayer};
 use inbox_test_support::eventually;
 use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinHandle;
@@ -171,13 +171,28 @@ async fn slow_handler_that_has_dropped_tx_is_rolled_back() {
     assert!(changes(&inbox).is_empty());
 }
 
-/// Fails this many commits.
-#[derive(Clone)]
-struct FailingCommits(Arc<AtomicU32>);
+#[tokio::test(start_paused = true)]
+async fn hung_handler_is_canceled_and_its_key_released() {
+    for (time_limit, needed) in [(10, 600), (3_600, 7_000)] {
+        let inbox = inbox();
+        let layer = || IdempotencyLayer::single_caller(inbox.clone()).time_limit(Duration::from_secs(time_limit));
+        let (hang, payments) = payment(1_000_000);
+        assert_eq!(send(&app(layer(), hang), request("a", "")).await.status, 503);
+        assert_eq!(payments.load(SeqCst), 1);
+        assert_eq!(
+            send(&app(layer(), payment(needed).0), request("a", "")).await.body,
+            "paid"
+        );
+    }
+}
 
-impl<S: Sync> Hook<S> for FailingCommits {
+/// Fails this many calls of the store's method with this name.
+#[derive(Clone)]
+struct Failing(Arc<AtomicU32>, &'static str);
+
+impl<S: Sync> Hook<S> for Failing {
     async fn around<T: Send>(&self, _: &S, call: Call, work: impl Future<Output = Result<T>> + Send) -> Result<T> {
-        if call.name == "commit" && self.0.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+        if call.name == self.1 && self.0.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
             return Err(Error::new(ErrorKind::Unavailable, "the connection broke"));
         }
         work.await
@@ -188,7 +203,7 @@ impl<S: Sync> Hook<S> for FailingCommits {
 async fn failed_commits_do_not_repeat_a_payment() {
     // The inbox gives up after ten attempts.
     for failures in [1, 12] {
-        let (store, hook) = (MemoryInbox::new(), FailingCommits(Arc::new(failures.into())));
+        let (store, hook) = (MemoryInbox::new(), Failing(Arc::new(failures.into()), "commit"));
         let inbox = Inbox::new(
             Hooked {
                 store,
@@ -206,6 +221,33 @@ async fn failed_commits_do_not_repeat_a_payment() {
             assert_eq!((reply.body.as_str(), reply.is_replayed()), ("paid", is_replayed));
         }
         assert_eq!((payments.load(SeqCst), hook.0.load(SeqCst)), (1, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn failure_after_a_payment_does_not_repeat_it_within_the_request() {
+    for (cause, failed_rollbacks) in [
+        (ErrorKind::Conflict, 0),
+        (ErrorKind::Handler, 1),
+        (ErrorKind::Handler, 10),
+    ] {
+        let hook = Failing(Arc::new(failed_rollbacks.into()), "rollback");
+        let (store, rollbacks_left) = (MemoryInbox::new(), Arc::clone(&hook.0));
+        let inbox = Inbox::new(Hooked { store, hook }, "api").unwrap();
+        let payments = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&payments);
+        let pay = async move || {
+            counter.fetch_add(1, SeqCst);
+            Err::<(), _>(Failure::from(Error::new(cause, "cannot save the receipt")))
+        };
+        let layer = IdempotencyLayer::single_caller(inbox.clone());
+        let app = Router::new().route("/orders", post(pay)).layer(layer);
+        for requests in 1..=2 {
+            let reply = send(&app, request("a", "")).await;
+            assert_eq!((reply.status, payments.load(SeqCst)), (500, requests), "{cause}");
+        }
+        assert_eq!(rollbacks_left.load(SeqCst), 0);
+        assert_eq!(inbox.find_answer(id_of("a")).await.unwrap(), None);
     }
 }
 
