@@ -88,7 +88,7 @@ impl Builder {
     ///
     /// For a [pending message](inbox_core::Pending), such as a retry or a dead letter, this period starts only when the
     /// message is processed or discarded. A consumer configured with a longer retention overrides this setting for its
-    /// own group.
+    /// own group. Without this setting, a consumer's retention gives a TTL of at least seven days.
     ///
     /// **Keep records for longer than the broker can redeliver a message**, including replays and dead letters. If a
     /// message's record is deleted, the next delivery is processed again.

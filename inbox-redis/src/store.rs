@@ -90,7 +90,7 @@ impl InboxStore for RedisInbox {
     type Tx = RedisTx;
 
     async fn try_claim(&self, tx: &mut RedisTx, group: &ConsumerGroup, delivery: Delivery) -> Result<Claim> {
-        self.ttl_scans.start_if_due(&self.db, group);
+        tx.processes(group);
         Ok(claim::claim(&self.guards, tx, group, &[delivery]).await?.swap_remove(0))
     }
 
@@ -100,7 +100,7 @@ impl InboxStore for RedisInbox {
         group: &ConsumerGroup,
         deliveries: &[Delivery],
     ) -> Result<Vec<Claim>> {
-        self.ttl_scans.start_if_due(&self.db, group);
+        tx.processes(group);
         claim::claim(&self.guards, tx, group, deliveries).await
     }
 
@@ -140,8 +140,13 @@ impl Transactions for RedisInbox {
         self.guards.confirm(&mut connection).await
     }
 
-    async fn commit(&self, tx: RedisTx) -> Result<()> {
-        commit::commit(tx).await
+    async fn commit(&self, mut tx: RedisTx) -> Result<()> {
+        let groups = std::mem::take(&mut tx.groups);
+        commit::commit(tx).await?;
+        for group in &groups {
+            self.ttl_scans.after_commit(&self.db, group);
+        }
+        Ok(())
     }
 
     async fn rollback(&self, tx: RedisTx) -> Result<()> {
@@ -157,7 +162,9 @@ impl Transactions for RedisInbox {
     /// Each message's deduplication record is kept, with its timestamp unchanged. If the group has a retention
     /// period, the record expires a full period from now.
     async fn finish_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<()> {
-        self.pending.finish(group, leases).await
+        self.pending.finish(group, leases).await?;
+        self.ttl_scans.after_commit(&self.db, group);
+        Ok(())
     }
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
@@ -210,7 +217,6 @@ with_single_forms!(
 
         /// Dequeues at most 1,000 messages per call, because a larger batch would block the server.
         async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            self.ttl_scans.start_if_due(&self.db, group);
             self.pending.take(group, take).await
         }
 
@@ -224,6 +230,7 @@ with_single_forms!(
             group: &ConsumerGroup,
             leases: &[Lease],
         ) -> Result<Vec<Option<PendingState>>> {
+            tx.processes(group);
             self.pending.settle(tx, group, leases).await
         }
 
@@ -354,11 +361,12 @@ impl Upkeep for RedisInbox {
     }
 
     /// Sets the group's retention, which is the TTL of its records, for this store and its clones. Never lowers a
-    /// retention that an earlier call or the [builder](crate::Builder::retention) has set.
+    /// retention that an earlier call or the [builder](crate::Builder::retention) has set. Unless the builder has set
+    /// one, the retention is at least seven days.
     ///
     /// New records get the TTL immediately. To update the existing records, this call incrementally scans all keys in
-    /// the database. If this store is already running that scan for the same group and retention, the call returns
-    /// after one `SCAN` page, without waiting for the running scan.
+    /// the database. The store runs one scan at a time, for all groups that need one. If another call is already
+    /// waiting for the same group and retention, this call returns after one `SCAN` page.
     ///
     /// A TTL lets a `volatile-*` policy evict the records, so a group's first call fails with
     /// [`ErrorKind::UnsafeServer`] on such a server.

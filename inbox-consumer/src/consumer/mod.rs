@@ -407,7 +407,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Deletes the group's records once they are older than `retention`. By default, the consumer deletes nothing.
     ///
     /// The purge runs in the background, at startup and then at least every ten minutes. On Redis, `retention`
-    /// becomes the records' TTL instead, unless the store's builder sets a longer one.
+    /// becomes the records' TTL instead, but the TTL is never below the store builder's retention, or seven days if
+    /// the builder has none.
     ///
     /// **Keep records for longer than a duplicate can take to arrive.** Allow for a producer that publishes a message
     /// again. Also allow for a broker that replays old messages, unless you use [checkpoints](Self::checkpoints), which

@@ -76,13 +76,14 @@ impl Database {
         self.script(script, key.group()).arg(key.id().to_string())
     }
 
-    /// Raises the retention of the group's future records to at least `retention`.
-    pub(crate) fn raise_retention(&self, group: &ConsumerGroup, retention: Duration) {
+    /// Raises the retention of the group's future records to at least `retention`, and returns the result.
+    pub(crate) fn raise_retention(&self, group: &ConsumerGroup, retention: Duration) -> Duration {
         let mut retentions = self.group_retentions.write();
         let current = retentions
             .entry(group.clone())
             .or_insert(self.retention.unwrap_or_default());
         *current = retention.max(*current);
+        *current
     }
 
     /// Returns the TTL of the group's new records, or `None` if they do not expire.

@@ -3,9 +3,10 @@
 //! If Redis evicts the record of a processed message, a redelivery looks new and is processed again. No error occurs,
 //! so this would go unnoticed without these logs.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use redis::InfoDict;
+use tokio::time::Instant;
 
 /// How often to poll `INFO` while the server's memory policy allows evictions.
 const POLL_INTERVAL_AT_RISK: Duration = Duration::from_secs(1);
@@ -26,6 +27,7 @@ pub(crate) fn unsafe_policy(info: &InfoDict, has_ttls: bool) -> Option<String> {
 pub(super) struct EvictionMonitor {
     next_poll: Option<Instant>,
     last: Option<MemoryInfo>,
+    has_logged: bool,
 }
 
 struct MemoryInfo {
@@ -49,11 +51,14 @@ impl EvictionMonitor {
     }
 
     /// Logs an error if keys were evicted since the last poll, unless the policy protects the store's keys.
+    ///
+    /// Even a store that sets no TTLs can have records that another process or an earlier version gave one. More
+    /// likely, a `volatile-*` policy is evicting another application's cache, so such a store logs only once.
     pub(crate) fn observe(&mut self, info: &InfoDict, prefix: &str, has_ttls: bool) {
-        let memory = MemoryInfo {
+        let mut memory = MemoryInfo {
             run_id: info.get("run_id"),
             evicted_keys: info.get("evicted_keys").unwrap_or(0),
-            is_at_risk: unsafe_policy(info, has_ttls).is_some(),
+            is_at_risk: unsafe_policy(info, has_ttls || !self.has_logged).is_some(),
         };
         let last = self.last.take().filter(|last| last.run_id == memory.run_id);
         let last = last.filter(|last| last.is_at_risk || memory.is_at_risk);
@@ -64,9 +69,12 @@ impl EvictionMonitor {
                 prefix,
                 keys,
                 help = "Set `maxmemory-policy` to `noeviction`, and raise `maxmemory`. `keys` is the number evicted. \
-                        Check your data for effects that were applied twice.",
+                        Check your data for effects that were applied twice. A `volatile-*` policy evicts only records \
+                        with a TTL, from a retention period or an earlier version.",
                 "Redis evicted keys; deduplication records may be gone, so duplicate messages can repeat their effects"
             );
+            self.has_logged = true;
+            memory.is_at_risk = unsafe_policy(info, has_ttls).is_some();
         } else if memory.is_at_risk {
             self.next_poll = Some(Instant::now() + POLL_INTERVAL_AT_RISK);
         }

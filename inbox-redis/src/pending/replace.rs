@@ -33,6 +33,7 @@ impl PendingStore {
             Some(own) => own.clone(),
             None => message::read_if_found(group, &stored)?.filter(|stored| stored.state != PendingState::Leased),
         };
+        tx.has_replaced |= new.is_some() || previous.is_some();
         if let Some((message, due)) = new {
             let parked = [(message, due.delay(from_ticks(now, MICROSECOND).unwrap_or(UNIX_EPOCH)))];
             self.check_size(&parked).await?;

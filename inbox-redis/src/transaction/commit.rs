@@ -39,9 +39,15 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
         exec => return Err(exec_error(&mut tx, &commands, effects, &replies, &exec)),
     };
     tx.connection.unbind();
-    let failure = failures(&tx, &commands, effects, &results, "Redis has run the other commands").next();
+    let has_effects = has_effects(&tx, &commands, effects, &results);
+    let consequence = if has_effects {
+        "Redis has run the other commands"
+    } else {
+        "no command of a handler took effect"
+    };
+    let failure = failures(&tx, &commands, effects, &results, consequence).next();
     if let Some(failure) = failure {
-        return Err(Box::pin(undo_partial_commit(tx, effects, &results, failure)).await);
+        return Err(Box::pin(undo_partial_commit(tx, &results[effects..], has_effects, failure)).await);
     }
     if results[effects..].iter().any(|reply| *reply != Reply::Okay) {
         let message = "a record exists although its key was watched, so the handler's changes may have been made \
@@ -141,10 +147,31 @@ fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[
     }
 }
 
+/// Returns whether a handler that has queued commands may have changed anything. Those are the first `effects`
+/// commands.
+fn has_effects(tx: &RedisTx, commands: &Pipeline, effects: usize, results: &[Reply]) -> bool {
+    // A failed commit does not undo the handler's changes to pending messages.
+    let changes_pending = tx.enqueued > 0 || tx.has_replaced;
+    let mut results = commands.cmd_iter().zip(results).take(effects);
+    results
+        .any(|(command, reply)| changes_pending || !matches!(reply, Reply::ServerError(_)) || can_fail_halfway(command))
+}
+
+/// Returns whether a command can write and then fail. Scripts, functions and the commands of modules, such as
+/// `JSON.MSET`, can. Redis's own commands validate before they write.
+fn can_fail_halfway(command: &Cmd) -> bool {
+    let Some(Arg::Simple(name)) = command.args_iter().next() else {
+        return true;
+    };
+    let name = String::from_utf8_lossy(name).to_ascii_uppercase();
+    ["EVAL", "FCALL", "."].iter().any(|part| name.contains(part))
+}
+
 /// Undoes the inbox's own writes after a command failed inside `EXEC`, and returns the error to report for the commit.
-async fn undo_partial_commit(tx: RedisTx, effects: usize, results: &[Reply], failure: Error) -> Error {
+/// `results` are the replies to those writes.
+async fn undo_partial_commit(tx: RedisTx, results: &[Reply], has_effects: bool, failure: Error) -> Error {
     let report = |message: String| {
-        if effects == 0 {
+        if !has_effects {
             return Error::new(failure.kind(), message).with_source(failure.clone());
         }
         // Make the error non-retryable, because a retry would repeat the handler's commands that succeeded.
@@ -159,7 +186,7 @@ async fn undo_partial_commit(tx: RedisTx, effects: usize, results: &[Reply], fai
             .with_source(failure.clone())
     };
     let error = report(failure.to_string());
-    let changes = &results[effects + tx.records.len()..];
+    let changes = &results[tx.records.len()..];
     match undo(tx, changes, &error).await {
         Ok(()) => error,
         Err(cause) => report(format!("{failure}; the inbox could not undo its own changes: {cause}")),
@@ -169,7 +196,7 @@ async fn undo_partial_commit(tx: RedisTx, effects: usize, results: &[Reply], fai
 /// Reverts the inbox's own writes after a commit that failed with `error`, so that its messages do not count as
 /// processed.
 ///
-/// If the commit had no commands of a handler, the messages are new or pending again. Otherwise, another attempt would
+/// If no command of a handler took effect, the messages are new or pending again. Otherwise, another attempt would
 /// repeat the commands that have run. The claimed messages then keep their records, marked as unfinished, and the
 /// dequeued messages become dead letters.
 ///

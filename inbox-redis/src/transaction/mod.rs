@@ -10,9 +10,9 @@ use std::fmt;
 use std::sync::Arc;
 
 use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::{ConsumerGroup, Key, PendingMessage, Result};
 #[cfg(doc)]
 use inbox_core::{Error, ErrorKind};
-use inbox_core::{Key, PendingMessage, Result};
 use redis::{Cmd, FromRedisValue, Pipeline, ToRedisArgs, cmd};
 use tokio::sync::OwnedSemaphorePermit;
 
@@ -50,12 +50,17 @@ use crate::schema::ScriptCall;
 /// [`Error::may_have_effects`], and the store marks the messages as [unfinished](inbox_core::Processed::is_unfinished),
 /// so that no redelivery repeats the other commands. A dequeued message becomes a dead letter instead. If the process
 /// exits before the store has done that, the messages count as processed.
+///
+/// If every command fails, and the handler has neither called a script, function or module nor changed pending
+/// messages, nothing has taken effect, and the messages can be processed again.
 pub struct RedisTx {
     pub(crate) connection: Connection,
     pub(crate) guards: Arc<Guards>,
     effects: Pipeline,
     pub(crate) records: Vec<NewRecord>,
     changes: Vec<Change>,
+    /// The groups whose messages this transaction processes. Empty unless the builder has set a retention.
+    pub(crate) groups: Vec<ConsumerGroup>,
     /// This transaction's uncommitted changes to pending messages: the new message without its payload, or `None` for a
     /// deletion. Redis runs no write before the commit, so `Pending::replace` looks here to see earlier changes.
     pub(crate) pending: HashMap<Key, Option<PendingMessage>>,
@@ -64,6 +69,8 @@ pub struct RedisTx {
     pub(crate) ordering_keys: HashSet<String>,
     /// The number of new messages enqueued in this transaction.
     pub(crate) enqueued: usize,
+    /// Whether the transaction replaces or cancels a pending message.
+    pub(crate) has_replaced: bool,
     pub(crate) enqueues: UnfinishedEnqueues,
     _permit: Option<OwnedSemaphorePermit>,
 }
@@ -92,11 +99,20 @@ impl RedisTx {
             effects: Pipeline::new(),
             records: Vec::new(),
             changes: Vec::new(),
+            groups: Vec::new(),
             pending: HashMap::new(),
             ordering_keys: HashSet::new(),
             enqueued: 0,
+            has_replaced: false,
             enqueues: UnfinishedEnqueues::default(),
             _permit: permit,
+        }
+    }
+
+    /// Notes that the transaction processes messages of `group`, whose existing records then get the builder's TTL.
+    pub(crate) fn processes(&mut self, group: &ConsumerGroup) {
+        if self.guards.db.retention.is_some() && !self.groups.contains(group) {
+            self.groups.push(group.clone());
         }
     }
 

@@ -7,7 +7,7 @@ use redis::{Cmd, InfoDict, Pipeline, RedisError, cmd};
 use super::durability;
 use super::setup::{SAMPLED_KEYS, Setup};
 use crate::checkpoints;
-use crate::connection::{Connection, Database, Purpose, pipeline};
+use crate::connection::{Connection, Database, Purpose, pipeline, unsafe_policy};
 use crate::error::{self, server_error};
 use crate::pending::listen;
 use crate::schema::lua;
@@ -32,6 +32,7 @@ pub(crate) async fn check(guards: &Guards, setup: &Setup, risks: AcceptedRisks) 
     match db.run(&cmd("INFO"), "read the server's settings").await {
         Ok(info) => {
             durability::report(guards, &info, risks, &mut health).await?;
+            check_volatile_policy(db, &info, &mut health);
             check_topology(guards, &info, &mut health);
         }
         Err(error) if error.is_retryable() => return Err(error),
@@ -171,6 +172,19 @@ async fn check_schema(db: &Database, setup: &Setup, health: &mut Health) -> Resu
         );
     }
     setup.require_usable(db).await
+}
+
+/// Warns about a policy that is safe only as long as no record has a TTL. This store cannot tell whether any has.
+fn check_volatile_policy(db: &Database, info: &InfoDict, health: &mut Health) {
+    if let (None, Some(policy)) = (unsafe_policy(info, db.has_ttls()), unsafe_policy(info, true)) {
+        health.warning(
+            format!(
+                "maxmemory-policy is {policy}: Redis can evict records that have a TTL, from a retention period or an \
+                 earlier version"
+            ),
+            "set it to noeviction, or set no retention period and remove the TTLs; see docs/src/stores/redis.md",
+        );
+    }
 }
 
 fn check_topology(guards: &Guards, info: &InfoDict, health: &mut Health) {

@@ -150,6 +150,46 @@ async fn retries_do_not_repeat_the_commands_beside_a_failed_one() {
 }
 
 #[tokio::test]
+async fn message_whose_only_command_failed_runs_again() {
+    let database = Database::new().await;
+    let (inbox, counter) = (&database.inbox, database.effect("a"));
+    database.run_words(&format!("LPUSH {counter} 1")).await;
+    for _delivery in 0..2 {
+        let error = database.process(inbox, "a").await.unwrap_err();
+        assert!(
+            error.kind() == ErrorKind::Handler && !error.may_have_effects(),
+            "{error}"
+        );
+    }
+    database.run_words(&format!("DEL {counter}")).await;
+    assert!(matches!(database.process(inbox, "a").await, Ok(Outcome::Processed(()))));
+    assert_eq!(database.count_effects("a").await, 1);
+}
+
+#[tokio::test]
+async fn failed_script_or_an_enqueue_beside_a_failed_command_is_not_repeated() {
+    const SCRIPT: &str = "redis.call('INCR', KEYS[1]) redis.call('LPUSH', KEYS[1], 1)";
+    let database = Database::new().await;
+    let inbox = &database.inbox;
+    for delivery in 0..2 {
+        let script = inbox.process(id("a"), async |tx| {
+            tx.pipe().cmd("eval").arg((SCRIPT, 1, database.effect("a")));
+            Ok::<_, Error>(())
+        });
+        assert!(script.await.unwrap_err().may_have_effects());
+        let enqueue = inbox.process(id("b"), async |tx| {
+            tx.pipe().lpush(database.effect("a"), 1);
+            inbox
+                .enqueue(tx, NewMessage::new(format!("mail {delivery}"), "")?)
+                .await
+        });
+        assert!(enqueue.await.unwrap_err().may_have_effects());
+    }
+    assert_eq!(database.count_effects("a").await, 1);
+    assert_eq!(inbox.count_pending().await.unwrap().waiting, 1);
+}
+
+#[tokio::test]
 async fn leased_work_is_not_repeated_after_a_failed_command() {
     let database = Database::new().await;
     let runs = AtomicU32::new(0);

@@ -1,5 +1,7 @@
 //! What the log says about a server that evicts keys.
 
+use std::time::Duration;
+
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{BoxError, Risk};
 use inbox_redis::RedisInbox;
@@ -43,5 +45,28 @@ async fn even_an_idle_consumer_logs_an_error_when_keys_are_evicted() {
     tokio::select! {
         ended = Box::pin(consumer) => panic!("the consumer has ended: {ended:?}"),
         () = fill => {}
+    }
+}
+
+#[tokio::test]
+async fn volatile_policy_without_a_retention_gets_a_warning_and_one_error() {
+    let server = Redis::start(&Redis::DURABLE);
+    let (log, _collecting) = Logs::warnings();
+    let database = with_memory(&server, "8mb", "volatile-lru").await;
+    let health = database.inbox.check().await.unwrap();
+    assert!(
+        health.is_healthy() && health.to_string().contains("volatile-lru"),
+        "{health}"
+    );
+    for (round, errors) in [0, 1, 1, 1].into_iter().enumerate() {
+        assert!(database.process(&database.inbox, &round.to_string()).await.is_ok());
+        assert_eq!(log.count_errors(EVICTED), errors);
+        for key in 0..100 {
+            let () = database.run(cmd("SETEX").arg((key, 3_600, "x".repeat(100_000)))).await;
+        }
+        // Skip ahead to the next poll.
+        tokio::time::pause();
+        tokio::time::advance(Duration::from_secs(61)).await;
+        tokio::time::resume();
     }
 }

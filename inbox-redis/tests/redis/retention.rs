@@ -21,6 +21,7 @@ use crate::{Database, WAIT, id};
 
 const HOUR: Duration = Duration::from_secs(60 * 60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
 /// A private server whose clock the test can move.
 struct Server {
@@ -76,8 +77,8 @@ impl Server {
         }
     }
 
-    /// Checks that the history and the message `new` stay for a day, and that only the waiting message stays longer.
-    async fn assert_kept_for_a_day(&self, group: &str) {
+    /// Checks that the history and the message `new` stay for `period`, and only the waiting message longer.
+    async fn assert_kept_for(&self, period: Duration, group: &str) {
         const FINISHED: [&str; 3] = ["done", "discarded", "new"];
         for message in FINISHED {
             let expires = async || {
@@ -86,11 +87,11 @@ impl Server {
             };
             WAIT.eventually(&format!("the TTL of {message}"), expires).await;
         }
-        self.set_ahead(23 * HOUR);
+        self.set_ahead(period.saturating_sub(HOUR));
         for message in FINISHED {
             assert!(!self.ttls(group, message).await.is_empty(), "{message}");
         }
-        self.set_ahead(25 * HOUR);
+        self.set_ahead(period + HOUR);
         for message in FINISHED {
             assert_eq!(self.ttls(group, message).await, [0; 0], "{message}");
         }
@@ -176,7 +177,7 @@ async fn retention_of_the_builder_expires_old_and_new_records() {
     let builder = RedisInbox::builder().retention(DAY);
     let inbox = server.database.inbox_with(builder, &server.database.url).await;
     assert!(is_new(&inbox, "new").await);
-    server.assert_kept_for_a_day("group").await;
+    server.assert_kept_for(DAY, "group").await;
 }
 
 #[tokio::test]
@@ -189,7 +190,69 @@ async fn retention_of_a_consumer_expires_old_and_new_records() {
     Box::pin(consumer.run(async |_, _| Ok::<_, BoxError>(())))
         .await
         .unwrap();
-    server.assert_kept_for_a_day("group").await;
+    server.assert_kept_for(WEEK, "group").await;
+}
+
+#[tokio::test]
+async fn builder_lets_a_consumer_set_a_retention_below_a_week() {
+    let server = Server::with_history("group").await;
+    let builder = RedisInbox::builder().retention(2 * HOUR);
+    let inbox = server.database.inbox_with(builder, &server.database.url).await;
+    let broker = MemoryBroker::new();
+    broker.publish("orders", "new", "");
+    let consumer = Consumer::new(broker.clone(), inbox).retention(DAY);
+    let consumer = consumer.until(async move { broker.drained().await });
+    Box::pin(consumer.run(async |_, _| Ok::<_, BoxError>(())))
+        .await
+        .unwrap();
+    server.assert_kept_for(DAY, "group").await;
+}
+
+#[tokio::test]
+async fn consumer_needs_no_scan_for_a_retention_of_up_to_a_week() {
+    for retention in [DAY, WEEK] {
+        let server = Server::start().await;
+        server.redis.run("ACL SETUSER default -scan");
+        let broker = MemoryBroker::new();
+        broker.publish("orders", "new", "");
+        let consumer = Consumer::new(broker.clone(), server.inbox("group").await).retention(retention);
+        let consumer = consumer.until(async move { broker.drained().await });
+        Box::pin(consumer.run(async |_, _| Ok::<_, BoxError>(())))
+            .await
+            .unwrap();
+        assert!(server.ttls("group", "new").await[0] > 6 * 86_400);
+    }
+}
+
+#[tokio::test]
+async fn one_scan_covers_the_groups_that_have_committed_and_no_others() {
+    let server = Server::with_history("group").await;
+    let tenants: Vec<String> = (0..10).map(|number| format!("tenant-{number}")).collect();
+    for tenant in &tenants {
+        assert!(is_new(&server.inbox(tenant).await, "done").await);
+    }
+    server.redis.run("CONFIG RESETSTAT");
+    let builder = RedisInbox::builder().retention(DAY);
+    let inbox = server.database.inbox_with(builder, &server.database.url).await;
+    let other = inbox.for_group("other").unwrap();
+    other.probe().await.unwrap();
+    enqueue(&other, "sent", DAY).await;
+    for tenant in &tenants {
+        assert!(is_new(&inbox.for_group(tenant.as_str()).unwrap(), "new").await);
+    }
+    // This ends the pause after the first scan.
+    inbox.store().keep_records_for(inbox.group(), DAY).await.unwrap();
+    for tenant in &tenants {
+        assert!(!server.ttls(tenant, "done").await.contains(&-1), "{tenant}");
+    }
+    assert_eq!(server.ttls("other", "done").await, [-1; 2]);
+    // Each scan has one page, and one more looks for the keys of schema version 1.
+    let info: InfoDict = server.database.run(cmd("INFO").arg("commandstats")).await;
+    let line: String = info.get("cmdstat_scan").unwrap();
+    assert!(
+        line.split(['=', ',']).nth(1).unwrap().parse::<u32>().unwrap() <= 4,
+        "{line}"
+    );
 }
 
 #[tokio::test]
@@ -199,7 +262,7 @@ async fn retention_of_a_relay_expires_old_and_new_records() {
     enqueue(&server.inbox("group-outbox").await, "new", Duration::ZERO).await;
     tokio::select! {
         ended = Box::pin(outbox.relay(MemoryBroker::new()).retention(DAY).run()) => panic!("{ended:?}"),
-        () = server.assert_kept_for_a_day("group-outbox") => {}
+        () = server.assert_kept_for(WEEK, "group-outbox") => {}
     }
 }
 
@@ -222,7 +285,7 @@ async fn purge_every_expires_the_records_of_other_processes() {
             !server.ttls("group", "new").await.contains(&-1)
         };
         WAIT.eventually("the second scan", has_scanned_again).await;
-        server.assert_kept_for_a_day("group").await;
+        server.assert_kept_for(WEEK, "group").await;
     };
     tokio::select! {
         () = purge.unwrap() => unreachable!(),
@@ -332,10 +395,10 @@ async fn background_purge_keeps_the_longer_retention_of_the_builder() {
 async fn overdue_record_outlasts_the_redeliveries_after_a_downtime() {
     let server = Server::with_history("group").await;
     let inbox = &server.database.inbox;
-    server.set_ahead(3 * DAY);
+    server.set_ahead(2 * WEEK);
     inbox.store().keep_records_for(inbox.group(), DAY).await.unwrap();
     assert!(!is_new(inbox, "done").await);
-    server.set_ahead(3 * DAY + HOUR);
+    server.set_ahead(2 * WEEK + HOUR);
     assert_eq!(server.ttls("group", "done").await, [0; 0]);
 }
 

@@ -120,7 +120,7 @@ async fn open_transaction_does_not_follow_its_slot() {
 
 #[tokio::test]
 async fn each_retention_reaches_the_existing_records_of_every_primary() {
-    const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+    const WEEK: Duration = Duration::from_secs(7 * 24 * 60 * 60);
     let cluster = RedisCluster::start();
     let builder = RedisInbox::builder().prefix("{billing}:inbox");
     let servers = cluster.url().parse().unwrap();
@@ -147,11 +147,11 @@ async fn each_retention_reaches_the_existing_records_of_every_primary() {
     };
     let expire = async |group: &str| {
         let wait = Wait::seconds(120).every_millis(50);
-        wait.eventually(group, async || all_have(group, 80_000..=86_400).await)
+        wait.eventually(group, async || all_have(group, 600_000..=604_800).await)
             .await;
     };
 
-    let expiring = builder.clone().retention(DAY).find_shards(&servers).await.unwrap();
+    let expiring = builder.clone().retention(WEEK).find_shards(&servers).await.unwrap();
     for store in expiring.stores() {
         process(store, "builder", "new").await;
     }
@@ -163,11 +163,11 @@ async fn each_retention_reaches_the_existing_records_of_every_primary() {
         .map(|store| Inbox::new(store.clone(), "consumer").unwrap());
     let inboxes: Vec<_> = inboxes.collect();
     let consumer = Consumer::new(MemoryBroker::new(), inboxes[0].clone());
-    let consumer = consumer.sharded(inboxes, |_| 0).retention(DAY);
+    let consumer = consumer.sharded(inboxes, |_| 0).retention(WEEK);
     let background = Inbox::new(shards.clone(), "background").unwrap();
     tokio::select! {
         ended = Box::pin(consumer.run(async |_, _| Ok::<_, BoxError>(()))) => panic!("{ended:?}"),
-        () = background.purge_every(DAY, Purge::older_than(DAY)).unwrap() => unreachable!(),
+        () = background.purge_every(WEEK, Purge::older_than(WEEK)).unwrap() => unreachable!(),
         () = async { expire("consumer").await; expire("background").await } => {}
     }
 

@@ -1,5 +1,5 @@
 -- Arguments: id, the record's value after the settle, the message as described for `park`, and the commit's error,
--- which is empty if the commit had no commands of a handler.
+-- which is empty if no command of a handler took effect.
 -- Makes the message pending again, unless it has changed since: this script can run late, and more than once.
 if get(id, 'state') or (call('GET', key(id)) or '') ~= ARGV[5] then return end
 local failure = ARGV[park(6, now)]
