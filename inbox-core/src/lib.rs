@@ -65,6 +65,7 @@ mod outcome;
 pub mod reading;
 
 // What `Inbox` is built on.
+mod follow_ups;
 pub mod store;
 mod telemetry;
 

@@ -11,9 +11,10 @@ use rusqlite::limits::Limit;
 use tokio::sync::Mutex;
 
 use crate::connection::files::Files;
-use crate::connection::{query_value, recovery, url, wal};
+use crate::connection::{query_value, recovery, wal};
 use crate::schema::DEFAULT_NAME;
 use crate::transaction::{Hooks, LockYielder, Renewals, Session};
+use crate::url;
 use crate::{SqliteInbox, SqliteTable, error};
 
 /// The capacity of the prepared statement cache, which the store shares with the handlers.

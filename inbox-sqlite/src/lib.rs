@@ -57,6 +57,7 @@ mod schema;
 mod store;
 mod transaction;
 mod upkeep;
+mod url;
 
 pub use builder::Builder;
 /// The database driver, re-exported so that you can use the same version as this crate.

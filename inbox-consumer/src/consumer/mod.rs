@@ -315,7 +315,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// [confirm](inbox_core::Selection::effects_checked) the retry. If the store keeps no [pending
     /// messages](inbox_core::Pending), the delivery is nacked instead.
     ///
-    /// Records without a hash are never compared, and neither are an outbox's [follow-ups](crate::Outbox::follow_up_as).
+    /// Records without a hash are not compared, nor are an outbox's [follow-ups](crate::Outbox::follow_up_as).
     pub fn ignore_payloads(mut self) -> Self {
         self.options.comparison = Comparison::Off;
         self

@@ -194,8 +194,8 @@ impl<S: Transactions> Outbox<S> {
     ///
     /// - [`ErrorKind::InvalidInput`] if the message has no subject.
     /// - [`ErrorKind::PayloadMismatch`] if the id belongs to a different message, unless this one has
-    ///   [`first_wins`](NewMessage::first_wins) set or repeats a [follow-up](Self::follow_up_as). `tx` is then unchanged
-    ///   and still usable.
+    ///   [`first_wins`](NewMessage::first_wins) set or repeats a [follow-up](Self::follow_up_as). `tx` is then
+    ///   unchanged and still usable.
     /// - The errors of [`Inbox::enqueue`].
     ///
     /// After any other error, or if you drop the future, roll back `tx`.

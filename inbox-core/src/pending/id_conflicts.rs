@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use super::follow_ups::{self, Earlier};
 use super::running_handler::is_handled;
 use crate::error::{Error, ErrorKind, Result};
+use crate::follow_ups::{self, Earlier};
 use crate::message::ConsumerGroup;
 use crate::store::types::{Enqueued, NewMessage, PendingMessage};
 use crate::telemetry::meter;

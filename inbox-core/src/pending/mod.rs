@@ -6,7 +6,6 @@
 
 pub(crate) mod dropped_enqueue;
 mod enqueue;
-pub(crate) mod follow_ups;
 pub(crate) mod id_conflicts;
 mod lease;
 pub(crate) mod running_handler;

@@ -1,7 +1,7 @@
 //! Tracks in a task-local which messages the current handler is processing, so that enqueues and timers can refer to
 //! those messages.
 
-use super::follow_ups;
+use crate::follow_ups;
 use crate::message::{ConsumerGroup, MessageId};
 
 tokio::task_local! {
@@ -12,8 +12,8 @@ tokio::task_local! {
 /// Runs `handler` with `ids` registered as the messages that it is processing.
 ///
 /// This lets us detect a handler that enqueues its own message id for `group`, such as a reminder that wants to run
-/// again. The new message would never run, so we report an id conflict, even if the content is identical. We also detect
-/// two different follow-ups with one name.
+/// again. The new message would never run, so we report an id conflict, even if the content is identical. We also
+/// detect two different follow-ups with one name.
 pub fn handling<F: Future>(
     group: &ConsumerGroup,
     ids: Vec<MessageId>,

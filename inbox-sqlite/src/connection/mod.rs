@@ -3,7 +3,6 @@
 pub(crate) mod attached;
 pub(crate) mod files;
 pub(crate) mod recovery;
-pub(crate) mod url;
 pub(crate) mod wal;
 
 use rusqlite::types::FromSql;

@@ -7,11 +7,11 @@ use super::attempts::Attempts;
 use super::failure::Failure;
 use crate::claim::Claim;
 use crate::error::{BoxError, Result};
+use crate::follow_ups;
 use crate::inbox::Inbox;
 use crate::inbox::deadline::Deadline;
 use crate::message::Delivery;
 use crate::outcome::Outcome;
-use crate::pending::follow_ups;
 use crate::store::Transactions;
 use crate::telemetry::meter;
 #[cfg(doc)]

@@ -63,10 +63,10 @@ impl Entry {
     }
 
     pub fn message(&self, ids: Ids) -> Message {
-        let mut message = Message::new(
-            self.id_with(ids),
-            format!("{} {} {}", self.serial, self.order, self.partition),
-        );
+        // Copies of an order have the same payload, so that consumers take them for duplicates.
+        let mut message = Message::new(self.id_with(ids), self.order.to_string());
+        let numbers = format!("{} {} {}", self.serial, self.order, self.partition);
+        message.headers.push("Numbers", numbers);
         (message.original_id, message.subject) = (self.original_id(ids), self.subject.into());
         message.published_at = self.shows_time.then_some(self.published_at);
         message
@@ -74,7 +74,7 @@ impl Entry {
 
     /// Returns the serial, the order and the partition of a [message](Self::message).
     pub fn numbers_of(message: &Message) -> [usize; 3] {
-        let mut numbers = std::str::from_utf8(&message.payload).unwrap().split(' ');
+        let mut numbers = message.headers.get("Numbers").unwrap().split(' ');
         [(); 3].map(|()| numbers.next().unwrap().parse().unwrap())
     }
 }

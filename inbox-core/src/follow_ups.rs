@@ -19,7 +19,7 @@ tokio::task_local! {
 }
 
 /// What the current handler run has sent earlier under a follow-up's id.
-pub(super) enum Earlier {
+pub(crate) enum Earlier {
     DifferentInThisRun,
     NoneDifferentInThisRun,
     /// The caller is not running inside a handler.
@@ -32,12 +32,12 @@ pub(crate) fn track<F: Future>(handler: F) -> impl Future<Output = F::Output> + 
 }
 
 /// Records a follow-up that the store has accepted as new. An earlier one with its id must have been rolled back.
-pub(super) fn record_stored(follow_up: &PendingMessage, delay: Duration) {
+pub(crate) fn record_stored(follow_up: &PendingMessage, delay: Duration) {
     with_sent(|sent| sent.insert(follow_up.key(), (follow_up.content, delay)));
 }
 
 /// Records a follow-up whose id was taken, and compares it with the first one that this run sent under that id.
-pub(super) fn record_skipped(follow_up: &PendingMessage, delay: Duration) -> Earlier {
+pub(crate) fn record_skipped(follow_up: &PendingMessage, delay: Duration) -> Earlier {
     let content = (follow_up.content, delay);
     match with_sent(|sent| *sent.entry(follow_up.key()).or_insert(content)) {
         Some(first) if first == content => Earlier::NoneDifferentInThisRun,

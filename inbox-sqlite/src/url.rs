@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use inbox_core::Result;
 use inbox_core::store::internal::url::{Parameters, invalid_url};
 
-use crate::SqliteInbox;
+use crate::store::SqliteInbox;
 
 impl SqliteInbox {
     /// Returns the path in `sqlite:PATH` or `sqlite://PATH`, as [`open`](Self::open) and the CLI read it. The path is
