@@ -115,11 +115,12 @@ impl<S: Transactions> Outbox<S> {
     ///
     /// The id is derived from the outbox's group, the id of `cause`, and `name`. **Give each follow-up of one cause its
     /// own name**, such as `invoice` or `item-3`. If a handler sends two different follow-ups with one name,
-    /// [`send`](Self::send) fails.
+    /// [`send`](Self::send) fails. **Names must also be unique across consumer groups that share the outbox.**
+    /// Otherwise, the second group's follow-up is skipped as a duplicate, with only the warning `follow_up_differs`.
     ///
     /// `cause` may be processed again, for example after a database restore, and send the follow-up a second time. The
-    /// id is then the same, so the outbox and the receivers recognize the duplicate even if its payload differs, for
-    /// example in a timestamp.
+    /// id is then the same, so the outbox recognizes the duplicate even if its payload differs, for example in a
+    /// timestamp. So does a receiver that reads this id, rather than another header or a payload field.
     ///
     /// The outbox can tell these two cases apart only in a handler that a [`Consumer`](crate::Consumer),
     /// [`Inbox::process`] or [`Inbox::process_batch`] runs. Elsewhere, `send` fails in both.

@@ -5,7 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, ConsumerCounts, MemoryBroker, Outbox};
-use inbox_core::{BoxError, Error, Message, MessageId, NewMessage, Transactions};
+use inbox_core::{BoxError, Enqueued, Error, Message, MessageId, NewMessage, Transactions};
+use inbox_test_support::warnings;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::outbox::{event, outbox_with};
@@ -241,6 +242,30 @@ fn privilege_that_only_retries_need_is_an_outage_until_the_repair() {
         assert_eq!(consumer.await.unwrap().unwrap().failed, 2);
         assert_eq!(outages(), 0);
     });
+}
+
+#[test]
+fn follow_up_that_differs_from_that_of_another_group_is_counted_and_logged_once() {
+    let (warned, text) = record(async {
+        let inbox = billing().for_group("shared-events").unwrap();
+        let outbox = Outbox::new(&inbox).unwrap();
+        let order = Message::new(MessageId::new("order-17").unwrap(), "");
+        let send_all = async {
+            for (group, payload) in [("a", "billed"), ("b", "billed"), ("c", "shipped"), ("d", "mailed")] {
+                let event = outbox.follow_up_as(&order, "event", payload).subject("events");
+                let inbox = inbox.for_group(group).unwrap();
+                let outcome = inbox.process(order.id, async |tx| {
+                    let sent = outbox.send(tx, event.clone()).await?;
+                    assert_eq!(sent == Enqueued::New, group == "a");
+                    Ok::<_, BoxError>(())
+                });
+                assert!(outcome.await.unwrap().may_acknowledge());
+            }
+        };
+        warnings("code=follow_up_differs", Box::pin(send_all)).await
+    });
+    let text = text.replace("shared-events-outbox", "billing");
+    assert_eq!((sum(&text, "inbox_id_conflicts_total", ""), warned.len()), (2, 1));
 }
 
 #[test]

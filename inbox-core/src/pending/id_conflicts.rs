@@ -1,5 +1,7 @@
 //! [`Enqueuing`]: detects id conflicts, where a different message already has the id of a new message.
 
+use std::collections::BTreeSet;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::running_handler::is_handled;
@@ -98,6 +100,10 @@ impl Enqueuing {
                 "give each follow-up of a message its own name or, if the message is only running again, call \
                  `NewMessage::first_wins`"
             }
+            Earlier::NoneDifferentInThisRun if differs_from_record => {
+                self.report_differing_follow_up();
+                return None;
+            }
             Earlier::Unknown | Earlier::NoneDifferentInThisRun => return None,
         };
         let PendingMessage { group, message, .. } = &self.pending;
@@ -106,5 +112,27 @@ impl Enqueuing {
             message.origin
         );
         Some(Error::new(ErrorKind::PayloadMismatch, text))
+    }
+
+    /// Reports a follow-up that differs from the one that another run has stored. That run may have been a repeat of
+    /// this one, or the handler of another consumer group, and the record does not say which.
+    fn report_differing_follow_up(&self) {
+        static WARNED: Mutex<BTreeSet<ConsumerGroup>> = Mutex::new(BTreeSet::new());
+        let PendingMessage { group, message, .. } = &self.pending;
+        meter::id_conflict(group);
+        let is_first = WARNED
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(group.clone());
+        if is_first {
+            tracing::warn!(
+                code = "follow_up_differs",
+                %group, message_id = %message.id, origin = message.origin,
+                help = "No action is needed if its cause was only processed again. If consumer groups share this \
+                        outbox and use the same name, the event is lost: give it its own name, and send it again. \
+                        Logged once per outbox; the metric `inbox.id_conflicts` counts each message.",
+                "skipped a follow-up message because another handler run has sent a different one with its name"
+            );
+        }
     }
 }
