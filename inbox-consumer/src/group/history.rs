@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::for_consumers::state::is_refusal;
-use inbox_core::{Checkpoints, InboxStore, PendingMessage, Result, Transactions};
+use inbox_core::{Checkpoints, InboxStore, PendingMessage, Result, ScanPage, Transactions};
 use tokio::time::timeout;
 
 use crate::broker::publisher::looks_enqueued;
@@ -15,7 +15,10 @@ use crate::engine::store::{AnyInbox, with_store_timeout};
 use crate::group::retention::Retention;
 
 /// How many of the oldest pending messages to inspect.
-const SAMPLE_SIZE: u32 = 1_000;
+const SAMPLE_SIZE: usize = 1_000;
+
+/// Small, because a store without its own `scan_pending` reads the payloads too.
+const PAGE_SIZE: u32 = 50;
 
 /// How long to search for a processed message if the group has `SAMPLE_SIZE` or more pending messages. The search has
 /// to skip the records of pending messages, so it can be slow in such a group.
@@ -38,7 +41,7 @@ impl GroupHistory {
         if pending.iter().any(was_attempted) || has_read_log(inbox, store).await? {
             return Ok(Self::HasRun);
         }
-        let has_backlog = pending.len() >= SAMPLE_SIZE as usize;
+        let has_backlog = pending.len() >= SAMPLE_SIZE;
         let search = has_processed_messages(inbox, store, retention);
         let has_processed = if has_backlog {
             timeout(SEARCH_TIMEOUT, search).await.unwrap_or(Ok(None))?
@@ -57,10 +60,20 @@ impl GroupHistory {
     }
 }
 
+/// Returns the oldest pending messages without their payloads. Stops after a page with an attempted message.
 async fn oldest_pending(inbox: &AnyInbox) -> Result<Vec<PendingMessage>> {
-    match inbox.store().pending() {
-        Some(store) => with_store_timeout(inbox, store.list_pending(inbox.group(), None, None, SAMPLE_SIZE)).await,
-        None => Ok(Vec::new()),
+    let Some(store) = inbox.store().pending() else {
+        return Ok(Vec::new());
+    };
+    let mut scanned = Vec::new();
+    loop {
+        let page = ScanPage::new(None, scanned.last(), PAGE_SIZE);
+        let page = with_store_timeout(inbox, store.scan_pending(inbox.group(), page)).await?;
+        let is_last = page.len() < PAGE_SIZE as usize || page.iter().any(|scanned| was_attempted(&scanned.pending));
+        scanned.extend(page);
+        if is_last || scanned.len() >= SAMPLE_SIZE {
+            return Ok(scanned.into_iter().map(|scanned| scanned.pending).collect());
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_core::for_consumers::state::{GroupState, OldCollisions, is_refusal};
 use inbox_core::{Result, Transactions};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::engine::extension::Extension;
 use crate::engine::parts::reused_ids::Lookups;
@@ -20,6 +20,9 @@ use crate::group::retention::Retention;
 
 /// How long duplicates can arrive, if neither the consumer nor the store has a retention period that says so.
 const ASSUMED_RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// How long the search for the group's history may delay its first start.
+const HISTORY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct CollisionLookups;
 
@@ -49,9 +52,10 @@ async fn lookups(Shard { inbox, .. }: &Shard, retention: Option<&Retention<'_>>)
         if let Some(stored) = read.get() {
             break (stored, read.now());
         }
-        let found = match GroupHistory::load(inbox, retention).await? {
-            GroupHistory::New => OldCollisions::None,
-            GroupHistory::Unknown | GroupHistory::HasRun => OldCollisions::Before(read.now()),
+        // An unknown history only costs lookups, whereas retrying a search that keeps failing would prevent the start.
+        let found = match timeout(HISTORY_TIMEOUT, GroupHistory::load(inbox, retention)).await {
+            Ok(Ok(GroupHistory::New)) => OldCollisions::None,
+            _ => OldCollisions::Before(read.now()),
         };
         if state.set_old_collisions(&read, found).await? {
             break (found, read.now());

@@ -331,6 +331,16 @@ async fn new_group_starts_with_enqueued_messages_also_while_another_process_fini
 }
 
 #[tokio::test(start_paused = true)]
+async fn consumer_with_unordered_ids_starts_although_the_search_for_its_history_times_out() {
+    let (inbox, broker) = (billing(), MemoryBroker::new());
+    broker.publish("orders", "17", "order");
+    let (store, hook) = (inbox.store().clone(), Search::Takes(RETENTION));
+    let consumer = Consumer::new(broker, Inbox::new(Hooked { store, hook }, "billing").unwrap());
+    consumer.until(sleep(60 * SECOND)).run(handle).await.unwrap();
+    assert_eq!(inbox.store().state(Vec::len), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn store_that_cannot_tell_whether_the_group_is_new_keeps_the_warning() {
     for (search, enqueued) in [(Search::IsUnsupported, 1), (Search::Takes(RETENTION), 1_000)] {
         let inbox = with_enqueued(enqueued).await;
