@@ -16,22 +16,25 @@ use crate::broker::erased::AnyBroker;
 use crate::engine::store::{AnyInbox, is_out_of_space};
 
 pub(super) struct IdSourceCheck {
-    /// Empty if the broker does not say what it consumes.
     subscription: String,
     configured: IdSourceRow,
     replaced: Vec<Vec<String>>,
 }
 
 impl IdSourceCheck {
-    /// Returns `None` if the broker does not reveal its id source.
+    /// Returns `None` if the broker does not reveal its id source or its subscription. Without the latter, unrelated
+    /// brokers of one group would share a row.
     pub(super) fn of(broker: &AnyBroker) -> Option<Self> {
-        broker.id_source().map(|source| Self {
-            subscription: broker.source().unwrap_or_default(),
-            configured: IdSourceRow {
-                locations: source.locations(),
-            },
-            replaced: source.replaced_locations(),
-        })
+        broker
+            .id_source()
+            .zip(broker.source())
+            .map(|(source, subscription)| Self {
+                subscription,
+                configured: IdSourceRow {
+                    locations: source.locations(),
+                },
+                replaced: source.replaced_locations(),
+            })
     }
 
     /// Fails if the consumer must not start. Returns the stored row if that row needs an update.
@@ -52,9 +55,10 @@ impl IdSourceCheck {
             return Ok(Some(read));
         }
         let text = format!(
-            "the group {} has read its message ids from `{}`, but this consumer reads them from `{}`, so it would \
+            "the group {} has read its message ids from `{}`, but this consumer reads them from `{}`, so it could \
              process duplicates of earlier messages again; keep the former source and add the new one as a fallback \
-             with `IdSource::or`, or accept the risk with `IdSource::replacing`",
+             with `IdSource::or`, or declare the change with `IdSource::replacing`, which is safe if the former source \
+             never yielded an id",
             inbox.group(),
             stored.join("` or `"),
             configured.join("` or `"),

@@ -1,17 +1,60 @@
 //! A deployment changes the id source.
 
-use inbox_consumer::{Consumer, IdSource, MemoryBroker};
-use inbox_core::{Checkpoints, ErrorKind, Headers, Message, MessageId, Result};
+use std::time::Duration;
+
+use inbox_consumer::{Broker, Committed, Consumer, Fetched, IdSource, MemoryBroker};
+use inbox_core::{Checkpoints, ErrorKind, Headers, Message, MessageId, Result, async_trait};
 
 use crate::store::handle;
 use crate::timers::{Billing, billing, effects};
 
-/// Runs a consumer that receives the same event as every other deployment.
+/// A broker with the name of its subscription.
+struct Named(MemoryBroker, Option<&'static str>);
+
+#[async_trait]
+impl Broker for Named {
+    type Receipt = usize;
+
+    async fn fetch(&self, limit: usize) -> Result<Vec<Fetched<usize>>> {
+        self.0.fetch(limit).await
+    }
+
+    async fn ack(&self, delivery: Committed<usize>) -> Result<()> {
+        self.0.ack(delivery).await
+    }
+
+    async fn nack(&self, delivery: &usize, delay: Duration) -> Result<()> {
+        self.0.nack(delivery, delay).await
+    }
+
+    async fn extend(&self, delivery: &usize) -> Result<()> {
+        self.0.extend(delivery).await
+    }
+
+    fn ack_deadline(&self) -> Option<Duration> {
+        self.0.ack_deadline()
+    }
+
+    fn source(&self) -> Option<String> {
+        self.1.map(String::from)
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
+        self.0.id_source()
+    }
+}
+
 async fn deploy(inbox: &Billing, ids: impl Into<IdSource>) -> Result<()> {
+    deploy_on(Some(""), inbox, ids).await
+}
+
+/// Runs a consumer that receives the same event as every other deployment.
+async fn deploy_on(subscription: Option<&'static str>, inbox: &Billing, ids: impl Into<IdSource>) -> Result<()> {
     let broker = MemoryBroker::new().ids(ids);
     let headers = Headers::from_iter([("Message-Id", "message-17"), ("Event-Id", "event-17")]);
     broker.publish_with_headers("orders", headers, r#"{"id":"order-17"}"#);
-    let consumer = Consumer::new(broker.clone(), inbox.clone()).until(async move { broker.drained().await });
+    let consumer =
+        Consumer::new(Named(broker.clone(), subscription), inbox.clone()).until(async move { broker.drained().await });
     consumer.run(handle).await.map(drop)
 }
 
@@ -134,4 +177,26 @@ async fn stored_description_is_stable() {
         Vec::from_iter(read.unwrap().rows),
         [("id-source/c23dad06-7c50-56dd-b168-f19901b820e5".into(), expected.into())]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn brokers_that_do_not_name_their_subscription_can_use_different_sources() {
+    let inbox = billing();
+    for ids in [first(), second(), first()] {
+        deploy_on(None, &inbox, ids).await.unwrap();
+    }
+    assert_eq!(effects(&inbox).len(), 2);
+}
+
+#[tokio::test(start_paused = true)]
+async fn source_that_never_yielded_an_id_can_be_replaced_as_the_error_says() {
+    let (inbox, wrong) = (billing(), || IdSource::header("Mesage-Id"));
+    deploy(&inbox, wrong()).await.unwrap();
+    let error = deploy(&inbox, first()).await.unwrap_err().to_string();
+    assert!(
+        error.contains("safe if the former source never yielded an id"),
+        "{error}"
+    );
+    deploy(&inbox, first().replacing(wrong())).await.unwrap();
+    assert_eq!(effects(&inbox).len(), 1);
 }
