@@ -184,7 +184,7 @@ pub trait Broker: Send + Sync + 'static {
     /// Replacing the source, or turning [ordered ids](crate::OrderedIds) on or off, changes message ids, so existing
     /// records would no longer catch duplicates. The consumer checks the returned source at startup, and fails to start
     /// if it does not match the group's records. The default implementation returns `None`, which counts as unordered,
-    /// and leaves a replacement unnoticed.
+    /// and leaves a replacement unnoticed. A replacement also goes unnoticed if [`source`](Self::source) is `None`.
     ///
     /// By convention, a broker lets applications set this source with an `ids(impl Into<IdSource>)` method, and exports
     /// the name of its id header as a constant.
@@ -268,6 +268,8 @@ pub enum KeyScope {
 impl KeyScope {
     /// Ordering keys are stored, so their format must never change.
     pub(crate) fn ordering_key(self, message: &Message) -> Option<String> {
+        // Some producers send an empty key instead of none.
+        message.key().filter(|key| !key.is_empty())?;
         let key = message.ordering_key()?;
         Some(match self {
             Self::Subject => [&message.subject, "/", &key].concat(),

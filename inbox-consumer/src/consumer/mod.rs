@@ -254,8 +254,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// If a message fails, later messages with its key wait in the store until it succeeds. They also wait behind a
     /// [dead letter](Self::dead_letters_release_keys), until an operator retries or discards it. Messages with other
-    /// keys continue. If `key` panics, or returns an empty key for a [tombstone](Message::is_tombstone), the message
-    /// becomes a dead letter.
+    /// keys continue. If `key` panics, the message becomes a dead letter. So does a [tombstone](Message::is_tombstone)
+    /// for which `key` returns an empty key or a placeholder such as "null", because it needs the payload.
     ///
     /// Different keys run concurrently on all [workers](Self::concurrency). If the broker [preserves
     /// order](Broker::keep_order), ordering also survives crashes and lost deliveries, and several processes can share
@@ -267,8 +267,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// This requires a store that keeps [pending messages](inbox_core::Pending).
     pub fn in_order_of(mut self, key: impl Fn(&Message) -> String + Send + Sync + 'static) -> Self {
-        self.options
-            .order_by(Some(Selector(Arc::new(move |message| Some(key(message))))));
+        self.options.order_by_own(Selector(Arc::new(key)));
         self
     }
 
@@ -295,10 +294,11 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Lets later messages overtake a dead letter with their ordering key. Use this if the keys only limit concurrency.
     /// Dead letters that already block their key keep blocking it.
     ///
-    /// By default, the key waits until an operator retries or discards the dead letter. These dead letters never block:
+    /// By default, the key waits until an operator retries or discards the dead letter. These do not block:
     ///
     /// - a run of a [schedule](Self::schedule), or a [requested run](Inbox::request_run);
-    /// - a message that reused the id of a different message;
+    /// - a message that reused the id of a different message, or a tombstone whose key is unknown, unless an operator
+    ///   retries it and it fails again;
     /// - any dead letter in a custom store that [cannot block keys](inbox_core::Pending::can_block_keys).
     pub fn dead_letters_release_keys(mut self) -> Self {
         self.options.blocks_keys = false;
@@ -310,12 +310,13 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// different message, that message is lost without a warning.
     ///
     /// By default, a delivery becomes a dead letter if its id is recorded with a different payload. The dead letter
-    /// keeps its [`original_id`](Message::original_id) but gets a new [`id`](Message::id), and never blocks its
+    /// keeps its [`original_id`](Message::original_id) but gets a new [`id`](Message::id), and does not block its
     /// ordering key. Retrying it applies its effect in addition to the first message's, so an operator must
     /// [confirm](inbox_core::Selection::effects_checked) the retry. If the store keeps no [pending
     /// messages](inbox_core::Pending), the delivery is nacked instead.
     ///
-    /// Records without a hash are not compared, nor are an outbox's [follow-ups](crate::Outbox::follow_up_as).
+    /// Records without a hash are not compared. Nor are an outbox's [follow-ups](crate::Outbox::follow_up_as), if this
+    /// consumer reads the id that the outbox gave them, rather than another header or a payload field.
     pub fn ignore_payloads(mut self) -> Self {
         self.options.comparison = Comparison::Off;
         self

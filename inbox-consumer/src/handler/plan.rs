@@ -47,6 +47,9 @@ impl GroupName {
 #[derive(Clone)]
 pub(crate) enum Order {
     Inherit,
+    /// Like `Inherit`, for a message that is ignored, matches no route or has an unreadable key. Such a message says
+    /// nothing about the key that a tombstone needs.
+    Fallback,
     None,
     Key(String),
     /// The key would be in the payload, which a tombstone lacks. See [`TombstoneKeys`].
@@ -70,20 +73,29 @@ impl Plan {
         };
         let inherited = options.ordering_key.take();
         let own_key = inherited.clone().filter(|_| options.key_scope.is_none());
-        let routes = order.clone();
+        let is_ordered_by = |is_wanted: fn(Order) -> bool| {
+            let routes = order.clone();
+            Selector(Arc::new(move |message| is_wanted(routes.0(message))))
+        };
         let tombstones = Arc::new(TombstoneKeys::new(
             own_key.unwrap_or_else(|| Selector(Arc::new(Message::ordering_key))),
-            Selector(Arc::new(move |message| matches!(routes.0(message), Order::Tombstone))),
+            is_ordered_by(|order| matches!(order, Order::Tombstone)),
+            is_ordered_by(|order| matches!(order, Order::Inherit)),
+            options.key_scope.filter(|_| self.has_keys),
         ));
         options.tombstone_keys = self.has_keys.then(|| Arc::clone(&tombstones));
         let key = move |message: &Message| match order.0(message) {
-            Order::Inherit => inherited.as_ref().and_then(|inherited| inherited.0(message)),
+            Order::Inherit => {
+                tombstones.record_inherited(message);
+                inherited.as_ref()?.0(message)
+            }
+            Order::Fallback => inherited.as_ref()?.0(message),
             Order::None => None,
             Order::Key(key) => {
                 tombstones.compare(message, &key);
                 Some(key)
             }
-            Order::Tombstone => tombstones.assumed_key(message),
+            Order::Tombstone => tombstones.key_of(message),
         };
         options.ordering_key = Some(Selector(Arc::new(key)));
     }

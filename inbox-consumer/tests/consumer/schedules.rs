@@ -419,7 +419,7 @@ async fn pause_of_the_timers_stops_no_other_message() {
     let both = async {
         tokio::join!(consumer.run_parallel(routes), operator).0.unwrap();
     };
-    assert_eq!(warnings("code=timers_paused", both).await.len(), 1);
+    assert_eq!(warnings("code=timers_paused", Box::pin(both)).await.len(), 1);
     let mut found = minutes(&inbox, hour);
     found.sort_unstable();
     assert_eq!(found, [12, 15, 30]);

@@ -116,3 +116,20 @@ async fn route_without_a_step_claims_each_message_once() {
     setup.consumer().run_parallel(routes).await.unwrap();
     assert_eq!(setup.inbox.counts().claimed, 3);
 }
+
+#[tokio::test(start_paused = true)]
+async fn claim_of_a_message_with_a_step_is_counted_once() {
+    let mut counts = Vec::new();
+    for has_step in [false, true] {
+        let setup = Setup::new();
+        setup.publish(["a", "a", "b"]);
+        let routes = Routes::new(Calls::default()).on_step("orders", send_mail);
+        if has_step {
+            setup.consumer().run_parallel(routes).await.unwrap();
+        } else {
+            setup.consumer().run(handle).await.unwrap();
+        }
+        counts.push(setup.inbox.counts());
+    }
+    assert_eq!(counts[0], counts[1]);
+}

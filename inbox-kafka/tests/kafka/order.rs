@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use inbox_consumer::{Consumer, ConsumerCounts, Route, Routes};
+use inbox_consumer::{Consumer, ConsumerCounts, IdSource, Route, Routes};
 use inbox_core::{
     BoxError, Claim, ConsumerGroup, Delivery, Error, FailedAt, Inbox, InboxStore, MemoryInbox, MemoryTx, Message,
     MessageId, Result, Transactions, async_trait,
@@ -84,6 +84,18 @@ async fn payment_waits_for_the_retry_of_its_order() {
     let mut effects = effects(&inbox);
     effects.sort_by_key(|id| id[..2].to_owned());
     assert_eq!(effects, ids().collect::<Effects>());
+}
+
+#[tokio::test]
+async fn empty_key_is_no_ordering_key() {
+    let ((_cluster, topic), inbox) = (mock(1), billing());
+    for payload in ["order", "payment"] {
+        topic.produce(Some(b""), &[], Some(payload.as_bytes())).await;
+    }
+    let ids = IdSource::from_text_fn(|message: &Message| String::from_utf8(message.payload.clone()));
+    let consumer = consumer(topic.broker().ids(ids), &inbox, 1).backoff(HOUR, HOUR);
+    consumer.run(fail_each_order_once).await.unwrap();
+    assert_eq!(effects(&inbox), ["payment"]);
 }
 
 #[tokio::test]

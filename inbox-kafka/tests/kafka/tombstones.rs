@@ -102,20 +102,117 @@ async fn deletion_is_a_dead_letter_if_the_two_keys_differ() {
     }
 }
 
+/// The key function of the consumer, if the routes do not read their keys from payloads.
+fn customer_or_null(message: &Message) -> String {
+    let customer = customer_in(&String::from_utf8_lossy(&message.payload));
+    if customer.is_empty() { "null".into() } else { customer }
+}
+
+/// Routes that read a key from orders, whereas updates inherit the default key.
+fn orders_and_updates() -> Routes<Tx> {
+    let orders = Route::json_field("type", "order").in_order_of(|payload: String| customer_in(&payload));
+    Routes::new(()).on(orders, apply).on(">", apply)
+}
+
+#[tokio::test]
+async fn deletion_waits_for_an_update_that_has_the_default_key() {
+    let ((_cluster, topic), inbox) = (mock(1), billing());
+    update(&topic, "7", "7").await;
+    delete(&topic, "7").await;
+    let consumer = consumer(broker(&topic), &inbox, 2);
+    consumer.run_parallel(orders_and_updates()).await.unwrap();
+    assert_eq!(effects(&inbox), ["7 updated", "7 deleted"]);
+}
+
+#[tokio::test]
+async fn deletion_is_a_dead_letter_if_its_topic_has_both_kinds_of_keys() {
+    let ((_cluster, topic), inbox) = (mock(1), billing());
+    let order = br#"{"event":"order-7","type":"order","customer":"7"}"#;
+    topic.produce(Some(b"7"), &[], Some(order)).await;
+    update(&topic, "7", "7").await;
+    delete(&topic, "7").await;
+    let consumer = until(&topic, &inbox, |counts| counts.dead + counts.processed > 0);
+    assert_eq!(consumer.run_parallel(orders_and_updates()).await.unwrap().dead, 1);
+    assert_eq!(effects(&inbox), [""; 0]);
+}
+
+#[tokio::test]
+async fn rejected_deletion_does_not_block_the_entity_whose_key_it_got() {
+    let ((_cluster, topic), inbox) = (mock(1), billing());
+    update(&topic, "7", "8").await;
+    delete(&topic, "7").await;
+    update(&topic, "9", "7").await;
+    let routes = all_routes().into_iter().next().unwrap();
+    let consumer = consumer(broker(&topic), &inbox, 2);
+    assert_eq!(consumer.run_parallel(routes).await.unwrap().dead, 1);
+    let mut effects = effects(&inbox);
+    effects.sort();
+    assert_eq!(effects, ["7 updated", "9 updated"]);
+}
+
+#[tokio::test]
+async fn deletion_is_a_dead_letter_if_the_key_function_of_the_consumer_returns_a_placeholder() {
+    for routes in all_routes().into_iter().chain([Routes::new(()).on(">", apply)]) {
+        let ((_cluster, topic), inbox) = (mock(1), billing());
+        update(&topic, "7", "7").await;
+        delete(&topic, "7").await;
+        let consumer = until(&topic, &inbox, |counts| counts.dead + counts.processed > 0).in_order_of(customer_or_null);
+        let counts = consumer.run_parallel(routes).await.unwrap();
+        assert_eq!((counts.dead, effects(&inbox).len()), (1, 0));
+    }
+}
+
+#[tokio::test]
+async fn ignored_deletion_may_have_a_placeholder_key() {
+    let ((_cluster, topic), inbox) = (mock(1), billing());
+    update(&topic, "7", "7").await;
+    delete(&topic, "7").await;
+    let deletions = Route::header(Message::TOMBSTONE_HEADER, "true");
+    let routes = Routes::new(()).ignore(deletions).on(">", apply);
+    let consumer = until(&topic, &inbox, |counts| counts.dead + counts.processed > 0).in_order_of(customer_or_null);
+    assert_eq!(consumer.run_parallel(routes).await.unwrap().dead, 0);
+}
+
+#[tokio::test]
+async fn key_function_of_the_consumer_can_return_a_constant_or_the_kafka_key() {
+    let keys: [fn(&Message) -> String; 2] = [|_| "all".into(), |message| message.ordering_key().unwrap()];
+    for key in keys {
+        let ((_cluster, topic), inbox) = (mock(1), billing());
+        update(&topic, "7", "7").await;
+        update(&topic, "8", "8").await;
+        delete(&topic, "7").await;
+        let consumer = consumer(broker(&topic), &inbox, 3).in_order_of(key);
+        consumer.run_parallel(Routes::new(()).on(">", apply)).await.unwrap();
+        let mut effects = effects(&inbox);
+        effects.sort_by_key(|effect| effect.as_bytes()[0]);
+        assert_eq!(effects, ["7 updated", "7 deleted", "8 updated"]);
+    }
+}
+
 #[tokio::test]
 async fn deletion_does_not_overtake_an_update_that_another_process_has_stored() {
+    let payload_keys = || all_routes().into_iter().next().unwrap();
+    delete_after_a_restart(payload_keys, |consumer| consumer).await;
+    delete_after_a_restart(orders_and_updates, |consumer| consumer).await;
+    let no_keys = || Routes::new(()).on(">", apply);
+    delete_after_a_restart(no_keys, |consumer| consumer.in_order_of(customer_or_null)).await;
+}
+
+async fn delete_after_a_restart(
+    routes: fn() -> Routes<Tx>,
+    order: fn(Consumer<Kafka, Store>) -> Consumer<Kafka, Store>,
+) {
     let ((_old, old), (cluster, mut new), inbox) = (mock(1), mock(1), billing());
     new.name.clone_from(&old.name);
     cluster.create_topic(&new.name, 1, 1).unwrap();
     new.config.set("group.id", "other");
-    let routes = || all_routes().into_iter().next().unwrap();
     update(&old, "7", "customer-7").await;
-    let first = until(&old, &inbox, |counts| counts.failed > 0);
+    let first = order(until(&old, &inbox, |counts| counts.failed > 0));
     first.run_parallel(routes()).await.unwrap();
     assert_eq!(inbox.count_pending().await.unwrap().waiting, 1);
 
     delete(&new, "7").await;
-    let second = until(&new, &inbox, |counts| counts.dead + counts.processed > 0);
+    let second = order(until(&new, &inbox, |counts| counts.dead + counts.processed > 0));
     assert_eq!(second.run_parallel(routes()).await.unwrap().dead, 1);
     assert_eq!(effects(&inbox), [""; 0]);
 }

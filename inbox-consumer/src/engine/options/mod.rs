@@ -3,6 +3,7 @@
 mod checkpointing;
 mod comparison;
 mod durations;
+pub(crate) mod own_key;
 pub(crate) mod policy;
 pub(crate) mod rate;
 mod selector;
@@ -19,6 +20,7 @@ pub(crate) use self::comparison::Comparison;
 pub(crate) use self::durations::YEAR;
 pub(crate) use self::selector::Selector;
 use crate::broker::KeyScope;
+use crate::engine::options::own_key::OwnKey;
 use crate::engine::options::policy::{ConcurrencyLimit, Policy};
 use crate::engine::options::rate::Rate;
 use crate::engine::options::tombstones::TombstoneKeys;
@@ -71,6 +73,8 @@ pub(crate) struct Options {
     pub(crate) ordering_key: Option<Selector<Option<String>>>,
     /// Set unless the application has replaced the broker's key as the consumer's `ordering_key`.
     pub(crate) key_scope: Option<KeyScope>,
+    /// Set by `Consumer::in_order_of`.
+    pub(crate) own_key: Option<Arc<OwnKey>>,
     /// Set if any route reads its ordering key from the payload.
     pub(crate) tombstone_keys: Option<Arc<TombstoneKeys>>,
     /// Set if the handler is `Routes`. Returns a description of a message that matches no route, and otherwise `None`.
@@ -170,6 +174,7 @@ impl Default for Options {
             retention: None,
             ordering_key: None,
             key_scope: None,
+            own_key: None,
             tombstone_keys: None,
             unknown_type: None,
             drops_unknown: None,
@@ -195,7 +200,15 @@ impl Options {
 
     /// Replaces the default ordering key with the application's choice.
     pub(crate) fn order_by(&mut self, key: Option<Selector<Option<String>>>) {
-        (self.ordering_key, self.key_scope) = (key, None);
+        (self.ordering_key, self.key_scope, self.own_key) = (key, None, None);
+    }
+
+    /// Like [`order_by`](Self::order_by), for a function that may read the payload.
+    pub(crate) fn order_by_own(&mut self, read: Selector<String>) {
+        let own_key = Arc::new(OwnKey::new(read));
+        let key = Arc::clone(&own_key);
+        self.order_by(Some(Selector(Arc::new(move |message| Some(key.read(message))))));
+        self.own_key = Some(own_key);
     }
 
     /// Returns whether the consumer receives messages from a broker, and compares their payloads.

@@ -284,11 +284,6 @@ impl<'p> ResultCollector<'p> {
     async fn fail(&mut self, mut job: Job, error: &Error, retry_after: Option<Duration>) -> Result<()> {
         let inbox = &self.shard.inbox;
         job.pending.error = error_to_store(&job.pending, self.report_failure(&job, error));
-        // A delivery that reused an id may be a duplicate with a new timestamp. A producer that resends its recent
-        // messages in that way would otherwise block every key.
-        if matches!((&job.progress, job.origin), (Progress::Mismatch(_), Origin::Broker(_))) {
-            job.pending.blocks_key = false;
-        }
         match (inbox.store().pending(), job.origin) {
             (None, _) => {
                 let backoff = || job.retry(self.parts.options.retry).pause_after(job.message().attempt);

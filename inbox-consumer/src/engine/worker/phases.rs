@@ -16,6 +16,7 @@ use super::{admission, diagnosis, duplicates, stale, tombstones};
 use crate::engine::job::decision::{Context, Decision, Suspicion, TxOutcome, decide};
 use crate::engine::job::{Job, Origin, Progress, Stepped, Task, WaitingFor};
 use crate::engine::options::StepMode;
+use crate::engine::options::tombstones::is_tombstone;
 use crate::engine::outage::EffectSnapshot;
 use crate::engine::parts::throttle::ThrottlePermit;
 use crate::engine::parts::{Parts, Shard};
@@ -48,8 +49,8 @@ impl<'p> Worker<'p> {
         Box::pin(async move {
             let started = Instant::now();
             let shard = &parts.shards[reservation.shard];
-            if let Some(keys) = &parts.options.tombstone_keys {
-                Box::pin(tombstones::check(&parts.options, keys, shard, &mut jobs)).await?;
+            if jobs.iter().any(|job| is_tombstone(job.message())) {
+                Box::pin(tombstones::check(&parts.options, shard, &mut jobs)).await?;
             }
             if parts.options.step != StepMode::None && jobs.iter().any(|job| job.late_id.is_some()) {
                 Box::pin(duplicates::fail_before_steps(shard, &mut jobs)).await;
@@ -131,7 +132,8 @@ impl<'p> Worker<'p> {
             self.snapshot = self.shard.health.effects.snapshot();
             let Parts { options, commits, .. } = self.parts;
             let inbox = &self.shard.inbox;
-            let mut tx = transaction::begin_and_claim(self.shard, options, &commits.next, &mut self.jobs).await?;
+            let mut tx =
+                transaction::begin_and_claim(self.shard, inbox, options, &commits.next, &mut self.jobs).await?;
             let lacks_step = |job: &Job| job.needs_preview() && matches!(job.progress, Progress::Claimed);
             match transaction::park(inbox, &mut tx, &mut self.jobs).await {
                 // We skipped a step, but the key has been unblocked or the other claim rolled back since the preview.

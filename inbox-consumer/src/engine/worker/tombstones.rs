@@ -1,13 +1,15 @@
-//! Fails the tombstones whose [assumed ordering key](crate::engine::options::tombstones) may be wrong.
+//! Fails the tombstones whose [assumed ordering key](crate::engine::options::tombstones) may be wrong, or whose key
+//! is a [placeholder](crate::engine::options::own_key).
 
 use inbox_core::{PendingState, Result, ScanPage, Transactions};
 
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::job::{Job, Origin, ParkReason, Task};
-use crate::engine::options::Options;
-use crate::engine::options::tombstones::{TombstoneKeys, unknown_key_error};
+use crate::engine::options::tombstones::{is_tombstone, unknown_key_error};
+use crate::engine::options::{Options, StepMode};
 use crate::engine::parts::Shard;
 use crate::engine::store::with_store_timeout;
+use crate::panics::{Callback, catch_panic};
 
 const PAGE_SIZE: u32 = 200;
 
@@ -15,31 +17,60 @@ const PAGE_SIZE: u32 = 200;
 const MAX_INLINE_BYTES: u32 = 16 << 10;
 
 /// Checks only deliveries, so that an operator can retry a tombstone's dead letter. An error stops the consumer.
-pub(super) async fn check(options: &Options, keys: &TombstoneKeys, shard: &Shard, jobs: &mut [Job]) -> Result<()> {
+pub(super) async fn check(options: &Options, shard: &Shard, jobs: &mut [Job]) -> Result<()> {
+    let assumed = |job: &Job| {
+        options
+            .tombstone_keys
+            .as_ref()
+            .filter(|keys| keys.has_assumed_key(job.message()))
+    };
+    let own = |job: &Job| {
+        options
+            .own_key
+            .as_ref()
+            .filter(|_| job.key().is_some() && !is_ignored(options, job))
+    };
     let needs_check = |job: &&mut Job| {
         job.origin != Origin::Store
             && matches!(
                 job.task,
                 Task::Handle | Task::Park(ParkReason::Suspect | ParkReason::Unattempted)
             )
-            && keys.has_assumed_key(job.message())
+            && is_tombstone(job.message())
+            && (assumed(job).is_some() || own(job).is_some())
     };
     let tombstones: Vec<&mut Job> = jobs.iter_mut().filter(needs_check).collect();
     if tombstones.is_empty() {
         return Ok(());
     }
-    shard.health.retry(|| compare_stored(options, keys, shard)).await?;
+    shard.health.retry(|| compare_stored(options, shard)).await?;
     for job in tombstones {
-        if job.key().is_none() || keys.have_differed(&job.message().subject) {
+        let (message, key) = (job.message(), job.key());
+        if assumed(job).is_some_and(|keys| keys.is_wrong(message, key))
+            || own(job)
+                .zip(key)
+                .is_some_and(|(own, key)| own.is_placeholder(&message.subject, key))
+        {
             job.task = Task::Fail(unknown_key_error());
+            // The wrong key may belong to an unrelated entity.
+            job.pending.blocks_key = false;
         }
     }
     Ok(())
 }
 
+/// Returns whether the routes run neither a handler nor a step for the job, so that its order does not matter.
+fn is_ignored(options: &Options, job: &Job) -> bool {
+    let lacks_handler = options
+        .has_handler
+        .as_ref()
+        .is_some_and(|has_handler| !has_handler.0(job.message()));
+    lacks_handler && job.delivery_step == StepMode::None
+}
+
 /// Compares the keys of the messages that were stored since the last call. The message that a tombstone must wait for
 /// may have been parked before this process started, or by the previous owner of its partition.
-async fn compare_stored(options: &Options, keys: &TombstoneKeys, shard: &Shard) -> Result<()> {
+async fn compare_stored(options: &Options, shard: &Shard) -> Result<()> {
     let inbox = &shard.inbox;
     let Some(store) = inbox.store().pending() else {
         return Ok(());
@@ -60,9 +91,12 @@ async fn compare_stored(options: &Options, keys: &TombstoneKeys, shard: &Shard) 
                 with_store_timeout(inbox, store.find_pending(&pending.key())).await?
             };
             let message = &found.as_ref().unwrap_or(pending).message;
-            // A message with the default key belongs to a route that does not read its key from the payload.
-            if options.key_scope.and_then(|scope| scope.ordering_key(message)).as_ref() != Some(key) {
-                keys.compare(message, key);
+            if let Some(keys) = &options.tombstone_keys {
+                keys.compare_stored(message, key);
+            }
+            if let Some(own) = &options.own_key {
+                // A message that makes the function panic cannot serve as a sample.
+                let _ = catch_panic(Callback::OrderingKey, || own.read(message));
             }
         }
         let is_last_page = page.len() < PAGE_SIZE as usize;

@@ -63,13 +63,16 @@ impl From<Error> for Abort {
 ///
 /// - For a message from the broker, the claim inserts a record of its id.
 /// - For a message that was dequeued from the store, the claim deletes its row from the queue.
+///
+/// `inbox` is the shard's inbox, or a copy with other [claim counts](inbox_core::Inbox::counts).
 pub(super) async fn begin_and_claim(
     shard: &Shard,
+    inbox: &AnyInbox,
     options: &Options,
     next: &NextTransactions,
     jobs: &mut [Job],
 ) -> Result<AnyTx, Abort> {
-    let Shard { inbox, reused_ids, .. } = shard;
+    let reused_ids = &shard.reused_ids;
     let is_from_broker = |job: &Job| job.origin != Origin::Store;
     if reused_ids.looks_up_collisions() && jobs.iter().any(is_from_broker) {
         let from_broker = jobs.iter_mut().filter(|job| is_from_broker(job)).collect();
@@ -135,8 +138,9 @@ pub(super) async fn preview(
     next: &NextTransactions,
     jobs: &mut [Job],
 ) -> Result<(), Abort> {
-    let inbox = &shard.inbox;
-    let mut tx = begin_and_claim(shard, options, next, jobs).await?;
+    // The real transaction repeats these claims, so keep them out of the application's counts.
+    let inbox = &shard.inbox.for_group(shard.inbox.group().clone())?;
+    let mut tx = begin_and_claim(shard, inbox, options, next, jobs).await?;
     let blocked = blocked_keys(inbox, &mut tx, jobs).await;
     // Nothing is to be stored, so the results hold even if the rollback fails.
     let _ = for_consumers::roll_back(inbox, tx).await;

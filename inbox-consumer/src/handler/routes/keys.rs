@@ -50,7 +50,7 @@ impl Keys {
                 .read(&candidate, &self.group)
                 .ok()
                 .and_then(|message| key.0(&message)),
-            _ if is_ignored => return Order::Inherit,
+            _ if is_ignored => return Order::Fallback,
             Some(_) if self.shared.is_none() && !self.deletes_keyed_messages(&candidate) => return Order::Inherit,
             _ => None,
         };
@@ -63,7 +63,7 @@ impl Keys {
         // The routes found no key for this message, which we warn about below. A nonzero `token` means that the message
         // was dequeued from the store, so we already warned when the broker first delivered it.
         if message.token != 0 {
-            return Order::Inherit;
+            return Order::Fallback;
         }
         let group = self.group.get();
         let message_id = &*cut_text(&message.original_id);
@@ -94,7 +94,7 @@ impl Keys {
                  overtake it"
             );
         }
-        Order::Inherit
+        Order::Fallback
     }
 
     /// Returns whether the message is a tombstone, and the other messages with its subject may reach a route that has a
