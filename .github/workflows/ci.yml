@@ -59,7 +59,8 @@ jobs:
         env:
           INBOX_TEST_SEEDS: "20000"
           INBOX_TEST_FAILURES: "20"
-        # Each run gets its own range of seeds, and rerunning a job repeats that range.
+        # Each run gets its own range of seeds, and rerunning a job repeats that range. The job fails on any false skip
+        # or rerun, or if checkpoints fail to help in more than one of 2,000 seeds. It prints that rate.
         run: |
           export INBOX_TEST_SEED=$((GITHUB_RUN_ID * INBOX_TEST_SEEDS))
           echo "To reproduce at $GITHUB_SHA: INBOX_TEST_SEED=$INBOX_TEST_SEED INBOX_TEST_SEEDS=$INBOX_TEST_SEEDS scripts/simulate"

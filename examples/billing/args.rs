@@ -97,6 +97,10 @@ pub(crate) struct Args {
     #[arg(long, alias = "put-back", requires = "broker")]
     pub(crate) retry: bool,
 
+    /// With a broker: runs messages that may have run before, instead of keeping them as dead letters
+    #[arg(long, requires = "broker")]
+    pub(crate) run_in_doubt: bool,
+
     /// With a broker: fails in the first attempt of every Nth event
     #[arg(long, value_name = "N", requires = "broker")]
     pub(crate) fail_every: Option<NonZeroUsize>,

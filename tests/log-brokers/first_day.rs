@@ -5,7 +5,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Consumer, ConsumerCounts, IdSource};
-use inbox_core::{Error, Inbox, MemoryInbox, MemoryTx, Message, PendingMessage, PendingState, Result};
+use inbox_core::{
+    Error, Inbox, MemoryInbox, MemoryTx, Message, PendingChange, PendingFilter, PendingMessage, PendingState, Result,
+};
 use inbox_test_support::{Logs, Wait};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -86,14 +88,14 @@ async fn run(fixture: impl Fixture, right_source: IdSource, rolled_back: IdSourc
     let other_errors = logs.count_errors("code=possible_loss_*") - id_errors;
     let false_warnings = [
         "code=commits_lost*",
-        "code=acked_messages_presumed_lost",
         "code=subscription_shared",
         "code=subscription_moved_forward",
     ]
     .map(|code| logs.count(code));
     let text = logs.take_text();
     assert!(id_reports > 0, "{text}");
-    assert_eq!((other_errors, false_warnings), (0, [0; 4]), "{text}");
+    assert_eq!((other_errors, false_warnings), (0, [0; 3]), "{text}");
+    assert!(!text.contains("messages_in_doubt"), "{text}");
 
     let backup = service.inbox.store().backup();
     service.start(right_source.clone()).await;
@@ -102,6 +104,7 @@ async fn run(fixture: impl Fixture, right_source: IdSource, rolled_back: IdSourc
     service.inbox = Inbox::new(backup, "billing").unwrap();
     service.start(right_source).await;
     service.wait_for_checkpoints().await;
+    service.retry_doubts().await;
     service.stop_all().await;
     println!("the log of the restore: {}", logs.take_text());
     service.assert_one_effect_each();
@@ -196,11 +199,23 @@ impl<F: Fixture> Service<F> {
         for dead in self.dead_letters().await {
             assert!(self.inbox.retry_checked(dead.message.id).await.unwrap());
         }
+        self.wait_for_retries().await;
+    }
+
+    async fn wait_for_retries(&self) {
         WAIT.eventually("the retries", async || {
             let pending = self.inbox.count_pending().await.unwrap();
             pending.waiting + pending.running == 0
         })
         .await;
+    }
+
+    /// On JetStream, the messages that a restore has lost are in doubt.
+    async fn retry_doubts(&self) {
+        let filter = PendingFilter::new().state(PendingState::Dead).text("in doubt");
+        let doubts = self.inbox.select(&filter).await.unwrap().effects_checked();
+        self.inbox.apply(PendingChange::Retry, &doubts, |_| {}).await.unwrap();
+        self.wait_for_retries().await;
     }
 
     #[track_caller]

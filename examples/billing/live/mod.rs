@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use inbox::{Broker, Consumer, ConsumerCounts, Inbox, Message, Outbox};
+use inbox::{Broker, Checkpointing, Consumer, ConsumerCounts, Inbox, Message, Outbox};
 
 use self::handler::Billing;
 use self::source::Source;
@@ -128,6 +128,9 @@ async fn consume<L: Ledger>(
         .backoff(Duration::from_millis(50), Duration::from_millis(200));
     if let Some(retention) = args.retention {
         consumer = consumer.retention(retention);
+    }
+    if args.run_in_doubt {
+        consumer = consumer.checkpoints(Checkpointing::RunInDoubt);
     }
 
     let (counts, started, follow) = (consumer.counts(), Arc::clone(&billing.started), args.follow);

@@ -10,14 +10,16 @@
 //! | [`evidence`] | Detects a replaced log, restored records and purged records. |
 //! | [`shards`] | Consults and corrects the checkpoints in the consumer's other databases. |
 //! | [`poll`] | Holds one read of the checkpoint table and of the broker's progress. |
+//! | [`doubt`] | Decides what happens to messages that may have run before. |
 //! | [`scan`] | Reads a range of the log and checks which of its messages have records. |
 //! | [`gate`] | Holds back deliveries that may be replays, or that must wait until lost messages are rerun. |
 //! | [`checkpointer`] | Drives the other modules and writes the checkpoints, in one task per database. |
 //!
-//! Each module depends only on those above it. If we cannot tell whether a message was processed, we log that, and
-//! neither skip its delivery nor rerun it on our own.
+//! Each module depends only on those above it. We skip or rerun a message only on proof, and otherwise keep it for an
+//! operator.
 
 mod checkpointer;
+mod doubt;
 mod evidence;
 mod gate;
 mod ledger;

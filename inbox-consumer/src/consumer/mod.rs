@@ -398,6 +398,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///   processes them before newer ones. If it cannot, it logs how many are missing and when they date from.
     /// - If the broker **replays** finished messages, the consumer skips them, even if their records have been purged.
     ///   See [`Inbox::reset_checkpoints`] to reprocess them on purpose.
+    /// - If the consumer **cannot tell** whether a message was processed, it keeps the message as a dead letter.
     ///
     /// If the checkpoints table is missing or inaccessible, the consumer warns once and runs without checkpoints.
     pub fn checkpoints(mut self, checkpointing: Checkpointing) -> Self {
@@ -481,7 +482,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// Returns [`InvalidInput`](inbox_core::ErrorKind::InvalidInput) if the group belongs to an
     /// [`Outbox`](crate::Outbox). With [`Checkpointing::StopAtLoss`], returns [`Store`](inbox_core::ErrorKind::Store)
-    /// if the database has lost commits.
+    /// if the database has lost commits or a message is in doubt, as does [`Checkpointing::On`] for too many messages.
     pub async fn run<H, E>(self, handler: H) -> Result<ConsumerCounts>
     where
         H: AsyncFnOnce(&mut S::Tx, &Message) -> Result<(), E> + Clone,

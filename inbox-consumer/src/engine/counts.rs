@@ -116,9 +116,13 @@ impl LiveCounts {
         );
     }
 
-    pub(crate) fn dead(&self, job: &Job) {
+    pub(crate) fn count_dead(&self, job: &Job) {
         self.add(|counts| counts.dead += 1);
         meter::dead_letter(&job.pending.group);
+    }
+
+    pub(crate) fn dead(&self, job: &Job) {
+        self.count_dead(job);
         log::error!(
             job,
             code = "dead_letter",

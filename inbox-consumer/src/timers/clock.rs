@@ -1,14 +1,15 @@
-//! [`StoreClock`]: reads the store's time, and whether an operator has paused the timers.
+//! [`StoreClock`]: reads the store's time, and whether the timers may fire.
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::for_consumers::state::{GroupState, INTERVAL_AFTER_REFUSAL, Pause, is_refusal};
+use inbox_core::for_consumers::state::{GroupState, INTERVAL_AFTER_REFUSAL, TimerState, is_refusal};
 use inbox_core::uuid::Uuid;
 use inbox_core::{Acquired, ConsumerGroup, Error, ErrorKind, Key, MessageId, Result};
 use tokio::time::Instant;
 
 use super::evaluate::EvaluationContext;
 use super::slots::Slots;
+use crate::engine::parts::Shard;
 use crate::engine::store::with_store_timeout;
 
 const LEASE: Duration = Duration::from_secs(10);
@@ -18,35 +19,64 @@ pub(super) struct StoreClock {
     rejected_at: Option<Instant>,
 }
 
+/// Whether a shard's timers and schedules may fire.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Firing {
+    Allowed,
+    /// An operator has paused the timers.
+    Paused,
+    /// The database may have lost messages that canceled timers, and those messages have yet to run again.
+    AwaitsRepair,
+}
+
 impl StoreClock {
-    pub(super) async fn is_paused(&mut self, slots: &Slots<'_>) -> Result<bool> {
-        Ok(self.read(slots).await?.is_some_and(|context| context.is_paused))
+    pub(super) async fn firing(&mut self, shard: &Shard, slots: &Slots<'_>) -> Result<Firing> {
+        Ok(firing(shard, self.read(slots).await?.as_ref()))
     }
 
-    pub(super) async fn evaluation_context(&mut self, slots: &Slots<'_>) -> Result<EvaluationContext> {
-        match self.read(slots).await? {
-            Some(context) => Ok(context),
-            None => Ok(EvaluationContext::new(time_from_lease(slots).await?, false)),
-        }
+    pub(super) async fn evaluation_context(
+        &mut self,
+        shard: &Shard,
+        slots: &Slots<'_>,
+    ) -> Result<(EvaluationContext, Firing)> {
+        let state = self.read(slots).await?;
+        let firing = firing(shard, state.as_ref());
+        let now = match state {
+            Some(state) => state.now,
+            None => time_from_lease(slots).await?,
+        };
+        Ok((EvaluationContext::new(now, firing == Firing::Paused), firing))
     }
 
-    /// Reads the store's time, and whether an operator has paused the timers. One query on the checkpoints table
-    /// returns both. Returns `None` if that table is missing or inaccessible, because timers must also work without it.
-    async fn read(&mut self, Slots { inbox, .. }: &Slots<'_>) -> Result<Option<EvaluationContext>> {
+    /// Reads the store's time and the timers' state from the checkpoints table. Returns `None` if that table is missing
+    /// or inaccessible, because timers must also work without it.
+    async fn read(&mut self, Slots { inbox, .. }: &Slots<'_>) -> Result<Option<TimerState>> {
         let is_rejected = self
             .rejected_at
             .is_some_and(|time| time.elapsed() < INTERVAL_AFTER_REFUSAL);
         if is_rejected {
             return Ok(None);
         }
-        match GroupState::of(inbox).pause(Pause::OfTimers).await {
-            Ok(read) => Ok(Some(EvaluationContext::new(read.now(), read.since().is_some()))),
+        match GroupState::of(inbox).timers().await {
+            Ok(state) => Ok(Some(state)),
             Err(error) if is_refusal(&error) => {
                 self.rejected_at = Some(Instant::now());
                 Ok(None)
             }
             Err(error) => Err(error),
         }
+    }
+}
+
+fn firing(shard: &Shard, state: Option<&TimerState>) -> Firing {
+    let Some(state) = state else { return Firing::Allowed };
+    shard.gap_check.observe(&state.timeline);
+    if state.is_paused {
+        Firing::Paused
+    } else if state.is_repairing || shard.gap_check.is_pending() {
+        Firing::AwaitsRepair
+    } else {
+        Firing::Allowed
     }
 }
 

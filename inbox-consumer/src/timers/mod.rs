@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use self::batch::{PERMANENT_ERROR_DELAY, ScheduleLocation};
-use self::clock::StoreClock;
+use self::clock::{Firing, StoreClock};
 pub(crate) use self::evaluate::EvaluationContext;
 use self::firing::since;
 use self::lateness::Lateness;
@@ -219,15 +219,21 @@ impl Timers {
         if !shard.health.is_available() || shard.pause.is_on() {
             return Ok(false);
         }
+        let is_checking = shard.gap_check.is_pending();
         if !state.has_timers {
             let first = with_store_timeout(slots.inbox, slots.store.list_pending(&slots.group, None, None, 1)).await?;
             state.has_timers = !first.is_empty();
         }
-        if !state.has_timers || !state.leadership.acquire_or_renew().await? {
+        // Leave the timers to an instance that has finished its check, so that a deployment does not delay them.
+        if is_checking {
+            state.leadership.resign().await;
+        }
+        if is_checking || !state.has_timers || !state.leadership.acquire_or_renew().await? {
             state.paused_gauge = None;
             return Ok(false);
         }
-        let is_paused = state.clock.is_paused(slots).await?;
+        let firing = state.clock.firing(shard, slots).await?;
+        let is_paused = firing == Firing::Paused;
         if is_paused && state.paused_gauge.is_none() {
             tracing::warn!(
                 code = "timers_paused",
@@ -241,7 +247,7 @@ impl Timers {
         } else if !is_paused && state.paused_gauge.take().is_some() {
             tracing::info!(%group, "an operator has resumed the timers");
         }
-        Ok(!is_paused)
+        Ok(firing == Firing::Allowed)
     }
 
     /// Fires one batch of due timers, and returns the delay before the next batch.
@@ -393,7 +399,12 @@ impl Timers {
         state: &mut ScheduleState<'_>,
         clock: &mut StoreClock,
     ) -> Result<NextEvaluation> {
-        let mut context = clock.evaluation_context(slots).await?;
+        let (mut context, firing) = clock.evaluation_context(&self.parts.shards[shard_index], slots).await?;
+        if firing == Firing::AwaitsRepair {
+            // The runs that become due from now on are late, not missed.
+            state.last_evaluated.get_or_insert(context.now);
+            return Ok(NextEvaluation::After(MAX_POLL_INTERVAL / 4));
+        }
         let read_at = Instant::now();
         match self.find_home().await? {
             Some(home) if home.shard_index == shard_index => context.home_since = home.since,

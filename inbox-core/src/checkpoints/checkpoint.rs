@@ -319,24 +319,6 @@ impl Checkpoint {
         }
     }
 
-    /// Forgets which messages are finished, so that the checkpoint no longer skips any. Also clears the anchor.
-    ///
-    /// All positions that the subscription has [passed](Self::passed) are [queued](Self::unsurveyed) for the survey,
-    /// which marks a message as finished again if it finds the message's deduplication record.
-    pub fn cover_nothing(&mut self, now: SystemTime) {
-        let finished = mem::take(&mut self.finished);
-        if let Some((first, last)) = finished.iter().next().zip(finished.iter().next_back()) {
-            self.passed = self.passed.start.min(first.start)..self.passed.end.max(last.end);
-        }
-        for former in &mut self.former {
-            former.recognized_until = 0;
-            former.is_complete = false;
-        }
-        self.anchor = None;
-        self.checked_anchor = None;
-        self.add_unsurveyed(self.passed.clone(), now);
-    }
-
     /// Queues `positions` for the [survey](Unsurveyed), by extending [`unsurveyed`](Self::unsurveyed).
     ///
     /// To keep their records for the survey, purges count the retention period back from `since` (or an earlier time)
@@ -504,11 +486,6 @@ pub struct Anchor {
 }
 
 impl Anchor {
-    /// Returns whichever anchor has the higher position, or `None` if both are `None`.
-    pub fn highest(a: Option<Self>, b: Option<Self>) -> Option<Self> {
-        a.into_iter().chain(b).max_by_key(|anchor| anchor.position)
-    }
-
     /// Returns the id of the message.
     pub fn id(&self) -> MessageId {
         MessageId::from_uuid(Uuid::from_bytes(self.id)).unwrap_or(MessageId::MAX)

@@ -62,6 +62,15 @@ pub struct Evidence {
     /// A restore may have lost these messages without our noticing. The [survey](super::Unsurveyed) looks up their
     /// deduplication records, and reports any that may be lost.
     pub unexplained: Option<Unexplained>,
+    /// Positions from `next` on that a running process knew to be this database's when it saw the database go back.
+    pub watched_losses: Ranges,
+    /// Messages below this position may have been acked as dead letters in doubt, which does not show that they ran.
+    pub doubted_until: u64,
+    /// The checkpoint stopped covering the positions below this one, because the records were wiped or restored.
+    pub wiped_until: u64,
+    /// During a replay, a position and the time of the last write before the replay. A message at or above the position
+    /// that was published after the time cannot be one that the checkpoint has passed.
+    pub new_since: Option<(u64, SystemTime)>,
 }
 
 /// Acked positions that have not been checked for lost messages yet. See [`Evidence::unexplained`].

@@ -132,6 +132,12 @@ impl<'s> CheckpointTable<'s> {
         MessageId::from_uuid(SEAL_ID).unwrap_or_else(|_| unreachable!("only zero is invalid"))
     }
 
+    /// Returns the newest timestamp of the [seal](Checkpoint::sealed_at) that any checkpoint stores.
+    pub(crate) fn sealed_at(&self) -> Option<SystemTime> {
+        let sealed_at = |(name, _): (&String, _)| self.parse::<Checkpoint>(name).ok()??.sealed_at;
+        self.checkpoint_rows().filter_map(sealed_at).max()
+    }
+
     /// Returns when the table was read, by the store's clock.
     pub const fn now(&self) -> SystemTime {
         self.read.now

@@ -56,7 +56,7 @@ pub mod ordered {
 pub mod state {
     pub use crate::group_state::rows::{
         GroupState, HomeRole, HomeRow, INTERVAL_AFTER_REFUSAL, IdOrderRow, IdSourceRow, LimitRow, OldCollisions, Pause,
-        Rows, Term, is_refusal,
+        Rows, Term, TimerState, is_refusal,
     };
 }
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use inbox_consumer::broker::Log;
-use inbox_consumer::{Broker, Consumer, ConsumerCounts, FetchLimit};
+use inbox_consumer::{Broker, Checkpointing, Consumer, ConsumerCounts, FetchLimit};
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{Checkpoints, Error, Inbox, MemoryInbox, MessageId};
 use rdkafka::admin::{AdminClient, AdminOptions};
@@ -40,10 +40,12 @@ impl Database {
         (counts.skipped, counts.reread)
     }
 
-    /// Runs a consumer until the group and its checkpoints are at the end.
+    /// Runs a consumer until the group and its checkpoints are at the end. It runs messages in doubt, so that the
+    /// effects show each message that the checkpoints do not cover.
     pub(crate) async fn catch_up(&self, topic: &Topic, partitions: i32) -> ConsumerCounts {
         let (stop, stopped) = oneshot::channel::<()>();
         let consumer = Consumer::new(topic.broker(), self.0.clone())
+            .checkpoints(Checkpointing::RunInDoubt)
             .shutdown_timeout(10 * PATIENCE)
             .until(async { stopped.await.unwrap_or_default() });
         let run = tokio::spawn(consumer.run(async |tx, message| {

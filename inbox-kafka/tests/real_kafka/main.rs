@@ -4,6 +4,8 @@
 
 mod checkpoints;
 mod conformance;
+#[path = "../../../tests/log-brokers/doubts.rs"]
+mod doubts;
 #[path = "../../../tests/log-brokers/first_day.rs"]
 mod first_day;
 mod group;
@@ -14,6 +16,7 @@ mod java;
 mod kills;
 mod logins;
 mod monitoring;
+mod operator_decides;
 mod order;
 mod other_ids;
 mod permissions;

@@ -76,6 +76,7 @@ impl Server {
     }
 
     /// Returns a consumer that stops when all messages are acknowledged, and its checkpoint accounts for them.
+    /// It runs messages in doubt, so that the effects show each message that the checkpoint does not cover.
     fn until_caught_up(&self, broker: JetStream, inbox: &Inbox<Store>) -> Consumer<JetStream, Store> {
         let (context, seen) = (self.context.clone(), inbox.clone());
         let caught_up = async move {
@@ -93,7 +94,10 @@ impl Server {
             }
         };
         let until = async { tokio::time::timeout(Duration::from_secs(120), caught_up).await.unwrap() };
-        Consumer::new(broker, inbox.clone()).batch(50).until(until)
+        Consumer::new(broker, inbox.clone())
+            .checkpoints(Checkpointing::RunInDoubt)
+            .batch(50)
+            .until(until)
     }
 
     async fn consume(&self, inbox: &Inbox<Store>) -> ConsumerCounts {

@@ -82,8 +82,9 @@ impl Server {
         Consumer::new(self.broker().await, inbox.clone()).batch(50)
     }
 
+    /// Runs messages in doubt, so that the effects show each message that the checkpoint does not cover.
     pub(crate) async fn catch_up(&self, inbox: &Inbox<Store>) -> ConsumerCounts {
-        let process = Process::start(self.process(inbox).await);
+        let process = Process::start(self.process(inbox).await.checkpoints(Checkpointing::RunInDoubt));
         process.until_caught_up(self, inbox).await;
         process.stop().await
     }
@@ -420,7 +421,11 @@ async fn skipped_payload_is_no_lost_commit_but_the_dead_letter_of_a_placeholder_
         let server = Server::with_durable(json!({})).await;
         let restored = inbox();
         let start = async |inbox: &Inbox<Store>| {
-            let process = Process::start(Consumer::new(server.broker().await.id_header("Id"), inbox.clone()));
+            let mut consumer = Consumer::new(server.broker().await.id_header("Id"), inbox.clone());
+            if lost_dead_letters == 0 {
+                consumer = consumer.ignore_payloads();
+            }
+            let process = Process::start(consumer.checkpoints(Checkpointing::RunInDoubt));
             process.until_caught_up(&server, inbox).await;
             process
         };

@@ -4,6 +4,8 @@
 
 mod checkpoints;
 mod conformance;
+#[path = "../../../tests/log-brokers/doubts.rs"]
+mod doubts;
 #[path = "../../../tests/log-brokers/first_day.rs"]
 mod first_day;
 mod full_window;
@@ -11,6 +13,7 @@ mod histories;
 mod leaf_nodes;
 mod limits;
 mod log;
+mod operator_decides;
 mod order;
 mod other_ids;
 mod permissions;

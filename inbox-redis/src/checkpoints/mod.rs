@@ -11,6 +11,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{CheckpointRows, CheckpointSwap, ConsumerGroup, Error, ErrorKind, Key, Result};
 use redis::cmd;
 
@@ -43,8 +44,15 @@ pub(crate) async fn swap(db: &Database, group: &ConsumerGroup, swap: CheckpointS
 /// missing or has a different timestamp.
 pub(crate) async fn redate(db: &Database, key: &Key, expected: SystemTime, new: SystemTime) -> Result<bool> {
     let call = db.script(SCRIPT, key.group());
-    let call = call.arg(("redate", key.id().to_string(), record::at(expected), record::at(new)));
+    let verb = if is_seal(key) { "reseal" } else { "redate" };
+    let call = call.arg((verb, key.id().to_string(), record::at(expected), record::at(new)));
     db.call(&call, "change the time of a record").await
+}
+
+/// Returns whether `key` is a group's seal, whose absence tells consumers that someone has wiped the records.
+/// It must neither expire nor be purged.
+pub(crate) fn is_seal(key: &Key) -> bool {
+    key.id() == CheckpointTable::seal_id()
 }
 
 /// Returns whether the group has processed any message, by scanning the group's records.

@@ -9,6 +9,7 @@ use std::time::Duration;
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{Checkpoints, ConsumerGroup, Key, MessageId, Purge, PurgeCursor, Purged, Result, duration_to_ticks};
 
+use crate::checkpoints::is_seal;
 use crate::connection::{Database, Scan};
 use crate::schema::record::MICROSECOND;
 use crate::schema::{ScriptCall, lua};
@@ -72,7 +73,8 @@ async fn canaries(checkpoints: &dyn Checkpoints, group: &ConsumerGroup) -> Resul
 /// Deletes the old records among `keys`, until the step is full. Returns their number.
 async fn delete(db: &Database, scan: &mut Scan<'_>, purge: &Purge, keys: &[Key], removed: u64) -> Result<u64> {
     let mut groups = BTreeMap::<_, Vec<MessageId>>::new();
-    for key in keys.iter().filter(|key| purge.is_of(key.group().as_str())) {
+    let may_go = |key: &&Key| purge.is_of(key.group().as_str()) && (purge.older_than.is_zero() || !is_seal(key));
+    for key in keys.iter().filter(may_go) {
         groups.entry(key.group()).or_default().push(key.id());
     }
     let mut deleted = 0;
@@ -91,7 +93,7 @@ pub(crate) async fn count_old(db: &Database, group: &ConsumerGroup, older_than: 
     let mut count = 0;
     while let Some(names) = scan.next().await? {
         let records = names.iter().filter_map(|name| db.keys.parse_record(name));
-        let of_group = records.filter(|key| key.group() == group);
+        let of_group = records.filter(|key| key.group() == group && !is_seal(key));
         let ids: Vec<String> = of_group.map(|key| key.id().to_string()).collect();
         if !ids.is_empty() {
             let call = script(db, group, older_than).arg("count").arg(ids);

@@ -13,6 +13,7 @@ use redis::cmd;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
+use crate::checkpoints::is_seal;
 use crate::connection::{Database, Scan};
 use crate::error;
 use crate::schema::lua;
@@ -204,7 +205,7 @@ async fn scan(db: &Database, groups: &HashMap<ConsumerGroup, Duration>) -> Resul
     while let Some(names) = scan.next().await? {
         let keys = db.keys.parse_messages(&names);
         let mut ids = HashMap::<_, Vec<String>>::new();
-        for key in keys.iter().filter(|key| due.contains_key(key.group())) {
+        for key in keys.iter().filter(|key| due.contains_key(key.group()) && !is_seal(key)) {
             ids.entry(key.group()).or_default().push(key.id().to_string());
         }
         for (group, ids) in ids {

@@ -346,6 +346,29 @@ async fn age_of_a_record_is_right_in_every_month() {
     }
 }
 
+/// Consumers take a missing seal for a wipe, and would no longer skip a replay.
+#[tokio::test]
+async fn seal_neither_expires_nor_is_purged() {
+    let server = Server::start().await;
+    let builder = RedisInbox::builder().retention(DAY);
+    let inbox = server.database.inbox_with(builder, &server.database.url).await;
+    let seal = CheckpointTable::seal_id();
+    let nothing = async |_: &mut RedisTx| Ok::<_, BoxError>(());
+    assert!(inbox.process(seal, nothing).await.is_ok());
+    let time = inbox.find(seal).await.unwrap().unwrap().processed_at.unwrap();
+    let key = inbox_core::Key::new(inbox.group().clone(), seal);
+    let later = time + Duration::from_millis(1);
+    assert!(inbox.store().redate_record(&key, time, later).await.unwrap().is_some());
+
+    // This gives all other records a TTL.
+    let group = inbox.group().clone();
+    inbox.store().keep_records_for(&group, 2 * DAY).await.unwrap();
+    server.set_ahead(400 * DAY);
+    let purge = Purge::older_than(HOUR).of_group(group);
+    assert_eq!(inbox.store().purge(&purge).await.unwrap().removed, 0);
+    assert!(inbox.find(seal).await.unwrap().is_some());
+}
+
 /// A surviving canary would tell consumers that the missing records were lost, and that their messages must run again.
 #[tokio::test]
 async fn interrupted_purge_has_deleted_the_canary_first() {

@@ -133,9 +133,12 @@ impl<S: Ledger> Member<S> {
         if let Some(retention) = self.retention {
             consumer = consumer.retention(retention);
         }
-        if !self.has_checkpoints {
-            consumer = consumer.checkpoints(Checkpointing::Off);
-        }
+        // No operator decides on messages in doubt, such as those that a restore loses on JetStream.
+        consumer = consumer.checkpoints(if self.has_checkpoints {
+            Checkpointing::RunInDoubt
+        } else {
+            Checkpointing::Off
+        });
         if let count @ 2.. = self.inboxes.len() {
             consumer = consumer.sharded(self.inboxes.clone(), move |message| {
                 usize::from(key_of(message)) % count

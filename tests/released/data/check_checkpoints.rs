@@ -101,6 +101,10 @@ async fn large<S: Store>(group: Group<S>) {
     );
     assert!(checkpoint.covers(0) && checkpoint.covers(LARGE_END - 1));
 
+    // Older fixtures have lost the seal too, which counts as a wipe.
+    let nothing = async |_: &mut S::Tx| Ok::<_, inbox_core::Error>(());
+    let _ = inbox.process(CheckpointTable::seal_id(), nothing).await.unwrap();
+
     // The whole replay would take long. Its first ranges are in a part.
     let mut client = Client::new(0..LARGE_END, "");
     client.stalls_at = END;
@@ -111,7 +115,8 @@ async fn large<S: Store>(group: Group<S>) {
         }
     };
     let (counts, handled) = group.consume(client, drained).await;
-    assert_eq!((handled, counts.skipped), ((1..END).step_by(2).collect(), END / 2));
+    // The other messages are in doubt, because they are older than the first checkpoint.
+    assert_eq!((handled, counts.skipped, counts.dead), (vec![], END / 2, END / 2));
 }
 
 /// The first half was processed before there was a second shard.
@@ -175,6 +180,6 @@ async fn assert_runs<S: Store>(group: &Group<S>, positions: Range<u64>, expected
     let (counts, handled) = group.consume(client, caught_up).await;
     assert_eq!(handled, expected, "{name}: {counts:?}");
     let skipped = positions.end - positions.start - expected.len() as u64;
-    let found = (counts.skipped, counts.reread, counts.unchecked);
-    assert_eq!(found, (skipped, 0, 0), "{name}: {counts:?}");
+    let found = (counts.skipped, counts.reread, counts.unchecked, counts.dead);
+    assert_eq!(found, (skipped, 0, 0, 0), "{name}: {counts:?}");
 }

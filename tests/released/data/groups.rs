@@ -74,17 +74,17 @@ impl<S: Transactions + Upkeep + Clone> Group<S> {
         }
     }
 
-    /// Deletes all records, as an expiry does: also the canaries and the seal, and without a change of the checkpoints. A
-    /// purge would do nothing if this machine's clock is behind the one that has written them.
+    /// Deletes all records but the seal, as an expiry does: also the canaries, and without a change of the checkpoints.
+    /// A purge would do nothing if this machine's clock is behind the one that has written them.
     pub(crate) async fn delete_records(&self, positions: impl Iterator<Item = u64> + Clone) {
         for inbox in &self.inboxes {
             let canaries = table(inbox).await.notes().unwrap().canaries;
-            let others = canaries.iter().map(Canary::id).chain([CheckpointTable::seal_id()]);
+            let others = canaries.iter().map(Canary::id);
             for id in positions.clone().map(id_at).chain(others) {
                 inbox.store().forget(&inbox.key(id)).await.unwrap();
             }
             let left = inbox.store().count_records(inbox.group()).await.unwrap();
-            assert_eq!(left.total, 0, "{}", inbox.group());
+            assert_eq!(left.total, 1, "{}", inbox.group());
         }
     }
 }

@@ -28,7 +28,10 @@ fn stored(position: u64) -> Message {
     let mut message = Message::new(id_at(position), []);
     message.original_id = format!("order-{position}");
     message.subject = if position % 2 == 0 { EVEN } else { "odd" }.into();
-    message.published_at = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(1_700_000_000 + position));
+    // The four messages after a fixture's end were published after the fixture was written.
+    let is_new = (12..16).contains(&position);
+    let seconds = if is_new { 4_000_000_000 } else { 1_700_000_000 };
+    message.published_at = Some(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds + position));
     message
 }
 

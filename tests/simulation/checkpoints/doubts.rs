@@ -72,8 +72,8 @@ async fn consumer_can_stop_before_the_handler_until_an_operator_has_decided() {
 
         world.purge().await;
         if is_wanted {
-            assert!(error.to_string().contains("Checkpointing::On"), "{error}");
-            world.checkpointing = Checkpointing::On;
+            assert!(error.to_string().contains("Checkpointing::RunInDoubt"), "{error}");
+            world.checkpointing = Checkpointing::RunInDoubt;
         } else {
             world.move_to(60);
         }
@@ -108,9 +108,8 @@ async fn replay_whose_log_is_deleted_while_it_waits_is_reported() {
     sleep(2 * SECOND).await;
     world.replace_log();
     world.broker.lock().quirks.read_refusal = None;
-    // The first message is an anchor, so it is known to be finished.
-    assert_eq!(reported(world.settled()).await, [1]);
-    assert_eq!(world.effects()["m0"], 1);
+    // The checkpoint is gone, so only the waiting deliveries tell how far the replay goes.
+    assert_eq!(reported(world.settled()).await.first(), Some(&0));
     process.stop().await;
 }
 
@@ -180,7 +179,7 @@ async fn rewind_over_a_gap_is_reported_if_somebody_else_has_deleted_its_records(
         world.bill_and_crash(5).await;
         sleep(2 * RETENTION).await;
         if is_deleted {
-            world.database().delete_old_records();
+            world.database().expire(RETENTION).await;
         }
         world.move_to(0);
         let positions = reported(async { assert_eq!(world.run().await.skipped, before as u64) }).await;
@@ -243,7 +242,7 @@ async fn deliveries_after_the_close_of_a_checkpoint_are_in_doubt_after_a_purge()
     sleep(SECOND).await;
     other.crash().await;
     world.purge().await;
-    world.checkpointing = Checkpointing::On;
+    world.checkpointing = Checkpointing::RunInDoubt;
     world.broker.lock().quirks.drops_acks = false;
     assert_eq!(
         reported(async { assert_eq!(world.run().await.processed, 5) }).await,

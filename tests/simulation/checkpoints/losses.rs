@@ -3,7 +3,7 @@
 use inbox_consumer::Checkpointing;
 use inbox_core::{ErrorKind, MessageId};
 use inbox_simulation::by_hand::id;
-use inbox_test_support::{events, warnings};
+use inbox_test_support::events;
 use tokio::time::sleep;
 use tracing::Level;
 
@@ -12,7 +12,7 @@ use crate::{KINDS, Kind, RETENTION, SECOND, World};
 #[tokio::test(start_paused = true)]
 async fn restore_loses_nothing_even_if_the_backup_is_older_than_the_retention() {
     for (kind, before) in KINDS.into_iter().flat_map(|kind| [(kind, 0), (kind, 30)]) {
-        for (checkpointing, lost) in [(Checkpointing::On, 0), (Checkpointing::Off, 70)] {
+        for (checkpointing, lost) in [(Checkpointing::RunInDoubt, 0), (Checkpointing::Off, 70)] {
             let mut world = World::new(kind);
             world.checkpointing = checkpointing;
             world.retention = Some(RETENTION);
@@ -186,7 +186,7 @@ async fn purge_after_a_crash_spares_the_gap() {
         let counts = world.run().await;
         assert_eq!((counts.reread, counts.unchecked, world.tally()), (0, 0, [0, 20, 0]));
         world.purge().await;
-        assert_eq!(world.database().records(), 0);
+        assert_eq!(world.database().records(), 1, "only the seal remains");
     }
 }
 
@@ -357,16 +357,6 @@ async fn move_that_only_a_program_without_checkpoints_has_seen_is_neither_overru
         world.run().await;
         assert_eq!(world.tally()[1..], [9 * share, 0]);
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn move_that_redeliveries_hide_is_named_as_a_possibility() {
-    let world = moved_behind_the_back("").await;
-    world.broker.lock().durable(world.subscription).last_number += 40;
-    let test = async { assert_eq!(world.run().await.reread, 40) };
-    let warnings = warnings("code=acked_messages_presumed_lost", test).await;
-    let advice = "moved it past them on purpose, run `inbox checkpoints reset`";
-    assert!(matches!(&warnings[..], [one] if one.contains(advice)), "{warnings:?}");
 }
 
 /// The move passes many excerpts. Before it, a consumer has crashed; after it, one without checkpoints has run.

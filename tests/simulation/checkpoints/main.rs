@@ -3,6 +3,7 @@
 
 mod script;
 
+mod dead_letters;
 mod doubts;
 mod losses;
 mod model;

@@ -5,13 +5,12 @@ use std::collections::HashSet;
 use std::ops::Range;
 
 use inbox_simulation::database::Backup;
-use inbox_test_support::{Fields, Random, all_events, has_code, warnings};
+use inbox_test_support::{Fields, Random, all_events, has_code};
 use tokio::time::sleep;
 use tracing::Level;
 
 use crate::doubts::UNACCOUNTED;
 use crate::script::Process;
-use crate::seal::IN_DOUBT;
 use crate::{KINDS, Kind, RETENTION, SECOND, World, seeds};
 
 const STEPS: usize = 50;
@@ -129,13 +128,7 @@ impl Model {
         }
         self.world.database().restore_without_checkpoints(&backup);
         self.story.push("restore without checkpoints");
-        // The purge of a running consumer can delete all that was restored, before the consumer has looked at it.
-        let may_doubt = !has_canaries || (self.world.retention.is_some() && !self.processes.is_empty());
-        if !warnings(IN_DOUBT, self.replay_from(position)).await.is_empty() && may_doubt {
-            self.story.push("reset");
-            self.world.inbox().reset_checkpoints().await.unwrap();
-            self.replay_from(position).await;
-        }
+        self.replay_from(position).await;
         first
     }
 

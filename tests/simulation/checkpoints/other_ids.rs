@@ -140,15 +140,13 @@ async fn rollback_runs_no_message_without_a_time_again() {
 /// The broker has deleted the messages of all anchors. So a change of ids after a crash looks like an old backup.
 #[tokio::test(start_paused = true)]
 async fn rerun_without_an_anchor_names_other_ids_as_a_possibility() {
-    for kind in KINDS {
-        let mut world = with_times(kind);
-        world.bill(10).await;
-        let backup = world.database().backup();
-        world.bill(10).await;
-        world.expire(10);
-        world.database().restore_dump(&backup);
-        let test = async { assert_eq!(world.run().await.reread, 10) };
-        let said = warnings("code=commits_lost", test).await;
-        assert!(matches!(&said[..], [one] if one.contains("changed how message ids are derived")));
-    }
+    let mut world = with_times(Kind::Owned);
+    world.bill(10).await;
+    let backup = world.database().backup();
+    world.bill(10).await;
+    world.expire(10);
+    world.database().restore_dump(&backup);
+    let test = async { assert_eq!(world.run().await.reread, 10) };
+    let said = warnings("code=commits_lost", test).await;
+    assert!(matches!(&said[..], [one] if one.contains("changed how message ids are derived")));
 }

@@ -19,7 +19,11 @@ async fn replay_after_a_purge_is_skipped_in_each_shard() {
             world.checkpointing = checkpointing;
             world.bill(50).await;
             world.purge().await;
-            assert_eq!(world.database().records(), 0);
+            assert_eq!(
+                world.database().records(),
+                u64::from(skipped > 0),
+                "only the seal remains"
+            );
             world.move_to(0);
             let counts = world.bill(10).await;
             assert_eq!(

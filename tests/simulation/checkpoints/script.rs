@@ -12,6 +12,7 @@ use inbox_simulation::broker::{Client, Cluster, Entry, Ids, PartitionLog};
 use inbox_simulation::by_hand::{at_once, id};
 use inbox_simulation::database::{Backup, Database, GROUP, group};
 use inbox_simulation::network::Network;
+use inbox_simulation::operator::decide_doubts;
 use inbox_simulation::process::Program;
 use inbox_simulation::setting::{Handlers, Kind, REST, RETENTION, Random, SECOND, Setting};
 use inbox_simulation::truth::{Effect, Service, Truth};
@@ -36,6 +37,7 @@ pub(crate) struct World {
     /// Each message belongs this many shards further than at first.
     pub(crate) shard_shift: usize,
     pub(crate) shard_version: Option<u32>,
+    /// At first `RunInDoubt`, so that the effects show each message that the checkpoints have left in doubt.
     pub(crate) checkpointing: Checkpointing,
     pub(crate) retention: Option<Duration>,
     pub(crate) published: usize,
@@ -102,7 +104,7 @@ impl World {
             inboxes: Vec::new(),
             shard_shift: 0,
             shard_version: Some(0),
-            checkpointing: Checkpointing::On,
+            checkpointing: Checkpointing::RunInDoubt,
             retention: None,
             published: 0,
             shows_times: false,
@@ -325,6 +327,14 @@ impl World {
             }
         }
         process.stop().await
+    }
+
+    /// Lets an operator who knows the truth decide on the dead letters in doubt, and returns how many there were.
+    pub(crate) async fn decide(&self) -> usize {
+        let databases: Vec<_> = self.inboxes.iter().map(|inbox| inbox.store().clone()).collect();
+        let doubts = decide_doubts(&databases, &self.truth).await;
+        self.run().await;
+        doubts
     }
 
     /// Publishes and processes messages.

@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use inbox_consumer::Checkpointing;
 use inbox_core::MessageId;
-use inbox_core::for_consumers::CheckpointTable;
 use inbox_simulation::database::Backup;
 use inbox_test_support::{events, warnings};
 use tokio::time::sleep;
@@ -13,7 +12,7 @@ use tracing::Level;
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
 const RESTORED: &str = "code=restored_without_checkpoints";
-pub(super) const IN_DOUBT: &str = "code=records_gone";
+const WIPED: &str = "code=records_gone";
 
 /// Restores the records, and rewinds to the position of the backup. Each message must then have one effect.
 async fn assert_repaired(world: &World, backup: &Backup, position: u64) {
@@ -162,37 +161,39 @@ async fn restore_stays_noticed_if_the_backup_is_purged_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn seal_that_was_purged_does_not_hide_a_later_restore() {
-    let mut world = World::new(Kind::Owned);
-    world.bill(10).await;
-    let backup = world.database().backup();
-    world.publish(20);
-    let process = world.start();
-    world.settled().await;
-    world.database().delete_all_records();
-    sleep(20 * SECOND).await;
-    process.crash().await;
-    assert_repaired(&world, &backup, 10).await;
+async fn running_consumer_skips_nothing_after_a_wipe() {
+    for kind in KINDS {
+        let mut world = World::new(kind);
+        world.checkpointing = Checkpointing::On;
+        world.publish(20);
+        let process = world.start();
+        world.settled().await;
+        world.database().delete_all_records();
+        world.move_to(0);
+        world.settled().await;
+        let counts = process.stop().await;
+        assert_eq!((counts.skipped, counts.dead, world.tally()), (0, 20, [0, 20, 0]));
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn backup_from_before_the_first_checkpoint_is_noticed_by_a_consumer_with_a_retention() {
+async fn purge_does_not_hide_a_restore_by_keeping_the_seal() {
     let mut world = World::new(Kind::Owned);
-    world.checkpointing = Checkpointing::Off;
-    world.retention = Some(100 * RETENTION);
     world.bill(10).await;
     let backup = world.database().backup();
-    world.checkpointing = Checkpointing::On;
     world.bill(20).await;
-    assert_repaired(&world, &backup, 10).await;
+    world.database().restore_without_checkpoints(&backup);
+    world.purge().await;
+    world.move_to(10);
+    assert_eq!((world.run().await.skipped, world.tally()), (0, [0, 30, 0]));
 }
 
 #[tokio::test(start_paused = true)]
-async fn backup_without_records_looks_like_a_purge_and_the_warning_says_what_repairs_it() {
+async fn backup_without_records_is_noticed_and_the_warning_says_what_repairs_it() {
     let mut world = World::new(Kind::Owned);
     world.bill(20).await;
     world.database().restore_without_checkpoints(&world.empty_backup());
-    let said = warnings(IN_DOUBT, async { assert_eq!(world.run().await.unchecked, 0) }).await;
+    let said = warnings(WIPED, async { assert_eq!(world.run().await.unchecked, 0) }).await;
     assert!(matches!(&said[..], [one] if one.contains("`inbox checkpoints reset --group GROUP`")));
 
     world.inbox().reset_checkpoints().await.unwrap();
@@ -230,7 +231,7 @@ async fn purges_under_an_idle_consumer_raise_no_doubt() {
         let counts = process.stop().await;
         assert_eq!((counts.skipped, counts.unchecked), (20, 0));
     };
-    assert_eq!(warnings(IN_DOUBT, test).await, [""; 0]);
+    assert_eq!(warnings(WIPED, test).await, [""; 0]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -242,24 +243,4 @@ async fn forgotten_newest_record_is_no_sign_of_a_restore() {
     world.move_to(0);
     let counts = world.run().await;
     assert_eq!((counts.skipped, counts.unchecked, world.tally()), (10, 0, [0, 10, 1]));
-}
-
-#[tokio::test(start_paused = true)]
-async fn canary_that_has_outlived_expired_records_is_no_sign_of_a_restore() {
-    let mut world = World::new(Kind::Shared);
-    // The canaries are from a time with a longer expiry. Only a consumer with a retention looks for older records.
-    world.retention = Some(100 * RETENTION);
-    let process = world.start();
-    sleep(7 * RETENTION + SECOND).await;
-    world.publish(20);
-    world.settled().await;
-    process.stop().await;
-    world.database().quirks.lock().expiry = Some(RETENTION);
-    world.retention = Some(RETENTION);
-    sleep(RETENTION).await;
-    world.database().delete_records(20);
-    world.database().delete_record(CheckpointTable::seal_id());
-    world.move_to(0);
-    let test = async { assert_eq!(world.run().await.skipped, 20) };
-    assert_eq!(warnings(IN_DOUBT, test).await.len(), 1);
 }

@@ -23,7 +23,7 @@ pub(super) async fn lose_for_good(world: &mut World, shard: usize, count: usize)
     world.bill(count).await;
     world.purge().await;
     world.inboxes[shard].store().restore_dump(&backup);
-    world.inboxes[shard].store().delete_all_records();
+    world.inboxes[shard].store().expire_all_records();
 }
 
 /// Each message that has no effect must get one, and each other one must be skipped.

@@ -14,7 +14,7 @@ use crate::{KINDS, Kind, RETENTION, SECOND, World};
 /// Purges all records, and replays the log. Returns how many messages were skipped.
 async fn replay_after_purge(world: &World) -> u64 {
     world.purge().await;
-    assert_eq!(world.database().records(), 0);
+    assert_eq!(world.database().records_besides_the_seal(), 0);
     world.move_to(0);
     world.run().await.skipped
 }

@@ -1,8 +1,8 @@
 //! A shared log loses its end while deliveries or purges wait for those messages.
 
+use inbox_consumer::Checkpointing;
 use inbox_core::ErrorKind;
 use inbox_simulation::by_hand::id;
-use inbox_test_support::warnings;
 use tokio::time::sleep;
 
 use crate::script::Process;
@@ -37,13 +37,14 @@ enum AfterCut {
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_replay_of_lost_anchors_is_skipped() {
+async fn waiting_replay_of_lost_messages_repeats_nothing() {
     for (shards, version) in [(1, Some(0)), (2, Some(0)), (2, None)] {
         for after in [AfterCut::Nothing, AfterCut::Rewind, AfterCut::RewindAndRefill] {
             // The lost messages are among the first questions, or wait behind them.
             for start in [17, 14] {
                 let mut world = World::with_shards(Kind::Shared, shards);
                 world.shard_version = version;
+                (world.checkpointing, world.shows_times) = (Checkpointing::On, true);
                 world.bill(20).await;
                 let holder = hold_replay(&world, start).await;
                 assert!(world.broker.lock().durable("billing").open.contains_key(&19));
@@ -62,6 +63,7 @@ async fn waiting_replay_of_lost_anchors_is_skipped() {
                 world.settled().await;
                 holder.stop().await;
                 other.stop().await;
+                world.decide().await;
                 let case = (shards, version, after, start);
                 assert_eq!(world.tally(), [0, world.published, 0], "{case:?}");
             }
@@ -72,6 +74,7 @@ async fn waiting_replay_of_lost_anchors_is_skipped() {
 #[tokio::test(start_paused = true)]
 async fn lost_anchor_runs_if_it_was_forgotten() {
     let mut world = World::new(Kind::Shared);
+    world.checkpointing = Checkpointing::On;
     world.bill(20).await;
     let process = hold_replay(&world, 17).await;
     world.inbox().forget(id(19)).await.unwrap();
@@ -82,21 +85,17 @@ async fn lost_anchor_runs_if_it_was_forgotten() {
     assert_eq!((world.tally(), world.effects()["m19"]), ([0, 19, 1], 2));
 }
 
-/// Without an anchor or a record, such a delivery looks like those of the next test.
 #[tokio::test(start_paused = true)]
-async fn truncation_during_a_replay_warns_of_repeated_effects() {
-    let history = async {
-        let mut world = World::new(Kind::Shared);
-        world.bill(60).await;
-        let process = hold_replay(&world, 20).await;
-        cut(&world, 20).await;
-        refuse_reads(&world, false);
-        world.settled().await;
-        process.stop().await;
-        assert_eq!(world.tally()[0], 0);
-    };
-    let said = warnings("code=broker_log_replaced", history).await;
-    assert!(matches!(&said[..], [one] if one.contains("could run twice")));
+async fn truncation_during_a_long_replay_repeats_nothing() {
+    let mut world = World::new(Kind::Shared);
+    world.checkpointing = Checkpointing::On;
+    world.bill(60).await;
+    let process = hold_replay(&world, 20).await;
+    cut(&world, 20).await;
+    refuse_reads(&world, false);
+    world.settled().await;
+    assert!(process.stop().await.dead > 0);
+    assert_eq!(world.tally(), [0, 60, 0]);
 }
 
 /// This is why a covered position is not enough to skip a message that the log has lost.

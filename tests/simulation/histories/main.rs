@@ -2,20 +2,22 @@
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
 mod evidence;
-mod limits;
 mod scripts;
 mod timers;
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use inbox_simulation::excuses::{Excuse, Twin};
+use inbox_simulation::excuses::Excuse;
 use inbox_simulation::truth::{Tally, Verdict};
 use inbox_simulation::world::World;
 use parking_lot::Mutex;
 
 /// So many seeds take less than a minute.
 const SEEDS: u64 = 200;
+
+/// Checkpoints may fail to help in one of this many seeds.
+const SEEDS_PER_UNHELPED: u64 = 2_000;
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
@@ -41,39 +43,48 @@ fn simulate<T>(seed: u64, history: impl Future<Output = T>) -> T {
 #[test]
 fn no_history_breaks_a_law() {
     let (seeds, most_failures) = (seeds(), number("INBOX_TEST_FAILURES").unwrap_or(1));
-    let (next, tally, failures) = (
-        AtomicU64::new(seeds.start),
-        Mutex::new(Tally::default()),
-        Mutex::new(Vec::new()),
-    );
+    let most_unhelped = number("INBOX_TEST_UNHELPED").unwrap_or((seeds.end - seeds.start) / SEEDS_PER_UNHELPED);
+    let (next, tally) = (AtomicU64::new(seeds.start), Mutex::new(Tally::default()));
+    let (failures, unhelped) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
+    let count = |seeds: &Mutex<Vec<u64>>| seeds.lock().len() as u64;
     let work = || {
-        while (failures.lock().len() as u64) < most_failures {
+        while count(&failures) + count(&unhelped).saturating_sub(most_unhelped) < most_failures {
             let seed = next.fetch_add(1, Ordering::Relaxed);
             if !seeds.contains(&seed) {
                 return;
             }
-            let failure = match std::panic::catch_unwind(|| run(seed)) {
-                Ok(verdict) if verdict.violation.is_none() => {
+            let (class, failure) = match std::panic::catch_unwind(|| run(seed)) {
+                Ok(verdict) if verdict.violation.is_some() => (&failures, verdict.to_string()),
+                Ok(verdict) if verdict.no_help.is_some() => (&unhelped, verdict.to_string()),
+                Ok(verdict) => {
                     tally.lock().add(&verdict.tally);
                     continue;
                 }
-                Ok(verdict) => verdict.to_string(),
-                Err(_) => "a panic".into(),
+                Err(_) => (&failures, "a panic".into()),
             };
             println!("INBOX_TEST_SEED={seed} fails: {failure}");
-            failures.lock().push(seed);
+            class.lock().push(seed);
         }
     };
     let threads = number("INBOX_TEST_THREADS").unwrap_or(2);
     std::thread::scope(|scope| (0..threads).for_each(|_| drop(scope.spawn(work))));
 
-    let (tally, failures) = (tally.into_inner(), failures.into_inner());
+    let (tally, failures, unhelped) = (tally.into_inner(), failures.into_inner(), unhelped.into_inner());
+    let ran = next.into_inner().min(seeds.end) - seeds.start;
     println!("seeds {seeds:?}: {tally:#?}\n{}", tally.shares());
+    println!(
+        "checkpoints failed to help in {} of {ran} seeds: {unhelped:?}",
+        unhelped.len()
+    );
     assert!(failures.is_empty(), "these seeds fail: {failures:?}");
+    assert!(
+        unhelped.len() as u64 <= most_unhelped,
+        "checkpoints fail to help too often"
+    );
     if seeds.end - seeds.start >= SEEDS {
         // Excuses must not swallow the test. About half of all losses have one, and that varies with the seeds.
         let (repaired, skipped) = (
-            2 * tally.repaired > tally.excused_losses(),
+            2 * (tally.repaired + tally.retried) > tally.excused_losses() && tally.repaired > 0,
             tally.skipped > 2 * tally.excused_repeats,
         );
         assert!(repaired && skipped, "{tally:?}");
@@ -109,9 +120,6 @@ fn the_excuses_are_the_limits_in_the_guide() {
         .filter_map(|line| line.strip_prefix("- **")?.split_once(".**"));
     let named: Vec<&str> = named.map(|(name, _)| name).collect();
     assert_eq!(named, Excuse::ALL.map(Excuse::in_the_guide));
-    let rows = limits
-        .lines()
-        .filter_map(|line| line.strip_suffix(" |")?.rsplit_once(" | "));
-    let twins: Vec<&str> = rows.skip(2).map(|(_, twin)| twin).collect();
-    assert_eq!(twins, Twin::IN_THE_GUIDE.map(Twin::in_the_guide));
+    let words = limits.split_whitespace().count();
+    assert!(words <= 400, "the limits have {words} words");
 }

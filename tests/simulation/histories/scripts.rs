@@ -41,7 +41,10 @@ pub(crate) fn check(setting: Setting, seeds: u64, script: impl AsyncFn(&mut Worl
         let verdict = simulate(seed, async {
             World::with(setting, Random::new(seed)).await.follow(script).await
         });
-        assert!(verdict.violation.is_none(), "INBOX_TEST_SEED={seed} fails: {verdict}");
+        assert!(
+            verdict.violation.is_none() && verdict.no_help.is_none(),
+            "INBOX_TEST_SEED={seed} fails: {verdict}"
+        );
         tally.add(&verdict.tally);
     }
     tally
@@ -117,7 +120,7 @@ fn restore_after_a_change_of_ids_is_repaired() {
                 world.restore_to(&backup).await;
             });
             assert!(
-                tally.repaired > 0 && tally.excused_losses() == 0,
+                tally.repaired + tally.retried > 0 && tally.excused_losses() == 0,
                 "{kind:?}, {change:?}: {tally:?}"
             );
         }

@@ -9,6 +9,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::broker::{Entry, PartitionLog};
 use crate::database::{Backup, GROUP};
+use crate::operator::is_in_doubt;
 use crate::process::shard_of;
 use crate::setting::{Kind, RETENTION, Random, SECOND, Setting};
 use crate::truth::Service;
@@ -312,13 +313,14 @@ impl World {
             self.crash_all().await;
         }
         let (database, backup) = (&self.blue[shard], &self.backups[shard][number]);
-        if action != Action::RestoreRecords {
-            database.restore(backup, action == Action::FailOver);
-            self.note(action, format_args!("shard {shard} to backup {number}"));
-        } else if database.restore_records(backup).await {
+        if action == Action::RestoreRecords {
+            database.restore_records(backup).await;
             self.note(action, format_args!("shard {shard} to backup {number}"));
             Box::pin(self.act(Action::Replay)).await;
             self.settle().await;
+        } else {
+            database.restore(backup, action == Action::FailOver);
+            self.note(action, format_args!("shard {shard} to backup {number}"));
         }
     }
 
@@ -344,7 +346,6 @@ impl World {
         self.shard_shift += 1;
         self.setting.shard_version = self.setting.shard_version.map(|version| version + 1);
         self.note(Action::MoveShards, self.setting.shard_version);
-        self.truth.lock().moved_shards(&self.subscription);
         let entries = self.truth.lock().entries.clone();
         for shards in [&self.blue, &self.green] {
             let recorded = shards
@@ -465,9 +466,6 @@ impl World {
         let all = logs.flat_map(|log| log.entries.iter().flatten().copied()).collect();
         server.swap_volume(downtime);
         truth.acted(Action::SwapVolume, all, "");
-        if !self.processes.is_empty() {
-            truth.swaps_under_consumers.push(Instant::now());
-        }
     }
 
     fn act_on_log(&mut self, action: Action) {
@@ -511,10 +509,15 @@ impl World {
         self.is_repaired.store(true, Ordering::Relaxed);
         self.ensure_process();
         for _ in 0..600 {
+            self.decide_doubts().await;
             for database in &self.blue {
                 let inbox = Inbox::new(database.clone(), GROUP).unwrap();
-                for dead in inbox.list_pending(PendingState::Dead, None, 1_000).await.unwrap() {
-                    let _ = inbox.retry_checked(dead.message.id).await.unwrap();
+                let dead = inbox.list_pending(PendingState::Dead, None, 1_000).await.unwrap();
+                for dead in dead.into_iter().filter(|dead| !is_in_doubt(dead)) {
+                    // A message that was in doubt and has failed since still counts as possibly having effects.
+                    let _ = inbox_core::Pending::retry(inbox.store(), &inbox.key(dead.message.id))
+                        .await
+                        .unwrap();
                 }
             }
             if self.pending().await.is_empty() {

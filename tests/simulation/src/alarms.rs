@@ -18,7 +18,7 @@ pub enum Kind {
     Missing,
     /// A warning says that the subscription has passed messages, which a restore may have lost.
     Passed,
-    /// A warning says that messages in doubt are about to run.
+    /// An error says that messages in doubt become dead letters.
     InDoubt,
     /// A warning says that a message is older than the records.
     OldMessage,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use futures_util::FutureExt;
+use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{Checkpoints, Key, MessageId, Purge, Upkeep};
 
 use crate::database::{Backup, Database, group};
@@ -82,6 +83,16 @@ impl Database {
     pub fn delete_all_records(&self) {
         self.delete_older_than(Duration::ZERO);
         assert_eq!(self.records(), 0);
+    }
+
+    /// Deletes the canaries too, but leaves the seal, as an expiry does.
+    pub fn expire_all_records(&self) {
+        at_once(self.expire(Duration::ZERO));
+        assert_eq!(self.records_besides_the_seal(), 0);
+    }
+
+    pub fn records_besides_the_seal(&self) -> u64 {
+        self.records() - u64::from(self.record_time(CheckpointTable::seal_id()).is_some())
     }
 
     /// Deletes old records without a look at the checkpoints, as an older version does.

@@ -139,16 +139,11 @@ impl Database {
         self.truth.lock().restored(self.place, backup.contents.clone());
     }
 
-    /// Restores all but the checkpoints. Does nothing if the backup has no seal, which looks like a purge.
-    pub async fn restore_records(&self, backup: &Backup) -> bool {
-        let seal = Key::new(group(), CheckpointTable::seal_id());
-        if backup.memory.find(&seal).await.unwrap().is_none() {
-            return false;
-        }
+    /// Restores all but the checkpoints.
+    pub async fn restore_records(&self, backup: &Backup) {
         let rows = self.read_checkpoints(&group(), "").await.unwrap().rows;
         self.restore(backup, false);
         self.replace_checkpoints(&rows).await;
-        true
     }
 
     pub async fn replace_checkpoints(&self, rows: &BTreeMap<String, String>) {
@@ -166,6 +161,15 @@ impl Database {
         purge.group = Some(group());
         self.memory().purge(&purge).await.unwrap();
         self.find_deleted(Deleter::Stranger).await;
+    }
+
+    /// Deletes old records as Redis does, where the seal has no time to live.
+    pub async fn expire(&self, older_than: Duration) {
+        let seal = self.record_time(CheckpointTable::seal_id());
+        self.purge_blindly(older_than).await;
+        if let Some(time) = seal.filter(|_| self.record_time(CheckpointTable::seal_id()).is_none()) {
+            self.put_record(CheckpointTable::seal_id(), time);
+        }
     }
 
     /// Gives a message that moves to this shard its record.

@@ -1,4 +1,5 @@
-//! The closed list of reasons for which a message may be repeated, or stay lost. They are the guide's limits.
+//! The reasons for which checkpoints cannot help, so that a message is repeated or stays lost as it would without them.
+//! They are the guide's limits. Rarer histories get no excuse, and are [counted](Facts::failed_to_help) instead.
 //!
 //! Each follows from what the simulator has done to the message's own partition, and never from what a consumer says. None excuses
 //! a false skip, except after a restore that has [undone a move](Facts::has_undone_move).
@@ -32,10 +33,6 @@ pub enum Excuse {
     OtherDatabase,
     ShardsChanged,
     OtherIds,
-    DiskReplaced,
-    SecondRestore,
-    AnchorDeleted,
-    MovedWithoutCheckpoint,
 }
 
 /// What the consumer must at least have said of a loss that it has not repaired.
@@ -43,8 +40,6 @@ pub enum Excuse {
 pub enum Demand {
     /// An error with its position.
     Error,
-    /// An error with its position since this time, even if the message was not yet lost when the error was logged.
-    ErrorSince(Instant),
     /// A warning with its position, because an operator may have wanted this.
     Warning,
     Nothing(Twin),
@@ -58,13 +53,12 @@ pub enum Twin {
     NeverRead,
     Purged,
     LeftOut,
-    AckedBefore,
     /// The history breaks an assumption of the guide. The consumer usually logs an error without a position.
     Assumed,
 }
 
 impl Excuse {
-    pub const ALL: [Self; 14] = [
+    pub const ALL: [Self; 10] = [
         Self::Operator,
         Self::SecondCopy,
         Self::RecordsDeleted,
@@ -75,10 +69,6 @@ impl Excuse {
         Self::OtherDatabase,
         Self::ShardsChanged,
         Self::OtherIds,
-        Self::DiskReplaced,
-        Self::SecondRestore,
-        Self::AnchorDeleted,
-        Self::MovedWithoutCheckpoint,
     ];
 
     pub const fn in_the_guide(self) -> &'static str {
@@ -93,33 +83,6 @@ impl Excuse {
             Self::OtherDatabase => "Another database shares the subscription",
             Self::ShardsChanged => "The shards have not caught up",
             Self::OtherIds => "The id source changed",
-            Self::DiskReplaced => "A Kafka broker's disk was replaced just before the backup",
-            Self::SecondRestore => "The database lost commits twice in a row",
-            Self::AnchorDeleted => "JetStream deleted a message that had just finished",
-            Self::MovedWithoutCheckpoint => "A shard had no checkpoint during resharding",
-        }
-    }
-}
-
-impl Twin {
-    pub const IN_THE_GUIDE: [Self; 6] = [
-        Self::Forgotten,
-        Self::NeverPublished,
-        Self::NeverRead,
-        Self::Purged,
-        Self::LeftOut,
-        Self::AckedBefore,
-    ];
-
-    pub const fn in_the_guide(self) -> &'static str {
-        match self {
-            Self::Forgotten => "you want them left out",
-            Self::NeverPublished => "they never existed",
-            Self::NeverRead => "the group never read them",
-            Self::Purged => "their records were purged",
-            Self::LeftOut => "the group began after them",
-            Self::AckedBefore => "the group had passed them before the backup",
-            Self::Assumed => "",
         }
     }
 }
@@ -197,108 +160,6 @@ impl<'f> Case<'f> {
         } else {
             SECOND / 50
         }
-    }
-
-    /// Returns whether a commit reached a new primary before its process could notice the failover, and a crash or a
-    /// rolling deployment also began in that window. The checkpoint then does not show which ids the commit used,
-    /// unless it has an anchor from an earlier commit with those ids.
-    fn was_in_unnoticed_failover(self, service: Service, done: &Done) -> bool {
-        use Action::*;
-        self.steps_since(self.start(), &[FailOver]).any(|failover| {
-            let window = failover.at..failover.at + ROUND;
-            let mut interruptions = self.steps_since(failover.at, &[Crash, RollOutIds, RollBackIds]);
-            let has_original_id = done.first_id == self.entry.id();
-            let has_anchor = self
-                .facts
-                .kept_only_one_id_source(service, failover.at, has_original_id);
-            !has_anchor && window.contains(&done.first_at) && interruptions.any(|step| window.contains(&step.at))
-        })
-    }
-
-    /// Returns whether the backup may have a checkpoint that is already past the entry, because of a swapped volume.
-    ///
-    /// An owner that has not yet noticed the swap writes its offset in the former, longer log. The next owner corrects
-    /// that offset with its next delivery, so the partition must have been idle until the backup.
-    fn was_behind_stale_offset(self, loss: Loss) -> bool {
-        let Self { facts, entry } = self;
-        let swaps = self.steps_since(self.start(), &[Action::SwapVolume]);
-        let last_swap = swaps.filter(|swap| swap.at <= loss.own_backup_at).last();
-        last_swap.is_some_and(|swap| {
-            let mut former_log = swap.entries.iter().filter(|one| one.partition == entry.partition);
-            let since_swap = swap.at..loss.own_backup_at;
-            self.is_owned()
-                && facts.swaps_under_consumers.contains(&swap.at)
-                && former_log.any(|one| entry.position <= one.position)
-                && !self.first_acks().any(|(_, at)| since_swap.contains(&at))
-        })
-    }
-
-    /// Returns the time of a failover that removed the partition's checkpoint while the entry was in flight, if the
-    /// entry was still in flight when the backup was taken.
-    ///
-    /// The new checkpoint starts after the messages in flight, and the first failover's error includes them. The backup
-    /// has that checkpoint, so nothing checks those messages again.
-    fn in_flight_since_failover(self, loss: Loss) -> Option<Instant> {
-        let Self { facts, entry } = self;
-        let (first_ack, _) = *facts.acks.get(&(Service::Blue, entry.serial))?;
-        let failovers = self.steps_since(self.start(), &[Action::FailOver]).map(|step| step.at);
-        let mut failovers = failovers.filter(|at| (*at..=first_ack).contains(&loss.own_backup_at));
-        failovers.find(|at| {
-            facts.setting.kind == Kind::Shared
-                && facts.published_at[entry.serial] < *at + ROUND
-                && facts.restored_no_checkpoint(*at, loss, entry.partition)
-        })
-    }
-
-    /// Returns whether the broker deleted a later message that had just finished out of order, when the entry's record
-    /// was already gone.
-    ///
-    /// The consumer then trusts its checkpoint only up to an anchor below the deleted message. Anchors are sparse that
-    /// far behind the newest ack, so the checkpoint can stop covering the entry.
-    fn was_below_deleted_anchor(self, record_deleted_at: Instant) -> bool {
-        let mut compactions = self.steps_since(record_deleted_at, &[Action::Compact]);
-        let uncovers = |step: &Step, deleted: &Entry| {
-            let acked_at = |(one, at): (Entry, Instant)| (at <= step.at).then_some((one, at));
-            let acks = || self.first_acks().filter_map(acked_at);
-            self.entry.position < deleted.position
-                && acks().any(|(one, at)| one == *deleted && step.at < at + ROUND)
-                && acks().any(|(one, _)| deleted.position < one.position)
-        };
-        self.facts.setting.kind == Kind::Shared
-            && compactions.any(|step| step.entries.iter().any(|deleted| uncovers(step, deleted)))
-    }
-
-    /// Returns whether messages moved between shards when the entry's record was already gone, and only some shards had
-    /// the partition's checkpoint.
-    ///
-    /// A move keeps only the positions that all shards cover. A shard can lack a checkpoint if the consumers stopped
-    /// right after their first start on a renamed subscription.
-    fn was_moved_without_checkpoint(self, record_deleted_at: Instant) -> bool {
-        let mut moves = self.facts.moves_without_checkpoint.iter();
-        moves.any(|(at, partition)| record_deleted_at <= *at && *partition == self.entry.partition)
-    }
-
-    /// Returns whether the `loss` is that of a later copy, and the broker has lost this entry for good.
-    ///
-    /// Losses are tracked by id, so both entries share this one. The consumer can only report the copy's position,
-    /// which the checker demands when it judges the copy.
-    fn was_replaced_by_copy(self, loss: Loss) -> bool {
-        let (_, last_ack) = self.facts.acks[&(Service::Blue, self.entry.serial)];
-        let is_later_copy = |other: Entry| other.order == self.entry.order && self.entry.serial < other.serial;
-        self.first_acks().any(|(other, _)| is_later_copy(other))
-            && last_ack < loss.done_at
-            && self.was_taken_since(self.start(), &[Action::Cut, Action::Compact])
-    }
-
-    /// Returns the entries of the partition that the blue service has acked, each with the time of its first ack.
-    fn first_acks(self) -> impl Iterator<Item = (Entry, Instant)> {
-        let acks = self
-            .facts
-            .acks
-            .iter()
-            .filter(|((service, _), _)| *service == Service::Blue);
-        acks.map(move |((_, serial), (first, _))| (self.facts.entries[*serial], *first))
-            .filter(move |(one, _)| one.partition == self.entry.partition)
     }
 
     /// Returns whether the backup had left the entry out, so that the restore has undone a rewind with its effect.
@@ -382,15 +243,6 @@ pub fn for_repeat(
     let last_swap = case.steps_since(done.at, &[SwapVolume]).last();
     let is_gone = case.was_taken_since(done.at, &[Compact, Expire])
         || last_swap.is_some_and(|step| step.entries.contains(&entry));
-    // The log between two swaps had no message at any anchor, so nothing showed that it was another one.
-    let has_hidden_swap = case.steps_since(done.at, &[Expire]).any(|expiry| {
-        let mut earlier_swaps = case.steps_since(done.at, &[SwapVolume]);
-        let was_away = earlier_swaps.any(|swap| swap.at <= expiry.at) && case.happened_since(expiry.at, &[SwapVolume]);
-        was_away && Some(entry.position) < expiry.position
-    });
-    // One process was still reading a gap again when the next had to report it.
-    let was_reread_late = done.effects.iter().any(|effect| effect.is_reread)
-        && case.steps_since(since, &[PurgeBlindly]).any(|step| step.at <= done.at);
     // The purge had read the checkpoints of the former primary.
     let mut failovers = case.steps_since(done.at, &[FailOver]);
     let was_purged_in_a_failover = failovers.any(|step| (step.at..step.at + case.latency(since)).contains(&deleted_at));
@@ -415,15 +267,9 @@ pub fn for_repeat(
             !is_settled && (deleter == Deleter::Stranger || was_purged_in_a_failover),
             Excuse::RecordsDeleted,
         ),
-        (
-            was_reread_late || was_abandoned || case.happened(&[Damage]),
-            Excuse::RecordsDeleted,
-        ),
+        (was_abandoned || case.happened(&[Damage]), Excuse::RecordsDeleted),
         (unsettled(&[ChangeFilter, Move]), Excuse::SubscriptionChanged),
-        (
-            case.lost_from_here() > 1 || is_gone || has_hidden_swap,
-            Excuse::MessagesDeleted,
-        ),
+        (case.lost_from_here() > 1 || is_gone, Excuse::MessagesDeleted),
         (
             case.happened_since(since, &[Rename]) && case.happened(&[ChangeFilter, SwapVolume]),
             Excuse::SubscriptionChanged,
@@ -438,16 +284,11 @@ pub fn for_repeat(
         ),
         // The stop before the move may have left one shard's checkpoint behind.
         (has_moved && unsettled(&[Storm, Replay]), Excuse::ShardsChanged),
-        (case.was_below_deleted_anchor(deleted_at), Excuse::AnchorDeleted),
-        (
-            done.deleted.is_some() && case.was_moved_without_checkpoint(deleted_at),
-            Excuse::MovedWithoutCheckpoint,
-        ),
     ])
 }
 
-/// The consumer has read a message again that was done, and has run it under this `id`.
-pub fn for_rerun(facts: &Facts, service: Service, entry: Entry, id: MessageId, done: &Done) -> Option<Excuse> {
+/// The consumer has read a message again that was done, and has run it.
+pub fn for_rerun(facts: &Facts, service: Service, entry: Entry, done: &Done) -> Option<Excuse> {
     let case = Case { facts, entry };
     // After a reset, nothing tells the acks of a log that returns from those of the one before it.
     let is_unknown =
@@ -460,18 +301,9 @@ pub fn for_rerun(facts: &Facts, service: Service, entry: Entry, id: MessageId, d
         .retention
         .map_or(RETENTION / 10, |retention| retention / 2);
     let is_late = case.first_copy().published_at + allowance < entry.published_at;
-    // The message really was lost when the repair parked it. A later delivery under another id just ran first.
-    let was_overtaken = facts.losses.contains_key(&(service, entry.id()))
-        && done.first_id == id
-        && done.effects.iter().all(|effect| effect.id != id && !effect.is_reread);
-    let is_first_with_its_id = done.first_id != id && done.effects.iter().all(|effect| effect.id != id);
-    // A process that repairs a loss has noticed the failover, and must write an anchor before it runs any message.
-    let was_repair = done.effects.first().is_some_and(|effect| effect.is_reread);
-    let has_hidden_ids = is_first_with_its_id && !was_repair && case.was_in_unnoticed_failover(service, done);
     first([
         (case.was_forgotten() || is_unknown, Excuse::Operator),
         (has_lost_repeat || is_late, Excuse::SecondCopy),
-        (was_overtaken || has_hidden_ids, Excuse::OtherIds),
     ])
 }
 
@@ -484,10 +316,9 @@ pub fn for_adoption(facts: &Facts, service: Service, entry: Entry) -> Option<Exc
         Service::Blue
     };
     let is_foreign = facts.acks.contains_key(&(other, entry.serial));
-    // Only an owner's commit can name its database.
-    let is_unnamed = !case.is_owned() || case.happened(&[Action::StartWithoutCheckpoints]);
+    // A process that sees a failover takes all acks for those of its own database.
     first([
-        (is_foreign && is_unnamed, Excuse::OtherDatabase),
+        (is_foreign && case.happened(&[Action::FailOver]), Excuse::OtherDatabase),
         (
             case.happened(&[Action::Cut, Action::SwapVolume]),
             Excuse::MessagesDeleted,
@@ -499,7 +330,7 @@ pub fn for_adoption(facts: &Facts, service: Service, entry: Entry) -> Option<Exc
 /// A restore has lost an acknowledged message, and it has not run again. `is_read` says whether the subscription would still get it.
 pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Option<(Excuse, Demand)> {
     use Action::*;
-    use Demand::{Error, ErrorSince, Nothing, Warning};
+    use Demand::{Error, Nothing, Warning};
     let case = Case { facts, entry };
     let since = loss.rested_at.unwrap_or(case.start());
     let happened = |actions| case.happened_since(since, actions);
@@ -527,7 +358,6 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
     });
     let may_be_purged = facts.setting.retention.is_none() || facts.published_at[entry.serial].elapsed() >= RETENTION;
     let is_unversioned = facts.setting.shards > 1 && facts.setting.shard_version.is_none();
-    let earlier_failover = case.in_flight_since_failover(loss);
     first([
         (
             case.was_forgotten() || happened(&[Reset]),
@@ -542,7 +372,7 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
             (Excuse::ShardsChanged, Nothing(Twin::Assumed)),
         ),
         (
-            case.was_taken_since(since, &[Cut, Compact, SwapVolume, Damage]) || case.was_replaced_by_copy(loss),
+            case.was_taken_since(since, &[Cut, Compact, SwapVolume, Damage]),
             (Excuse::MessagesDeleted, Nothing(Twin::NeverPublished)),
         ),
         (
@@ -570,16 +400,8 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
             is_unknown && (may_be_purged || case.happened(&[Damage])),
             (Excuse::NoCheckpoint, Nothing(Twin::Purged)),
         ),
-        (
-            case.was_behind_stale_offset(loss),
-            (Excuse::DiskReplaced, Nothing(Twin::AckedBefore)),
-        ),
         (was_passed, (Excuse::SubscriptionChanged, Warning)),
         (was_passed_by_green, (Excuse::OtherDatabase, Warning)),
-        (
-            earlier_failover.is_some(),
-            (Excuse::SecondRestore, earlier_failover.map_or(Error, ErrorSince)),
-        ),
         (
             happened(&[Rename, ChangeFilter, Damage]) || facts.setting.hides_start && happened(&[Replay, Move]),
             (Excuse::SubscriptionChanged, Error),
@@ -599,7 +421,10 @@ pub fn for_loss(facts: &Facts, entry: Entry, loss: Loss, is_read: bool) -> Optio
         ),
         (happened(&[Release, DropPartition]), (Excuse::Operator, Error)),
         (facts.id_change.ends_after(since), (Excuse::OtherIds, Error)),
-        (has_purged(case, loss, is_unknown), (Excuse::RecordsDeleted, Error)),
+        (
+            facts.records_expire || has_purged(case, loss, is_unknown),
+            (Excuse::RecordsDeleted, Error),
+        ),
     ])
 }
 

@@ -53,6 +53,7 @@ impl Subscriber for Logs {
         ));
         let is = |code| has_code(&fields.0, code);
         let (kind, end) = match number("position") {
+            Some(_) if is("code=messages_in_doubt") => (Kind::InDoubt, number("until")),
             first if *event.metadata().level() == Level::ERROR => (
                 Kind::Missing,
                 first.zip(number("messages")).map(|(first, count)| first + count),
@@ -63,7 +64,6 @@ impl Subscriber for Logs {
             Some(_) if is("code=subscription_shared") || is("code=subscription_passed_unrecorded") => {
                 (Kind::Passed, Some(u64::MAX))
             }
-            Some(_) if is("code=replay_in_doubt") => (Kind::InDoubt, number("until")),
             _ if is("code=message_older_than_retention") => (Kind::OldMessage, None),
             _ => return,
         };

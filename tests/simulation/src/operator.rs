@@ -1,13 +1,66 @@
-//! The operator, who follows the runbooks after a restore, and knows only what the consumers have logged.
+//! The operator, who knows the truth about each message in doubt. After a restore, the operator follows the runbooks,
+//! and knows only what the consumers have logged.
 
 use std::collections::BTreeMap;
 
+use inbox_core::{Key, Pending, PendingMessage, PendingState};
+
 use crate::actions::Action;
 use crate::alarms::Kind;
-use crate::truth::Service;
+use crate::broker::Entry;
+use crate::database::{Database, group};
+use crate::truth::{Service, Truth};
 use crate::world::World;
 
+pub fn is_in_doubt(pending: &PendingMessage) -> bool {
+    pending.state == PendingState::Dead && pending.error.contains("the message is in doubt")
+}
+
+/// Retries each dead letter in doubt, unless its message has an effect or is going to have one. Returns how many there
+/// were.
+pub async fn decide_doubts(databases: &[Database], truth: &Truth) -> usize {
+    let (mut doubts, mut will_run) = (Vec::new(), Vec::new());
+    for database in databases {
+        for pending in database
+            .memory()
+            .list_pending(&group(), None, None, 10_000)
+            .await
+            .unwrap()
+        {
+            if pending.state == PendingState::Discarded {
+                continue;
+            }
+            // A list has no payloads.
+            let key = Key::new(group(), pending.message.id);
+            let pending = database.memory().find_pending(&key).await.unwrap().unwrap();
+            let entry = truth.lock().entries[Entry::numbers_of(&pending.message)[0]];
+            if is_in_doubt(&pending) {
+                assert!(pending.may_have_effects() && pending.message.is_reread());
+                doubts.push((database, entry, pending.message.id));
+            } else {
+                will_run.push(entry.order);
+            }
+        }
+    }
+    for &(database, entry, id) in &doubts {
+        let has_effect = (truth.lock().done(Service::Blue, entry.id())).any(|done| !done.effects.is_empty());
+        let (is_retried, key) = (!has_effect && !will_run.contains(&entry.order), Key::new(group(), id));
+        truth.lock().decided(database.place, id, is_retried);
+        if is_retried {
+            will_run.push(entry.order);
+            database.memory().retry(&key).await.unwrap();
+        } else {
+            database.memory().discard(&key).await.unwrap();
+        }
+    }
+    doubts.len()
+}
+
 impl World {
+    pub async fn decide_doubts(&self) -> usize {
+        decide_doubts(&self.blue, &self.truth).await
+    }
+
     /// Rewinds each partition to the first position that was reported. Afterwards, none of its messages may be missing.
     pub async fn follow_the_runbook(&mut self) {
         let rewinds = self.reported_positions();

@@ -101,6 +101,8 @@ impl Program {
         let mut consumer = Consumer::new(self.broker.clone(), inboxes[0].clone())
             .sharded(inboxes, shard)
             .checkpoints(self.checkpointing)
+            // Each copy of a message has its own serial in its payload.
+            .ignore_payloads()
             .batch(self.random.pick(&[1, 4, 10]))
             .concurrency(1 + self.random.below(3))
             .attempts(1_000)

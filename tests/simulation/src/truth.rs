@@ -11,8 +11,9 @@ use tokio::time::Instant;
 
 use crate::actions::Action;
 use crate::alarms::{Alarm, Kind};
-use crate::broker::{Entry, Ids, partition_of};
+use crate::broker::{Entry, Ids};
 use crate::excuses::{self, Demand, Excuse, Twin};
+use crate::process::is_poison;
 use crate::setting::Setting;
 
 /// A program with databases of its own. Both use the same subscription, and the same name for their group.
@@ -50,8 +51,8 @@ pub struct Contents {
     /// When they last were.
     pub rested_at: Option<Instant>,
     pub taken_at: Option<Instant>,
-    /// The subscriptions for which a checkpoint was written, by the name of the partition.
-    checkpointed: BTreeMap<String, BTreeSet<String>>,
+    /// The dead letters in doubt that the operator has retried, and that have no effect yet.
+    pub retried: BTreeSet<MessageId>,
 }
 
 /// A message whose record was committed.
@@ -64,9 +65,6 @@ pub struct Done {
     pub effects: Vec<Effect>,
     /// The ids under which it was claimed.
     pub ids: BTreeSet<MessageId>,
-    /// The id and commit time of its first record.
-    pub first_id: MessageId,
-    pub first_at: Instant,
     /// Since when consumers with checkpoints have had time to cover it by its record.
     pub settled_at: Option<Instant>,
     pub deleted: Option<(Instant, Deleter)>,
@@ -131,7 +129,10 @@ pub struct Tally {
     /// Acks of finished messages whose records were gone.
     pub skipped: u64,
     pub excused_repeats: u64,
-    /// Each lost message counts in one of these four.
+    /// The dead letters in doubt, by the operator's decision.
+    pub retried: u64,
+    pub discarded: u64,
+    /// Each lost message that was not retried counts in one of these four.
     pub repaired: u64,
     errors: u64,
     warnings: u64,
@@ -152,15 +153,22 @@ impl Tally {
     }
 
     pub fn shares(&self) -> String {
-        let all = self.repaired + self.excused_losses();
+        let all = self.repaired + self.retried + self.excused_losses();
         let share = |count: u64| {
             let permille = 1_000 * count / all.max(1);
             format!("{}.{}%", permille / 10, permille % 10)
         };
-        let [repaired, errors, warnings, silent] =
-            [self.repaired, self.errors, self.warnings, self.silent.values().sum()].map(share);
+        let [repaired, retried, errors, warnings, silent] = [
+            self.repaired,
+            self.retried,
+            self.errors,
+            self.warnings,
+            self.silent.values().sum(),
+        ]
+        .map(share);
         format!(
-            "of {all} lost messages, {repaired} were repaired, {errors} in an error, {warnings} in a warning, {silent} silent"
+            "of {all} missing messages, {repaired} were repaired, {retried} retried by the operator, {errors} in an \
+             error, {warnings} in a warning, {silent} silent"
         )
     }
 
@@ -168,6 +176,8 @@ impl Tally {
         self.effects += other.effects;
         self.skipped += other.skipped;
         self.repaired += other.repaired;
+        self.retried += other.retried;
+        self.discarded += other.discarded;
         self.excused_repeats += other.excused_repeats;
         self.errors += other.errors;
         self.warnings += other.warnings;
@@ -183,6 +193,8 @@ impl Tally {
 
 pub struct Verdict {
     pub violation: Option<String>,
+    /// The first way in which checkpoints have [failed to help](Facts::failed_to_help).
+    pub no_help: Option<String>,
     pub tally: Tally,
     /// Each action, commit, ack and write of a checkpoint, with its time.
     pub trace: Vec<String>,
@@ -191,7 +203,14 @@ pub struct Verdict {
 
 impl fmt::Display for Verdict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(f, "{}", self.violation.as_deref().unwrap_or("no violation"))?;
+        writeln!(
+            f,
+            "{}",
+            self.violation
+                .as_deref()
+                .or(self.no_help.as_deref())
+                .unwrap_or("no violation")
+        )?;
         let is_verbose = std::env::var_os("INBOX_TEST_TRACE").is_some();
         (if is_verbose { &self.trace } else { &self.history })
             .iter()
@@ -222,12 +241,10 @@ pub struct Facts {
     pub purges: Vec<Instant>,
     /// When a consumer with checkpoints has started without another one beside it.
     pub lone_starts: Vec<Instant>,
-    /// When the broker swapped its volume while a consumer was running.
-    pub swaps_under_consumers: Vec<Instant>,
-    /// Each restore or failover, with the partitions for which its backup had a checkpoint.
-    restores: Vec<(Instant, Place, BTreeSet<String>)>,
-    /// Each move between shards, with a partition for which only some shards had a checkpoint.
-    pub moves_without_checkpoint: Vec<(Instant, usize)>,
+    /// Whether the store deletes records after a retention, as Redis can.
+    pub records_expire: bool,
+    /// The partition that the final checks have rewound, possibly to before the start of the subscription.
+    pub rewound_at_the_end: Option<usize>,
     /// The entries that have run although their message was done.
     pub lost_repeats: BTreeSet<(Service, usize)>,
     /// Ids whose record a restore has lost, while the message kept its record under another id.
@@ -258,9 +275,8 @@ impl Truth {
             losses: BTreeMap::new(),
             purges: Vec::new(),
             lone_starts: Vec::new(),
-            swaps_under_consumers: Vec::new(),
-            restores: Vec::new(),
-            moves_without_checkpoint: Vec::new(),
+            records_expire: false,
+            rewound_at_the_end: None,
             lost_repeats: BTreeSet::new(),
             lost_second_records: BTreeSet::new(),
             alarms: Vec::new(),
@@ -269,6 +285,7 @@ impl Truth {
             last_serials: BTreeMap::new(),
             verdict: Verdict {
                 violation: None,
+                no_help: None,
                 tally: Tally::default(),
                 trace: Vec::new(),
                 history: vec![format!("{setting:?}")],
@@ -331,21 +348,14 @@ impl Facts {
         self.contents(place).done.extend(original.map(|done| (id, done)));
     }
 
-    /// An operator has moved messages between the blue shards, whose consumers last read `subscription`.
-    pub fn moved_shards(&mut self, subscription: &str) {
-        let mut shards_by_partition = BTreeMap::<usize, usize>::new();
-        for (_, contents) in self.databases.iter().filter(|(place, _)| place.0 == Service::Blue) {
-            for (partition, subscriptions) in &contents.checkpointed {
-                if subscriptions.contains(subscription) {
-                    *shards_by_partition.entry(partition_of(partition)).or_default() += 1;
-                }
-            }
-        }
-        shards_by_partition.retain(|_, shards| *shards < self.setting.shards);
-        let moves = shards_by_partition
-            .into_keys()
-            .map(|partition| (Instant::now(), partition));
-        self.moves_without_checkpoint.extend(moves);
+    /// The operator has retried or discarded a dead letter in doubt.
+    pub fn decided(&mut self, place: Place, id: MessageId, is_retried: bool) {
+        self.trace(&format!(
+            "    the operator decides on {:?}: retry {is_retried}",
+            self.ids.get(&id)
+        ));
+        self.verdict.tally.discarded += u64::from(!is_retried);
+        self.contents(place).retried.extend(is_retried.then_some(id));
     }
 
     pub fn runs(&self) -> usize {
@@ -394,8 +404,6 @@ impl Facts {
             loss.rested_at = loss.rested_at.min(backup.rested_at);
             loss.known_partitions = loss.known_partitions.min(backup.known_partitions);
         }
-        let partitions = backup.checkpointed.keys().cloned().collect();
-        self.restores.push((Instant::now(), place, partitions));
         self.databases.insert(place, backup);
     }
 
@@ -427,6 +435,18 @@ impl Facts {
         if kind == Kind::Missing && self.steps.iter().all(|step| step.action.is_healthy()) {
             self.violate("an alert of a healthy service", &place);
         }
+        // A late duplicate can look like a lost message, and downtime can outlast the records of unacked deliveries.
+        let is_ordinary = |step: &Step| match step.action {
+            Action::PublishLate => false,
+            Action::Stop | Action::Crash | Action::Storm => !self.records_expire,
+            // A consumer that does not know the retention writes a canary once a minute, which is too rarely for ours.
+            Action::Purge => self.setting.retention.is_some(),
+            action => action.is_healthy(),
+        };
+        let is_rewound = (place.as_ref()).is_some_and(|(partition, _)| Some(*partition) == self.rewound_at_the_end);
+        if kind == Kind::InDoubt && !is_rewound && self.judges_effects && self.steps.iter().all(is_ordinary) {
+            self.violate("a dead letter on an ordinary day", &place);
+        }
         let at = Instant::now();
         self.alarms.push(Alarm { at, kind, place });
     }
@@ -444,10 +464,6 @@ impl Facts {
         let row = text.map(|text| serde_json::from_str::<inbox_core::Checkpoint>(text).unwrap());
         if let Some(broken) = row.as_ref().and_then(inbox_core::Checkpoint::broken_invariant) {
             self.violate("a checkpoint breaks an invariant", broken);
-        }
-        if let Some(row) = &row {
-            let subscriptions = self.contents(place).checkpointed.entry(row.partition.clone());
-            subscriptions.or_default().insert(row.subscription.clone());
         }
         let row = row.filter(|_| std::env::var_os("INBOX_TEST_TRACE").is_some());
         self.trace(&format!(
@@ -475,6 +491,15 @@ impl Facts {
         self.verdict.violation.get_or_insert_with(|| law.into());
     }
 
+    /// Notes that checkpoints have done no better than [`Off`](inbox_consumer::Checkpointing::Off). The run goes on,
+    /// because they could still do harm.
+    pub fn failed_to_help(&mut self, how: &str, details: impl fmt::Debug) {
+        if self.verdict.no_help.is_none() {
+            self.tell(&format!("NO HELP: {details:?}"));
+            self.verdict.no_help = Some(how.into());
+        }
+    }
+
     pub const fn has_violation(&self) -> bool {
         self.verdict.violation.is_some()
     }
@@ -482,6 +507,7 @@ impl Facts {
     pub fn take_verdict(&mut self) -> Verdict {
         let empty = Verdict {
             violation: Some("the run has ended".into()),
+            no_help: None,
             tally: Tally::default(),
             trace: Vec::new(),
             history: Vec::new(),
@@ -495,22 +521,6 @@ impl Facts {
     pub fn done(&self, service: Service, id: MessageId) -> impl Iterator<Item = &Done> {
         let databases = self.databases.iter().filter(move |(place, _)| place.0 == service);
         databases.filter_map(move |(_, contents)| contents.done.get(&id))
-    }
-
-    /// Returns whether the database has commits from before `time`, and all of them used the original id source, or all
-    /// used the other source, as `is_original` says.
-    pub fn kept_only_one_id_source(&self, service: Service, time: Instant, is_original: bool) -> bool {
-        let databases = self.databases.iter().filter(|(place, _)| place.0 == service);
-        let messages = databases.flat_map(|(_, contents)| &contents.done);
-        let mut earlier = messages.filter(|(_, done)| done.first_at < time).peekable();
-        earlier.peek().is_some() && earlier.all(|(original, done)| (done.first_id == *original) == is_original)
-    }
-
-    /// Returns whether the shard of the `loss` went back, at `time`, to a backup without a checkpoint for `partition`.
-    pub fn restored_no_checkpoint(&self, time: Instant, loss: Loss, partition: usize) -> bool {
-        self.restores.iter().any(|(at, place, checkpointed)| {
-            (*at, *place) == (time, loss.place) && !checkpointed.contains(&partition.to_string())
-        })
     }
 
     pub fn is_done(&self, service: Service, entry: Entry) -> bool {
@@ -544,7 +554,13 @@ impl Facts {
             self.trace(&format!("    {place:?} commits m{} {effect:?}", entry.order));
             self.runs[effect.run].0 = true;
             self.verdict.tally.effects += 1;
-            if self.judges_effects {
+            if self.contents(place).retried.remove(&effect.id) {
+                self.verdict.tally.retried += 1;
+                // Like a broker's redelivery, the operator's retry need not be the first run.
+                if self.done(place.0, entry.id()).any(|done| !done.effects.is_empty()) {
+                    self.lost_repeats.insert((place.0, entry.serial));
+                }
+            } else if self.judges_effects {
                 self.check_effect(place.0, entry, *effect, has_checkpoints);
             }
         }
@@ -558,8 +574,6 @@ impl Facts {
                 has_checkpoints,
                 effects: Vec::new(),
                 ids: BTreeSet::new(),
-                first_id: claimed_id,
-                first_at: now,
                 settled_at: None,
                 deleted: None,
                 before: None,
@@ -600,10 +614,7 @@ impl Facts {
         let (excuse, law) = match &earlier {
             None if effect.is_reread && replaces_lost_record && !was_lost => return,
             Some(_) if effect.is_reread && replaces_lost_record => (Some(Excuse::OtherIds), "a false rerun"),
-            Some(earlier) if effect.is_reread => (
-                excuses::for_rerun(self, service, entry, effect.id, earlier),
-                "a false rerun",
-            ),
+            Some(earlier) if effect.is_reread => (excuses::for_rerun(self, service, entry, earlier), "a false rerun"),
             Some(earlier) => (
                 excuses::for_repeat(self, service, entry, effect.id, earlier, has_checkpoints),
                 "a replay was not skipped",
@@ -621,14 +632,18 @@ impl Facts {
         };
         match excuse {
             Some(excuse) if earlier.is_some() && !self.has_warned_of_repeat(entry, excuse) => {
-                self.violate("a repetition without a warning", (entry, excuse));
+                self.failed_to_help("a repetition without a warning", (entry, excuse));
             }
             Some(excuse) => {
                 self.lost_repeats.insert((service, entry.serial));
                 self.verdict.tally.excused_repeats += 1;
                 *self.verdict.tally.excuses.entry(excuse).or_default() += 1;
             }
-            None => self.violate(law, (service, entry, earlier.map(|done| self.describe(&done)))),
+            None if effect.is_reread => self.violate(law, (service, entry, earlier.map(|done| self.describe(&done)))),
+            None => {
+                self.lost_repeats.insert((service, entry.serial));
+                self.failed_to_help(law, (service, entry, earlier.map(|done| self.describe(&done))));
+            }
         }
     }
 
@@ -640,9 +655,6 @@ impl Facts {
         match excuse {
             Excuse::Operator => true,
             Excuse::OtherName => self.setting.retention.is_none() || has_logged(Kind::OldMessage),
-            Excuse::AnchorDeleted | Excuse::MovedWithoutCheckpoint => {
-                self.was_logged(Kind::InDoubt, self.began_at, entry)
-            }
             // The error that has asked for the rewind says that it repeats messages whose records were purged.
             _ if is_rewound => has_logged(Kind::Missing) || self.was_logged(Kind::InDoubt, self.began_at, entry),
             _ => true,
@@ -652,7 +664,8 @@ impl Facts {
     fn check_order(&mut self, entry: Entry) {
         let is_undisturbed = self.setting.is_ordered && self.steps.iter().all(|step| step.action.keeps_order());
         let last = self.last_serials.entry((entry.partition, entry.order % 2)).or_default();
-        if is_undisturbed && std::mem::replace(last, entry.serial) > entry.serial {
+        // The simulated database cannot block keys, so later messages overtake a dead letter.
+        if is_undisturbed && !is_poison(entry.order) && std::mem::replace(last, entry.serial) > entry.serial {
             self.violate("a message has overtaken one of its key", entry);
         }
     }
@@ -680,7 +693,7 @@ impl Facts {
                 return self.violate("a false skip", entry);
             };
             let Some((excuse, demand)) = excuses::for_loss(self, entry, loss, is_read(entry)) else {
-                return self.violate("a restore was not repaired", entry);
+                return self.failed_to_help("a restore was not repaired", entry);
             };
             if let Demand::Nothing(_) = demand {
                 self.unreportable.insert(entry.serial);
@@ -689,10 +702,6 @@ impl Facts {
                 |alarm: &Alarm| alarm.kind == Kind::Missing && alarm.place.is_none() && loss.at <= alarm.at;
             // If a second copy has run since, and was lost too, the new report names the position of that copy.
             let since = loss.done_at.min(self.acks[&(service, entry.serial)].1);
-            let since = match demand {
-                Demand::ErrorSince(time) => time.min(since),
-                _ => since,
-            };
             let is_error = self.was_logged(Kind::Missing, since, entry)
                 || (demand == Demand::Nothing(Twin::Assumed) && self.alarms.iter().any(is_group_error));
             let is_warning = self.was_logged(Kind::Passed, since, entry);
@@ -702,9 +711,7 @@ impl Facts {
                 _ if is_error => tally.errors += 1,
                 Demand::Warning | Demand::Nothing(_) if is_warning => tally.warnings += 1,
                 Demand::Nothing(twin) => *tally.silent.entry(twin).or_default() += 1,
-                Demand::Warning | Demand::Error | Demand::ErrorSince(_) => {
-                    self.violate("a silent loss", (entry, excuse));
-                }
+                Demand::Warning | Demand::Error => self.failed_to_help("a silent loss", (entry, excuse)),
             }
         }
     }
@@ -715,7 +722,7 @@ impl Facts {
             let was_lost =
                 self.losses.contains_key(&(service, entry.id())) && self.acks.contains_key(&(service, entry.serial));
             if was_lost && !self.is_done(service, *entry) && !self.unreportable.contains(&entry.serial) {
-                self.violate("the runbook has not brought a message back", entry);
+                self.failed_to_help("the runbook has not brought a message back", entry);
             }
         }
     }

@@ -51,7 +51,26 @@ pub struct World {
 impl World {
     pub async fn new(seed: u64) -> Self {
         let random = Random::new(seed);
-        Self::with(Setting::draw(&random), random).await
+        let world = Self::with(Setting::draw(&random), random).await;
+        if world.setting.retention.is_some() && world.random.one_in(4) {
+            world.expire_records();
+        }
+        world
+    }
+
+    /// Makes the stores delete each record after the retention, whatever the checkpoints say.
+    fn expire_records(&self) {
+        self.truth.lock().records_expire = true;
+        self.truth.lock().tell("records expire");
+        for database in self.blue.iter().chain(&self.green).cloned() {
+            database.quirks.lock().expiry = Some(RETENTION);
+            tokio::spawn(async move {
+                loop {
+                    sleep(SECOND).await;
+                    database.expire(RETENTION).await;
+                }
+            });
+        }
     }
 
     pub async fn with(setting: Setting, random: Random) -> Self {
@@ -159,6 +178,7 @@ impl World {
     /// No lasting cost: while a replay of one partition waits for its log, the others go on.
     async fn check_that_partitions_are_independent(&mut self) {
         self.truth.lock().tell("partition 0 is rewound, and cannot be read");
+        self.truth.lock().rewound_at_the_end = Some(0);
         self.cluster.lock().unreadable.insert(0);
         self.cluster.lock().move_to(&self.subscription, 0, 0);
         self.pass(SECOND).await;
@@ -240,8 +260,9 @@ impl World {
             let commits = self.truth.lock().runs();
             self.pass(REST.max(self.calm_from.saturating_duration_since(Instant::now())))
                 .await;
+            let doubts = self.decide_doubts().await;
             if self.truth.lock().has_violation()
-                || (commits == self.truth.lock().runs() && self.calm_from <= Instant::now())
+                || (doubts == 0 && commits == self.truth.lock().runs() && self.calm_from <= Instant::now())
             {
                 break;
             }

@@ -22,7 +22,7 @@ use self::world::World;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// So many seeds run in CI.
-const SEEDS: u64 = 12;
+const SEEDS: u64 = 16;
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())

@@ -29,7 +29,8 @@ pub(crate) async fn a_restore_loses_nothing_and_a_replay_repeats_nothing(new: fn
         assert!((1..400).contains(&lost), "{lost}");
 
         database.restore();
-        let restored = assert_right(&bill(database, &["--emit", &subject]));
+        // JetStream does not record whose acks these were.
+        let restored = assert_right(&bill(database, &["--emit", &subject, "--run-in-doubt"]));
         assert_eq!(count(&restored, " processed"), lost, "{restored}");
         assert!(count(&restored, " read again") >= lost, "{restored}");
 
@@ -70,7 +71,7 @@ pub(crate) async fn a_restore_without_the_checkpoints_is_noticed_and_a_rewind_re
 
         runtime.block_on(database.restore_without_checkpoints(&"billing".try_into().unwrap()));
         runtime.block_on(orders.lose_offsets());
-        let replayed = assert_right(&orders.bill_into(&database.url, &[]));
+        let replayed = assert_right(&orders.bill_into(&database.url, &["--run-in-doubt"]));
         assert_eq!(count(&replayed, " skipped in a replay"), 0, "{replayed}");
     })
     .await;

@@ -113,7 +113,9 @@ impl Database {
     pub(super) fn let_records_expire(&self) {
         if let Some(Store::Redis(server)) = &self.private {
             let records = server.run("KEYS *:inbox:????????-????-????-????-????????????:*");
-            server.run(&format!("DEL {}", records.replace('\n', " ")));
+            let seal = inbox::for_consumers::CheckpointTable::seal_id().to_string();
+            let records: Vec<&str> = records.lines().filter(|key| !key.contains(&seal)).collect();
+            server.run(&format!("DEL {}", records.join(" ")));
         }
     }
 }

@@ -11,6 +11,7 @@ mod poller;
 mod read_limiter;
 mod start;
 mod task_context;
+mod timer_guard;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -236,6 +237,7 @@ async fn tick(ctx: &TaskContext<'_>, delay: Duration, mut failure_guard: Failure
     match ctx.poller.get_or_poll(ctx.poller.next_seq(), SealCheck::Skip).await {
         Ok(poll) => {
             partitions = poll.partitions().cloned().collect();
+            ctx.timer_guard.on_poll(ctx.shard, &poll);
             failure_guard = FailureGuard::default();
         }
         Err(failure) => ctx.report_failure(failure, false, &mut failure_guard)?,

@@ -15,9 +15,7 @@ use super::poller::{PollSeq, SealCheck};
 use super::read_limiter::ReadKind;
 use super::start::{ArchivedCheckpoints, needs_first_anchor};
 use super::task_context::{FailureGuard, TaskContext};
-use crate::checkpoints::gate::{
-    CheckpointerEvent, HeldDeliveries, ReplayCheck, ReplayDecisions, ReplayTracker, anchors_ahead,
-};
+use crate::checkpoints::gate::{CheckpointerEvent, HeldDeliveries, ReplayCheck, ReplayDecisions, ReplayTracker};
 use crate::checkpoints::ledger::{Ledger, PartitionKind, ReplayStatus, is_purge_protected};
 use crate::checkpoints::poll::ShardPoll;
 use crate::checkpoints::servers::{Failure, LogReader};
@@ -235,7 +233,7 @@ impl<'s> PartitionTask<'_, 's> {
         checkpoint: Checkpoint,
         checks: Option<&[ReplayCheck]>,
     ) -> Result<(), Failure> {
-        let (ctx, checkpoint) = (self.ctx, self.replay.without_reported_doubt(checkpoint));
+        let ctx = self.ctx;
         let Some(checks) = checks else {
             self.open_gate(poll, checkpoint);
             return Ok(());
@@ -256,6 +254,7 @@ impl<'s> PartitionTask<'_, 's> {
             partition: &self.name,
             checkpoint: &checkpoint,
             checks,
+            doubts: &ctx.doubts,
             has_warned_of_skips: &ctx.has_warned_of_skips,
         };
         // There are no decisions yet if other shards must update their checkpoints first.
@@ -278,8 +277,7 @@ impl<'s> PartitionTask<'_, 's> {
         if needs_anchor || (checkpoint.anchor.is_none() && self.has_archives) {
             gates.require_checks(&self.name);
         } else {
-            let except = anchors_ahead(poll.stored(&self.name), &checkpoint);
-            gates.open(&self.name, checkpoint, except);
+            gates.open(&self.name, checkpoint);
         }
     }
 

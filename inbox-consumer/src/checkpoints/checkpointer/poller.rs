@@ -228,7 +228,7 @@ impl<'s> ShardPoller<'s> {
             }
         }
         if shard.log.is_some() {
-            // Purges delete the seal like any other record once it is old, so advance it even while the group is idle.
+            // A user's own job would delete an old seal like any other record, so advance it even in an idle group.
             let table = shard.table().await?;
             let required = required_seal_time(&table.checkpoints()?);
             self.seal

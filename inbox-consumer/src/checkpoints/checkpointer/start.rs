@@ -8,7 +8,7 @@ use inbox_core::operators::{Anchor, Sharding};
 use super::task_context::TaskContext;
 use crate::checkpoints::evidence::verify_anchors;
 use crate::checkpoints::ledger::{
-    AbsenceReason, ArchiveReason, IdChange, Ledger, LogMatch, OtherIds, PartitionKind, PartitionObservation, end_of,
+    AbsenceReason, ArchiveReason, IdChange, Ledger, LogMatch, OtherIds, PartitionKind, PartitionObservation,
     is_archive_of,
 };
 use crate::checkpoints::poll::ShardPoll;
@@ -126,8 +126,9 @@ impl<'f> ArchivedCheckpoints<'f> {
                 }
             }
         }
-        let is_needed = needs_archive(log, observation, ledger.row(), own).await?;
-        let is_replaced = is_needed || (best.is_some() && own != LogMatch::Same);
+        // The broker may go back to the old log, or get its data files back.
+        let is_replaced =
+            matches!(own, LogMatch::Diverged { .. } | LogMatch::Empty) || (best.is_some() && own != LogMatch::Same);
         let archive = best.map(|(archive, _)| archive);
         let log_match = best.map_or(own, |(_, log_match)| log_match);
         let other_ids = match own {
@@ -187,35 +188,6 @@ impl<'f> ArchivedCheckpoints<'f> {
             poll.remove(returned).await?;
         }
         Ok(())
-    }
-}
-
-/// Returns whether to [archive](Ledger::to_archive) a checkpoint before we drop the positions that no longer match the
-/// broker's log. We need the archive in two cases:
-///
-/// - The log was replaced or is empty, and the broker may go back to the old one.
-/// - The broker replayed some finished messages, and then lost them in a truncation. A process may still hold those
-///   deliveries. Only the archive can then tell that process to skip them.
-pub(super) async fn needs_archive(
-    log: &LogReader,
-    observation: &PartitionObservation<'_>,
-    row: &Checkpoint,
-    log_match: LogMatch,
-) -> Result<bool, Failure> {
-    match log_match {
-        LogMatch::Diverged { .. } | LogMatch::Empty => Ok(true),
-        // The newest anchors are gone from the log. That is harmless if they were simply deleted, but not if the log
-        // was truncated. To tell which, ask the broker whether the log now ends before those messages. The
-        // subscription's position is no help, because JetStream does not move it back after a truncation.
-        LogMatch::AnchorsDeleted {
-            has_older_messages: true,
-            ..
-        } if observation.kind != PartitionKind::Owned => {
-            let first_unacked = row.next.min(observation.progress.floor);
-            let may_replay = first_unacked < end_of(&row.finished) || row.tenure != observation.progress.tenure;
-            Ok(may_replay && log.end(&row.partition).await? < row.recognized_until())
-        }
-        LogMatch::AnchorsDeleted { .. } | LogMatch::Same => Ok(false),
     }
 }
 

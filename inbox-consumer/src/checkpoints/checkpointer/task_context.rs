@@ -11,6 +11,8 @@ use tokio::sync::{OnceCell, mpsc, watch};
 
 use super::poller::ShardPoller;
 use super::read_limiter::ReadLimiter;
+use super::timer_guard::TimerGuard;
+use crate::checkpoints::doubt::Doubts;
 use crate::checkpoints::evidence::Seal;
 use crate::checkpoints::gate::{CheckpointerEvent, PartitionGates};
 use crate::checkpoints::servers::{Failure, ShardContext};
@@ -35,6 +37,8 @@ pub(super) struct TaskContext<'s> {
     pub(super) process_id: u64,
     pub(super) poller: ShardPoller<'s>,
     pub(super) read_limiter: ReadLimiter,
+    pub(super) doubts: Doubts,
+    pub(super) timer_guard: TimerGuard,
     pub(super) has_warned_of_skips: AtomicBool,
     /// Whether this process derives message ids differently from the process that wrote the checkpoints. We find out by
     /// rereading an [anchor](inbox_core::operators::Anchor). The first such comparison decides for all partitions.
@@ -82,6 +86,8 @@ impl<'s> TaskContext<'s> {
             process_id: Uuid::new_v4().as_u64_pair().1,
             poller,
             read_limiter: ReadLimiter::new(),
+            doubts: Doubts::default(),
+            timer_guard: TimerGuard::default(),
             has_warned_of_skips: AtomicBool::new(false),
             has_other_ids: OnceCell::new(),
             is_ready: AtomicBool::new(false),

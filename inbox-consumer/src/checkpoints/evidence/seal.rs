@@ -1,4 +1,4 @@
-//! [`Seal`]: detects that the records were restored from a backup while newer checkpoints stayed in place.
+//! [`Seal`]: detects that the records were wiped or restored from a backup while newer checkpoints stayed in place.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
@@ -15,15 +15,6 @@ use crate::engine::options::Checkpointing;
 /// The precision of the [seal](Seal)'s timestamp.
 const PRECISION: Duration = Duration::from_millis(1);
 
-/// A purge deletes roughly oldest first, but may delete records in any order if their ages differ by less than this.
-const PURGE_ORDER_TOLERANCE: Duration = Duration::from_secs(120);
-
-/// The precision with which stores report the age of a record.
-const AGE_PRECISION: Duration = Duration::from_secs(1);
-
-/// How long to wait for a purge that may be running to finish, before checking the oldest record again.
-const PURGE_WAIT: Duration = Duration::from_secs(1);
-
 /// How many times we try to read or update the [seal](Seal) while other consumers are updating it too.
 const MAX_ATTEMPTS: usize = 20;
 
@@ -32,7 +23,8 @@ const MAX_ATTEMPTS: usize = 20;
 ///
 /// The *seal* is a marker record, one that belongs to no message. Before a checkpoint marks more messages as finished,
 /// we advance the seal's timestamp and copy it into the checkpoint. Any backup of the records therefore either contains
-/// the commits of all those messages, or has a seal older than the checkpoint's copy.
+/// the commits of all those messages, or has a seal older than the checkpoint's copy. Our purges keep the seal, and it
+/// never expires, so a missing seal means that someone else has deleted records.
 ///
 /// This struct caches the last known timestamp, so that one update of the seal serves all partitions.
 #[derive(Default)]
@@ -107,9 +99,9 @@ impl Seal {
         Err(contention_error().into())
     }
 
-    /// Reads the checkpoint table, and first checks whether the message records were restored from an older backup.
+    /// Reads the checkpoint table, and first checks whether the message records were wiped or restored.
     ///
-    /// After such a restore, a checkpoint may list messages as finished whose effects are lost, and we would wrongly
+    /// If so, a checkpoint may list messages as finished whose effects are lost, and we would wrongly
     /// skip them. This method clears the finished positions of those checkpoints. Cancel safe.
     pub(crate) async fn verified_table<'s>(&self, shard: &'s ShardContext) -> Result<CheckpointTable<'s>, Failure> {
         self.state.lock().await.verified_table(shard).await
@@ -132,18 +124,16 @@ impl SealState {
                 *self = time.map_or(Self::Unknown, Self::Seen);
                 return Ok(table);
             };
-            let is_restored = time.is_some() || has_older_record(shard, newest).await?;
             // What looks like a restore may be a race. After we read the seal, another consumer may have advanced it
             // and written a checkpoint with the new time. Read the seal again, and start over if it has changed.
             if read_seal_time(shard).await? != time {
                 continue;
             }
-            if !is_restored {
-                recreate_seal(shard, newest).await?;
-                continue;
-            }
             if !std::mem::replace(&mut has_reported, true) {
-                report_restore(shard, newest)?;
+                match time {
+                    Some(_) => report_restore(shard, newest)?,
+                    None => report_wipe(shard, newest),
+                }
             }
             for mut ledger in newer.into_iter().map(Ledger::new) {
                 ledger.discard_coverage(table.now());
@@ -196,58 +186,16 @@ async fn read_seal_time(shard: &ShardContext) -> Result<Option<SystemTime>> {
     Err(contention_error())
 }
 
-/// Returns whether the store has a record that is clearly older than `sealed_at`.
-///
-/// We call this when the [seal](Seal), last updated at `sealed_at`, has disappeared. Either a purge deleted it, or
-/// someone restored a backup from before the seal existed. A purge would have deleted the older records too, so finding
-/// one means that there was a restore.
-async fn has_older_record(shard: &ShardContext, sealed_at: SystemTime) -> Result<bool> {
-    let age = shard.table().await?.now().duration_since(sealed_at).unwrap_or_default();
-    // If the missing record has outlived the store's time to live, assume that it expired. Older records can still
-    // exist in that case, if they were written when the time to live was longer.
-    if shard.expiry.is_some_and(|expiry| age >= expiry) {
-        return Ok(false);
-    }
-    let is_within_retention = shard.retention.is_some_and(|retention| age < retention);
-    let margin = if is_within_retention {
-        AGE_PRECISION
-    } else {
-        PURGE_ORDER_TOLERANCE
-    };
-    let older_record_exists = async || Ok::<_, Error>(shard.store.oldest_record_age().await? > Some(age + margin));
-    if !older_record_exists().await? {
-        return Ok(false);
-    }
-    // The seal is gone while older records remain, which suggests a restore. But if the seal was past the retention, a
-    // purge may be running right now and not have reached those records yet. Give it time to finish, and check again.
-    if !is_within_retention {
-        sleep(PURGE_WAIT).await;
-        return older_record_exists().await;
-    }
-    Ok(true)
-}
-
-/// Recreates the [seal](Seal) after it has disappeared for an unknown reason.
-///
-/// It may just have been purged or have expired, so we keep the checkpoints. A restore is possible too, so we warn.
-async fn recreate_seal(shard: &ShardContext, newest: SystemTime) -> Result<()> {
-    let key = seal_key(shard);
+fn report_wipe(shard: &ShardContext, newest: SystemTime) {
     tracing::warn!(
         code = "records_gone",
-        group = %key.group(), newest = %humantime::format_rfc3339_seconds(newest),
-        help = "If nobody restored the database, the records were purged or expired, and no action is needed. If it \
-                was restored without `inbox_checkpoints`, a replay would skip the lost messages: stop the consumers, \
-                run `inbox checkpoints reset --group GROUP`, and reset the group's offsets to the oldest message \
-                unprocessed at backup time. See docs/src/restore.md.",
+        group = %shard.store.group(), newest = %humantime::format_rfc3339_seconds(newest),
+        help = "If only old records were deleted, do nothing; a replay of their messages causes dead letters. If the \
+                database was restored without `inbox_checkpoints`, stop the consumers, run `inbox checkpoints reset \
+                --group GROUP`, and reset the group's offsets to the oldest message unprocessed at backup time. See \
+                docs/src/restore.md.",
         "the group's deduplication records are gone; if the database was restored from a backup, effects are missing"
     );
-    shard.store.insert_marker(key.id()).await?;
-    // The new record gets the store's current time. If that clock has gone back, the record is older than the latest
-    // checkpoint (`newest`), and our next check would conclude that it came from a backup. Move its timestamp forward.
-    if let Some(time) = read_seal_time(shard).await?.filter(|time| *time < newest) {
-        shard.store.redate_record(&key, time, newest).await?;
-    }
-    Ok(())
 }
 
 /// Reports that the records were restored from a backup while the checkpoints were not. Logs an error, or returns one

@@ -9,7 +9,6 @@
 
 mod partition_gates;
 mod replay;
-mod stale;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -23,7 +22,6 @@ use tokio::sync::mpsc;
 pub(crate) use self::partition_gates::CheckpointerEvent;
 pub(super) use self::partition_gates::{PartitionGates, ReplayCheck, ReplayCheckBatch, ReplayDecisions};
 pub(super) use self::replay::{HeldDeliveries, ReplayTracker};
-pub(super) use self::stale::anchors_ahead;
 use crate::broker::{Log, LogPosition};
 use crate::engine::job::Job;
 use crate::engine::scheduler::Load;
@@ -53,11 +51,19 @@ struct ShardGate {
     replays: BTreeMap<Arc<str>, usize>,
 }
 
+#[derive(Default)]
 struct Queue {
     /// How many deliveries at the front of the queue we have asked the checkpointer task about. It has yet to tell us
     /// which of them to skip.
     submitted: usize,
-    deliveries: VecDeque<(LogPosition, Job)>,
+    deliveries: VecDeque<Arrival>,
+}
+
+struct Arrival {
+    position: LogPosition,
+    job: Job,
+    /// See [`ReplayCheck::was_covered`].
+    was_covered: bool,
 }
 
 impl ReplayGate {
@@ -101,9 +107,16 @@ impl ReplayGate {
                 Ok(GateEvent::Ready)
             }
             CheckpointerEvent::Decisions(partition, decisions) => {
+                let skipped_before = |index| decisions.skipped.partition_point(|skipped| *skipped < index);
+                let in_passed = |&(index, reread)| (index - skipped_before(index), reread);
+                let in_doubt = decisions.in_doubt.iter().map(in_passed).collect();
                 let mut passed = Vec::new();
                 let skipped = self.apply_decisions(shard, partition, &decisions, &mut passed);
-                Ok(GateEvent::Released { passed, skipped })
+                Ok(GateEvent::Released {
+                    passed,
+                    skipped,
+                    in_doubt,
+                })
             }
             CheckpointerEvent::LostMessages(messages) => Ok(GateEvent::Lost(messages)),
             CheckpointerEvent::Fatal(error) => Err(error),
@@ -123,13 +136,13 @@ impl ReplayGate {
             .any(|shard| shard.queues.contains_key(partition))
     }
 
-    fn admit_or_hold(&mut self, position: LogPosition, job: Job, passed: &mut Vec<Job>) {
-        match &mut self.shards[job.shard] {
-            Some(shard) if !shard.try_admit(&position, &job) => {
-                self.held += Load::of(&job);
-                shard.hold(position, job);
+    fn admit_or_hold(&mut self, arrival: Arrival, passed: &mut Vec<Job>) {
+        match &mut self.shards[arrival.job.shard] {
+            Some(shard) if !shard.try_admit(&arrival) => {
+                self.held += Load::of(&arrival.job);
+                shard.hold(arrival);
             }
-            _ => passed.push(job),
+            _ => passed.push(arrival.job),
         }
     }
 
@@ -162,8 +175,8 @@ impl ReplayGate {
         else {
             return skipped;
         };
-        self.held -= deliveries.iter().map(|(_, job)| Load::of(job)).sum();
-        for (index, (position, job)) in deliveries.drain(..submitted).enumerate() {
+        self.held -= deliveries.iter().map(|arrival| Load::of(&arrival.job)).sum();
+        for (index, Arrival { position, job, .. }) in deliveries.drain(..submitted).enumerate() {
             // Record skipped positions too, because we also ack them. Suppose that we skip offset 100, and a database
             // failover then loses the commit of that message. Without this entry, the checkpointer would assume that
             // offset 100 was processed after the failover. It would trust our ack and mark the lost message as
@@ -181,8 +194,8 @@ impl ReplayGate {
             .min(2 * MAX_REPLAY_FETCH);
         shard.replays.insert(partition, expected_skips);
         shard.replays.retain(|_, expected_skips| *expected_skips > 0);
-        for (position, job) in deliveries {
-            self.admit_or_hold(position, job, passed);
+        for arrival in deliveries {
+            self.admit_or_hold(arrival, passed);
         }
         self.submit_checks();
         skipped
@@ -243,7 +256,14 @@ impl Gate for ReplayGate {
             for shard in self.shards.iter_mut().flatten() {
                 shard.count_replayed(&position);
             }
-            self.admit_or_hold(position, job, &mut passed);
+            let covers = |shard: &ShardGate| shard.partitions.lock().covers(&position, job.message());
+            let was_covered = self.shards[job.shard].as_ref().is_some_and(covers);
+            let arrival = Arrival {
+                position,
+                job,
+                was_covered,
+            };
+            self.admit_or_hold(arrival, &mut passed);
         }
         self.submit_checks();
         passed
@@ -256,16 +276,14 @@ impl Gate for ReplayGate {
 }
 
 impl ShardGate {
-    fn try_admit(&self, position: &LogPosition, job: &Job) -> bool {
-        !self.queues.contains_key(&position.partition) && self.partitions.lock().try_admit(position, job.message())
+    fn try_admit(&self, arrival: &Arrival) -> bool {
+        let must_wait = arrival.was_covered || self.queues.contains_key(&arrival.position.partition);
+        !must_wait && (self.partitions.lock()).try_admit(&arrival.position, arrival.job.message())
     }
 
-    fn hold(&mut self, position: LogPosition, job: Job) {
-        let queue = self.queues.entry(Arc::clone(&position.partition)).or_insert(Queue {
-            submitted: 0,
-            deliveries: VecDeque::new(),
-        });
-        queue.deliveries.push_back((position, job));
+    fn hold(&mut self, arrival: Arrival) {
+        let partition = Arc::clone(&arrival.position.partition);
+        self.queues.entry(partition).or_default().deliveries.push_back(arrival);
     }
 
     fn count_replayed(&mut self, LogPosition { partition, .. }: &LogPosition) {
@@ -281,13 +299,16 @@ impl Queue {
     /// Asks the checkpointer task which of the queued deliveries to skip. Does nothing while an earlier request is
     /// unanswered.
     fn submit_checks(&mut self, sender: &mpsc::UnboundedSender<ReplayCheckBatch>) {
-        let Some((LogPosition { partition, .. }, _)) = self.deliveries.front().filter(|_| self.submitted == 0) else {
+        let Some(first) = self.deliveries.front().filter(|_| self.submitted == 0) else {
             return;
         };
-        let check = |(position, job): &(LogPosition, Job)| ReplayCheck {
-            anchor: Anchor::new(position.position, job.message()),
-            subject: job.message().subject.clone(),
+        let check = |arrival: &Arrival| ReplayCheck {
+            was_covered: arrival.was_covered,
+            anchor: Anchor::new(arrival.position.position, arrival.job.message()),
+            subject: arrival.job.message().subject.clone(),
+            published_at: arrival.job.message().published_at,
         };
+        let partition = &first.position.partition;
         // Ignore a failed send. The checkpointer task keeps its receiver until the consumer shuts down, and by then
         // nobody needs the answer.
         let _ = sender.send((Arc::clone(partition), self.deliveries.iter().map(check).collect()));

@@ -2,6 +2,7 @@
 //! to the workers, and the requests and responses about all other deliveries.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use foldhash::HashMap;
 use inbox_core::operators::Anchor;
@@ -10,12 +11,17 @@ use tokio::sync::oneshot;
 
 use crate::broker::{Fetched, Log, LogPosition};
 use crate::checkpoints::ledger::{ReplayStatus, is_purge_protected};
+use crate::engine::job::reread::Reread;
 
 /// Asks the checkpointer task whether a delivery should be skipped because its message is already finished. The
 /// delivery waits for the answer.
 pub(crate) struct ReplayCheck {
     pub(crate) anchor: Anchor,
     pub(crate) subject: String,
+    pub(crate) published_at: Option<SystemTime>,
+    /// Whether the checkpoint covered the position when the delivery arrived. If the log then loses the message, the
+    /// checkpoint is cut back, but the waiting delivery must not pass as new.
+    pub(super) was_covered: bool,
 }
 
 impl ReplayCheck {
@@ -24,7 +30,12 @@ impl ReplayCheck {
     }
 
     pub(crate) fn replay_status(&self, checkpoint: &Checkpoint, log: &dyn Log) -> ReplayStatus {
-        ReplayStatus::of(checkpoint, log, self.position(), &self.subject)
+        let is_newer = |(position, time)| position <= self.position() && Some(time) < self.published_at;
+        match ReplayStatus::of(checkpoint, log, self.position(), &self.subject) {
+            ReplayStatus::New if self.was_covered => ReplayStatus::InDoubt,
+            ReplayStatus::InDoubt if checkpoint.evidence.new_since.is_some_and(is_newer) => ReplayStatus::New,
+            status => status,
+        }
     }
 }
 
@@ -39,10 +50,8 @@ pub(crate) enum CheckpointerEvent {
     /// point to other processes, so none of them should be ours.
     Ready,
     Decisions(Arc<str>, ReplayDecisions),
-    /// Messages that the workers must process again, because a database restore or failover has lost their commits.
-    /// Each comes with a oneshot channel that fires when the rerun ends in an ack. On any other outcome, the sender is
-    /// dropped.
-    LostMessages(Vec<(Fetched<u64>, oneshot::Sender<()>)>),
+    /// See [`GateEvent::Lost`](crate::engine::source::gate::GateEvent::Lost).
+    LostMessages(Vec<(Fetched<u64>, Reread, oneshot::Sender<()>)>),
     Fatal(Error),
 }
 
@@ -50,6 +59,8 @@ pub(crate) enum CheckpointerEvent {
 pub(crate) struct ReplayDecisions {
     /// The deliveries to ack without running the handler, as ascending indexes into the [`ReplayCheckBatch`].
     pub(super) skipped: Vec<usize>,
+    /// The deliveries that may have run before, by ascending index.
+    pub(super) in_doubt: Vec<(usize, Reread)>,
     /// How many positions directly after this batch are also known to be finished. We expect to skip those too, so the
     /// next fetch can be that large.
     pub(super) expected_skips: u64,
@@ -66,6 +77,8 @@ pub(crate) struct PartitionGates {
 #[derive(Default)]
 struct PartitionGate {
     state: GateState,
+    /// The checkpoint as of the last time that the gate was opened.
+    row: Option<Checkpoint>,
     /// One past the highest position that was handed to the workers or skipped.
     admitted_until: u64,
 }
@@ -77,11 +90,8 @@ enum GateState {
     /// Every delivery waits until the checkpointer task has decided whether to skip it. Unlike in `Closed`, the task
     /// can answer promptly, so it is still worth fetching messages for this partition.
     ChecksRequired,
-    /// A delivery goes straight to the workers if the checkpoint `row` shows it as new, unless it is in `except`.
-    ///
-    /// `except` lists messages that were finished [before the broker's log was truncated](super::stale). `row` no
-    /// longer knows about them, so they only look new.
-    Open { row: Box<Checkpoint>, except: Vec<Anchor> },
+    /// A delivery goes straight to the workers if the checkpoint shows it as new.
+    Open,
 }
 
 impl PartitionGates {
@@ -100,9 +110,15 @@ impl PartitionGates {
         self.log = None;
     }
 
-    pub(crate) fn open(&mut self, partition: &Arc<str>, checkpoint: Checkpoint, except: Vec<Anchor>) {
-        let row = Box::new(checkpoint);
-        self.gate(partition).state = GateState::Open { row, except };
+    pub(crate) fn open(&mut self, partition: &Arc<str>, checkpoint: Checkpoint) {
+        let gate = self.gate(partition);
+        (gate.state, gate.row) = (GateState::Open, Some(checkpoint));
+    }
+
+    /// Returns whether the last known checkpoint covers a delivery's position, and is newer than its message.
+    pub(super) fn covers(&self, LogPosition { partition, position }: &LogPosition, message: &Message) -> bool {
+        let row = self.partitions.get(partition).and_then(|gate| gate.row.as_ref());
+        self.is_on() && row.is_some_and(|row| row.covers(*position) && message.published_at <= Some(row.written_at))
     }
 
     pub(crate) fn require_checks(&mut self, partition: &Arc<str>) {
@@ -135,12 +151,7 @@ impl PartitionGates {
         let Some(gate) = self.partitions.get_mut(partition) else {
             return false;
         };
-        let is_this_message =
-            |anchor: &Anchor| anchor.position == *position && *anchor == Anchor::new(*position, message);
-        let may_admit = match &gate.state {
-            GateState::Open { row, except } => is_new(row) && !except.iter().any(is_this_message),
-            GateState::Closed | GateState::ChecksRequired => false,
-        };
+        let may_admit = matches!(gate.state, GateState::Open) && gate.row.as_ref().is_some_and(is_new);
         if may_admit {
             gate.record_admitted(*position);
         }

@@ -252,6 +252,8 @@ impl Ledger {
     pub(super) fn limit_doubt_to(&mut self, end: u64) {
         let row = &mut self.row;
         row.passed = row.passed.start.min(end)..row.passed.end.min(end);
+        row.evidence.doubted_until = row.evidence.doubted_until.min(end);
+        row.evidence.wiped_until = row.evidence.wiped_until.min(end);
         for former in &mut row.former {
             former.finished.truncate(end);
         }

@@ -104,19 +104,20 @@ impl Ledger {
             row.add_unsurveyed(start..end.min(log_end.unwrap_or(end)), since);
         }
         self.limit_unsurveyed(log_end.unwrap_or(u64::MAX));
-        self.extend_doubt_if_purged(kept_since);
+        self.extend_doubt_if_purged(observation.progress.floor, kept_since);
     }
 
     /// Handles a purge that may have deleted records too early, before we had looked them up for the `unsurveyed`
     /// positions.
     ///
     /// A message at such a position may now have no record although it was processed. We mark the positions as
-    /// [in doubt](super::ReplayStatus::InDoubt), so that the operator is warned if such a message is delivered again.
-    pub(super) fn extend_doubt_if_purged(&mut self, kept_since: Option<SystemTime>) {
+    /// [in doubt](super::ReplayStatus::InDoubt). That would also affect the backlog of a consumer that merely lags by
+    /// more than the retention, so it takes a replay or an outdated checkpoint.
+    pub(super) fn extend_doubt_if_purged(&mut self, floor: u64, kept_since: Option<SystemTime>) {
         let row = &mut self.row;
-        if let Some(unsurveyed) =
-            (row.unsurveyed.as_ref()).filter(|unsurveyed| kept_since.is_none_or(|kept| unsurveyed.since < kept))
-        {
+        let is_purged = |time| kept_since.is_none_or(|kept| time < kept);
+        let may_repeat = floor < row.passed.end || is_purged(row.complete_at);
+        if let Some(unsurveyed) = (row.unsurveyed.as_ref()).filter(|left| may_repeat && is_purged(left.since)) {
             row.passed.end = row.passed.end.max(unsurveyed.positions.end);
         }
     }

@@ -7,6 +7,7 @@
 //! | [`anchors`] | the checkpoint's anchors were compared with the broker's log |
 //! | [`other_ids`] | a deployment has changed how message ids are derived |
 //! | [`subscription`] | this process starts watching a partition; the broker confirms more acks |
+//! | [`proof`] | a running process has seen the database go back |
 //! | [`scans`] | a range of the log was compared with the records |
 //! | [`sharding`] | the shards reconcile their checkpoints, or one reports messages that it has not processed |
 //! | [`row`] | all other events |
@@ -31,6 +32,7 @@ mod hidden_gap;
 mod observation;
 mod origin;
 mod other_ids;
+mod proof;
 mod replay_status;
 mod report;
 mod row;
@@ -46,9 +48,8 @@ pub(super) use self::hidden_gap::{is_purge_protected, needs_log_end, records_nee
 pub(super) use self::observation::{PartitionKind, PartitionObservation};
 pub(super) use self::origin::{AbsenceReason, ArchiveReason, is_archive_of};
 pub(super) use self::other_ids::{IdChange, OtherIds, mixed_ids_until};
-pub(super) use self::replay_status::{
-    ReplayStatus, anchors_of, end_of, has_finished_anchor, in_doubt_until, is_finished,
-};
+pub(super) use self::proof::Witness;
+pub(super) use self::replay_status::{ReplayStatus, anchors_of, end_of, in_doubt_until, is_finished};
 pub(super) use self::report::{Reason, Report, Unchecked, Warning};
 pub(super) use self::row::Ledger;
 pub(super) use self::scans::{RecordStatus, SurveyFindings};

@@ -64,16 +64,6 @@ pub(crate) fn anchors_of(checkpoint: &Checkpoint) -> impl Iterator<Item = Anchor
         .chain(checkpoint.anchor)
 }
 
-/// Returns whether the checkpoint shows this exact message as finished, rather than just its position.
-///
-/// This can be true only for the checkpoint's [anchors](Anchor). The result holds even if the log has since been
-/// truncated or replaced.
-pub(crate) fn has_finished_anchor(checkpoint: &Checkpoint, log: &dyn Log, anchor: Anchor, subject: &str) -> bool {
-    // The finished ranges also span messages that the subscription's filter excluded, which were never processed.
-    let is_selected = || checkpoint.filter.is_empty() || log.selects(&checkpoint.filter, subject) == Some(true);
-    checkpoint.covers(anchor.position) && anchors_of(checkpoint).any(|own| own == anchor) && is_selected()
-}
-
 /// Returns the position from which no message is [in doubt](ReplayStatus::InDoubt).
 pub(crate) fn in_doubt_until(checkpoint: &Checkpoint) -> u64 {
     let former = checkpoint.former.iter().map(|former| end_of(&former.finished));

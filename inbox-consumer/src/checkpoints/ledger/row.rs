@@ -10,6 +10,7 @@ use inbox_core::for_consumers::{Numbers, Unexplained};
 use inbox_core::operators::Ranges;
 
 use super::observation::PartitionObservation;
+use super::replay_status::end_of;
 use super::report::{Reason, Report, Unchecked};
 
 #[derive(Debug, Clone)]
@@ -61,15 +62,18 @@ impl Ledger {
         self.event("stamped", |this| this.row.written_at = now);
     }
 
-    /// Stops listing any message as finished. Used when the deduplication records were restored from a backup but the
-    /// checkpoint was not, so it may list messages whose effects are gone.
+    /// Stops listing any message as finished. Used when the deduplication records were wiped or restored,
+    /// so the checkpoint may list messages whose effects are gone.
     ///
     /// The [survey](crate::checkpoints::scan::Survey) later adds back the messages whose records still exist.
     pub(crate) fn discard_coverage(&mut self, now: SystemTime) {
         self.event("disowned", |this| {
-            this.uncover_after(None);
+            this.row.evidence.wiped_until = end_of(&this.uncover_after(None));
             this.clear_ack_evidence();
-            this.row.cover_nothing(now);
+            for former in &mut this.row.former {
+                former.is_complete = false;
+            }
+            this.row.add_unsurveyed(this.row.passed.clone(), now);
             this.row.renew_generation();
         });
     }
@@ -98,21 +102,6 @@ impl Ledger {
         });
     }
 
-    /// Avoids warning twice about the same replay.
-    ///
-    /// We warn when a replayed message is [in doubt](super::ReplayStatus::InDoubt). After the first warning, this
-    /// relabels the replay's remaining messages in doubt as new. Call it only on an in-memory copy of the checkpoint,
-    /// and never store the result.
-    pub(crate) fn clear_reported_doubt(&mut self) {
-        self.event("doubt reported", |this| {
-            let row = &mut this.row;
-            row.passed = row.passed.start.min(row.next)..row.next;
-            for former in &mut row.former {
-                former.finished.truncate(former.recognized_until);
-            }
-        });
-    }
-
     /// Returns whether the checkpoint may count more messages as committed to the database than `previous` did.
     ///
     /// If so, the caller must advance the [seal](crate::checkpoints::evidence::Seal) before writing the checkpoint.
@@ -126,6 +115,7 @@ impl Ledger {
     /// positions, and as [delivery numbers](super::PartitionKind::Shared).
     pub(super) fn clear_ack_evidence(&mut self) {
         self.row.evidence.acked = Ranges::default();
+        self.row.evidence.watched_losses = Ranges::default();
         self.row.evidence.numbers = Numbers::default();
     }
 

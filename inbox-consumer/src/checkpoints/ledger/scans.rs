@@ -101,9 +101,10 @@ impl Ledger {
     }
 
     /// Counts an attempt to reprocess lost messages. Returns whether so many attempts were left unfinished that one of
-    /// the messages may be crashing the process.
-    pub(crate) fn on_reread_started(&mut self) -> bool {
+    /// the messages may be crashing the process. No message at or above `doubted_until` is in doubt.
+    pub(crate) fn on_reread_started(&mut self, doubted_until: u64) -> bool {
         self.event("reread began", |this| {
+            this.row.evidence.doubted_until = this.row.evidence.doubted_until.max(doubted_until);
             this.row.rereads = this.row.rereads.saturating_add(1);
             // The database has lost commits, so other processes' view of the partition may be outdated. A new
             // `generation` token makes them check the partition again.

@@ -57,6 +57,11 @@ impl Ledger {
             }
             this.uncover_unrecognized();
             this.protect_hidden_gap(observation, start.log_end, start.kept_since);
+            let is_rewound = observation.has_moved(&this.row) || observation.progress.floor < this.row.next;
+            if is_rewound || this.row.evidence.new_since.is_none() {
+                let from = if is_rewound { 0 } else { observation.exclusive_from() };
+                this.row.evidence.new_since = Some((from, this.row.written_at));
+            }
             this.follow_moves(observation, has_other_filter);
             this.exclude_foreign_acks(observation);
             if observation.progress.floor < this.row.passed.end {
@@ -188,6 +193,9 @@ impl Ledger {
     fn adopt_tenure(&mut self, observation: &PartitionObservation<'_>) {
         let (row, progress) = (&mut self.row, observation.progress);
         let last_number = observation.kind.last_number().unwrap_or(0);
+        if row.tenure != progress.tenure {
+            row.evidence.watched_losses = Ranges::default();
+        }
         if row.tenure != progress.tenure || Some(last_number) < row.evidence.numbers.last() {
             row.evidence.numbers = Numbers::default();
         }
@@ -214,10 +222,21 @@ impl Ledger {
             this.advance_over_watched(observation, window);
             this.cover_by_delivery_numbers(window);
             this.row.trim_unsurveyed();
-            this.extend_doubt_if_purged(kept_since);
+            this.extend_doubt_if_purged(observation.progress.floor, kept_since);
+            this.track_doubt(observation.progress.floor);
             this.update_sharers(observation, window);
             this.update_open_state(observation, window);
         });
+    }
+
+    /// Notes how far deliveries may be [in doubt](super::ReplayStatus::InDoubt), or that none can be.
+    fn track_doubt(&mut self, floor: u64) {
+        let (until, evidence) = (in_doubt_until(&self.row), &mut self.row.evidence);
+        if floor < until {
+            evidence.doubted_until = evidence.doubted_until.max(until);
+        } else {
+            evidence.new_since = None;
+        }
     }
 
     /// Advances the checkpoint to the [floor](crate::broker::LogProgress::floor) in the normal case, in which there is
@@ -324,6 +343,7 @@ impl Ledger {
     fn update_open_state(&mut self, observation: &PartitionObservation<'_>, window: &mut ObservationWindow) {
         let (row, progress) = (&mut self.row, observation.progress);
         row.evidence.acked.remove(Some(0..row.next));
+        row.evidence.watched_losses.remove(Some(0..row.next));
         row.evidence.is_named |= progress.own_since.is_some() && progress.floor <= row.next;
         row.passed.end = row.passed.end.max(progress.floor);
         row.reached = observation.dispatched_until().max(observation.held_until);

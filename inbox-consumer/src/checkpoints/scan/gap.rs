@@ -1,7 +1,7 @@
 //! Checks a [gap](Ledger::gap) for messages whose commits the database has lost.
 //!
 //! If the consumer merely crashed, every message in the gap has a record. After a database restore or failover, some
-//! have none. We reprocess those only if nothing else, such as a purge or an offset reset, can explain the missing
+//! have none. We only report those if something else, such as a purge or an offset reset, can explain the missing
 //! records.
 
 use std::ops::Range;
@@ -55,8 +55,8 @@ pub(crate) enum GapCheck {
     Lost(LostMessages),
 }
 
-/// Acked messages whose commits the database has lost in a restore or failover. Once they have been reprocessed, the
-/// checkpoint can advance to `end`.
+/// Acked messages without a record. Once they have been rerun or kept as dead letters, the checkpoint can advance to
+/// `end`.
 pub(crate) struct LostMessages {
     pub(crate) messages: Vec<Fetched<u64>>,
     pub(crate) end: u64,
@@ -339,8 +339,7 @@ impl GapScan<'_, '_> {
     /// Suppose that the subscription has moved past 100 such messages, but the broker has made only 30 deliveries in
     /// total. The rest were never delivered, so someone must have skipped them.
     ///
-    /// A count of 100 or more proves nothing, because it includes redeliveries. We then log a warning and return
-    /// `false`.
+    /// A count of 100 or more proves nothing, because it includes redeliveries.
     async fn was_moved_after(&mut self, first: u64) -> Result<bool, Failure> {
         let (partition, end) = (&self.ledger.row().partition, self.observation.progress.delivered_until);
         let Some(mut deliveries) = self
@@ -363,15 +362,6 @@ impl GapScan<'_, '_> {
             deliveries = remaining;
         }
         self.state.has_enough_deliveries = true;
-        tracing::warn!(
-            code = "acked_messages_presumed_lost",
-            group = %self.shard.store.group(), partition, position = first,
-            help = "After a database restore or failover, let this run; see docs/src/restore.md. The messages start at \
-                    offset `position`. Only if someone set the subscription's offset and moved it past them on \
-                    purpose, run `inbox checkpoints reset` for this group now, to skip the rest.",
-            "acknowledged messages have no record in the database; reprocessing them as lost, which can repeat effects \
-             outside the database"
-        );
         Ok(false)
     }
 }

@@ -17,6 +17,7 @@ use crate::checkpoints::ledger::{Reason, Report, Unchecked, Warning};
 use crate::engine::counts::LiveCounts;
 use crate::engine::options::Checkpointing;
 use crate::engine::outage::StoreHealth;
+use crate::engine::parts::gap_check::GapCheckStatus;
 use crate::engine::parts::reused_ids::ReusedIds;
 use crate::engine::parts::{Parts, Pause};
 
@@ -42,6 +43,7 @@ pub(crate) struct ShardContext {
     pub(crate) expiry: Option<Duration>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
+    pub(crate) gap_check: Arc<GapCheckStatus>,
     pub(crate) counts: LiveCounts,
     reused_ids: Arc<ReusedIds>,
     has_checkpointer: AtomicBool,
@@ -73,7 +75,7 @@ impl ShardContext {
         let is_on = options.checkpointing != Checkpointing::Off && shard.inbox.store().checkpoints().is_some();
         Self {
             has_checkpointer: AtomicBool::new(is_on && (log.is_some() || source.is_some())),
-            store: RecordStore::new(shard.inbox.clone(), shard.upkeep.clone()),
+            store: RecordStore::new(shard.inbox.clone()),
             has_warned_of_ids: AtomicBool::new(false),
             index,
             log: log.map(LogReader::new),
@@ -83,6 +85,7 @@ impl ShardContext {
             expiry: expiry.map(|expiry| expiry.max(options.retention.unwrap_or_default())),
             health: Arc::clone(&shard.health),
             pause: Arc::clone(&shard.pause),
+            gap_check: Arc::clone(&shard.gap_check),
             counts: parts.counts.clone(),
             reused_ids: Arc::clone(&shard.reused_ids),
             scan_lock: Mutex::new(()),
@@ -100,6 +103,7 @@ impl ShardContext {
     /// Records that this shard's checkpointer has stopped, so that the other shards' checkpointers do not wait for it.
     pub(crate) fn mark_checkpointer_stopped(&self) {
         self.has_checkpointer.store(false, Ordering::Relaxed);
+        self.gap_check.turn_off();
     }
 
     /// Returns what a record must match to prove that `message` was processed: the id, and also the payload if the
@@ -140,19 +144,18 @@ impl ShardContext {
         let (group, positions) = (self.store.group(), unchecked.positions);
         self.counts.unchecked(group, positions);
         let since = humantime::format_rfc3339_seconds(unchecked.since);
-        if unchecked.reason == Reason::OtherIds {
-            tracing::error!(
-                code = "possible_loss_id_source_changed",
-                %group, partition, position = unchecked.position, messages = positions, %since,
-                reason = unchecked.reason.text(),
-                help = "Do not reset the group's offsets, unless the database was also restored or failed over after \
-                        `since` and your tables lack the effects of these messages, which start at offset `position`. \
-                        See docs/src/runbooks/log-changed.md.",
-                "acknowledged messages have no record, probably because message ids are now derived differently; \
-                 replaying them could repeat effects"
-            );
-            return;
-        }
+        let help = match unchecked.reason {
+            Reason::OtherIds => "Do not reset the group's offsets, unless the database was also restored or failed \
+                                 over after `since` and your tables lack the effects from offset `position` on. See \
+                                 docs/src/runbooks/log-changed.md."
+                .into(),
+            _ => format!(
+                "Check for a restore or failover after `since`, and your tables for effects from offset `position` on. \
+                 Then follow `reason` and docs/src/runbooks/missing-effects.md. If two primaries accepted commits, \
+                 earlier effects are missing too: run `inbox checkpoints reset`, and rewind to before the split. \
+                 {AFTER_A_REWIND}"
+            ),
+        };
         tracing::error!(
             code = match unchecked.reason {
                 Reason::Deleted => "possible_loss_messages_deleted",
@@ -166,13 +169,7 @@ impl ShardContext {
                 Reason::OtherIds => "possible_loss_id_source_changed",
             },
             %group, partition, position = unchecked.position, messages = positions, %since,
-            reason = unchecked.reason.text(),
-            help = format!(
-                "Check for a restore or failover after `since`, and your tables for effects from offset `position` on. \
-                 Then follow `reason` and docs/src/runbooks/missing-effects.md. Rewinding (resetting offsets) also \
-                 repeats messages whose records were only purged. If two primaries accepted commits, earlier effects \
-                 are missing too: run `inbox checkpoints reset`, and rewind to before the split. {AFTER_A_REWIND}"
-            ),
+            reason = unchecked.reason.text(), help,
             "acknowledged messages cannot be verified or reprocessed automatically; if the database was restored or \
              failed over, effects may be missing"
         );
@@ -184,12 +181,10 @@ impl ShardContext {
             Warning::LogReplaced => tracing::warn!(
                 code = "broker_log_replaced",
                 %group, partition,
-                help = "Ask whether someone recreated the topic or stream, or changed how ids are derived. The \
-                        checkpoint no longer covers later messages, so avoid replaying those whose records were \
-                        purged. The old checkpoint is kept in case the original returns. See \
-                        docs/src/runbooks/log-changed.md.",
-                "the topic or stream was recreated or truncated, or message ids changed; redelivered messages with \
-                 purged records could run twice"
+                help = "Ask whether someone recreated the topic or stream, or changed how ids are derived. The old \
+                        checkpoint is kept in case the original returns. See docs/src/runbooks/log-changed.md.",
+                "the topic or stream was recreated or truncated, or message ids changed; replayed messages can become \
+                 dead letters"
             ),
             Warning::IdsChanged if self.has_warned_of_ids.swap(true, Ordering::Relaxed) => {}
             Warning::IdsChanged => tracing::warn!(
@@ -199,7 +194,7 @@ impl ShardContext {
                         new backup once all consumers derive ids the same way. If no deployment changed that, the \
                         topic or stream was replaced. See docs/src/runbooks/log-changed.md. Logged once.",
                 "a processed message now has a different id, probably because a deployment changed how ids are \
-                 derived; replays would repeat effects"
+                 derived; replayed messages become dead letters"
             ),
             Warning::FormerLogReturned => {
                 tracing::warn!(
@@ -215,10 +210,9 @@ impl ShardContext {
                 code = "checkpoint_messages_deleted",
                 %group, partition,
                 help = "No action is needed if the topic is compacted. Otherwise, check the broker for data loss; see \
-                        docs/src/runbooks/log-changed.md. The checkpoint relied on the deleted messages and now covers \
-                        less, so avoid resetting offsets to messages whose records were purged.",
-                "the broker no longer has some processed messages; replaying this partition could repeat the effects \
-                 of messages with purged records"
+                        docs/src/runbooks/log-changed.md.",
+                "the broker no longer has some processed messages, so the checkpoint covers less; a replay can cause \
+                 dead letters"
             ),
             Warning::FilterChanged => tracing::warn!(
                 code = "subscription_filter_changed",

@@ -1,14 +1,14 @@
 //! [`RecordStore`]: the store operations that checkpoints need, with timeouts.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use async_trait::async_trait;
 use inbox_core::for_consumers::{self, CheckpointParts, CheckpointTable};
-use inbox_core::store::internal::{AnyUpkeep, fitting};
+use inbox_core::store::internal::fitting;
 use inbox_core::{
-    CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, InboxStore,
-    Key, MessageId, Processed, Result, Transactions, Upkeep,
+    CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind, InboxStore, Key,
+    MessageId, Processed, Result, Transactions,
 };
 use parking_lot::Mutex;
 
@@ -21,16 +21,13 @@ const LOOKUP_BATCH_SIZE: usize = 500;
 /// Access to one consumer group's deduplication records and checkpoints in one database.
 pub(crate) struct RecordStore {
     inbox: AnyInbox,
-    /// Used to query the age of the oldest record. `None` unless the consumer has a retention.
-    upkeep: Option<Inbox<AnyUpkeep>>,
     parts: Mutex<CheckpointParts>,
 }
 
 impl RecordStore {
-    pub(crate) fn new(inbox: AnyInbox, upkeep: Option<Inbox<AnyUpkeep>>) -> Self {
+    pub(crate) fn new(inbox: AnyInbox) -> Self {
         Self {
             inbox,
-            upkeep,
             parts: Mutex::default(),
         }
     }
@@ -80,13 +77,8 @@ impl RecordStore {
         Ok(self.look_up([id].into()).await?.remove(&id).unwrap_or(Claim::New))
     }
 
-    /// Returns the age of the oldest record that a purge could delete, or `None` if the store cannot report it.
-    pub(crate) async fn oldest_record_age(&self) -> Result<Option<Duration>> {
-        let Some(upkeep) = &self.upkeep else { return Ok(None) };
-        match with_store_timeout(&self.inbox, upkeep.store().record_ages(self.group())).await {
-            Err(error) if error.is_retryable() => Err(error),
-            ages => Ok(ages.ok().map(|ages| ages.oldest)),
-        }
+    pub(crate) fn has_pending(&self) -> bool {
+        self.inbox.store().pending().is_some()
     }
 
     /// Inserts and commits a marker record, the [seal](crate::checkpoints::evidence::Seal) or a

@@ -29,7 +29,6 @@ use inbox_core::operators::Sharding;
 use inbox_core::{Checkpoint, Result};
 use tokio::sync::Mutex;
 
-use self::all_shards::AllShards;
 pub(super) use self::other_shards::OtherShards;
 use self::peer_checkpoints::{GapExcerpt, PeerCheckpoints};
 use self::resharding::Resharding;
@@ -199,28 +198,6 @@ impl Shards {
             self.shard_set.count(),
         );
         Ok(checkpoints.map(|checkpoints| Confirmation::Required { checkpoints, shards }))
-    }
-
-    /// Returns whether every shard has a checkpoint for the partition that satisfies `proves`. Besides the current
-    /// checkpoints, this considers [archives](crate::checkpoints::ledger::Ledger::to_archive), such as the one that we
-    /// keep when the log is truncated. Cancel safe.
-    ///
-    /// Shards must confirm each other's decisions only if they are [unversioned]. In all other cases, this returns
-    /// `true` without checking.
-    pub(super) async fn confirm_by_any_checkpoint(
-        &self,
-        partition: &str,
-        proves: impl Fn(&Checkpoint) -> bool,
-    ) -> Result<bool, Failure> {
-        if !self.needs_peer_check() {
-            return Ok(true);
-        }
-        let mut confirmations = 0;
-        for (_, table) in &AllShards::read(&self.shard_set).await?.tables {
-            let rows = table.checkpoints()?;
-            confirmations += usize::from(rows.iter().any(|row| row.partition == partition && proves(row)));
-        }
-        Ok(confirmations == self.shard_set.count())
     }
 
     /// Forces a resharding of the partition, as if the application had raised `shard_version`. Call this on finding

@@ -5,6 +5,7 @@ pub(crate) mod decision;
 pub(crate) mod failure;
 pub(crate) mod late_id;
 pub(crate) mod log;
+pub(crate) mod reread;
 
 use std::any::Any;
 use std::sync::Arc;
@@ -177,6 +178,8 @@ pub(crate) enum ParkReason {
     /// The message was postponed by this delay. The attempt does not count.
     Postponed(Duration),
     Dead,
+    /// The message may have run before, so it becomes a dead letter for an operator to [decide on](reread).
+    InDoubt,
     /// The message is suspected of crashing the process. Running it from the store limits the crashes, because the
     /// store counts each attempt before the attempt starts.
     Suspect,

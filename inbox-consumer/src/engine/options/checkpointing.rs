@@ -6,18 +6,20 @@
 pub enum Checkpointing {
     /// Saves the consumer's position in the broker's log to the database, and uses that checkpoint to recover.
     ///
-    /// If the broker replays finished messages, the consumer skips them. If the database loses commits, as in a restore
-    /// from a backup, the consumer processes the affected messages again.
+    /// If the broker replays finished messages, the consumer skips them. If the database has provably lost commits, the
+    /// consumer processes the affected messages again.
+    ///
+    /// If the consumer cannot tell whether a message was processed, the message is *in doubt*. It becomes a dead letter
+    /// for an operator to retry or discard. The consumer stops instead, as with [`StopAtLoss`](Self::StopAtLoss), if
+    /// more than 100,000 messages of a partition are in doubt, or if the store cannot keep dead letters.
     #[default]
     On,
-    /// Skips finished messages that the broker replays, but stops with an error instead of running a handler that may
-    /// already have run.
+    /// Like [`On`](Self::On), but runs messages in doubt without asking an operator. **This can repeat their effects.**
     ///
-    /// The consumer stops in two cases:
-    ///
-    /// - The database has lost commits, as in a restore from a backup.
-    /// - The broker replays a message, and neither the saved log position (the checkpoint) nor a deduplication record
-    ///   shows whether that message was processed.
+    /// Use this if your handlers are idempotent by themselves.
+    RunInDoubt,
+    /// Skips finished messages that the broker replays, but stops with an error if the database has lost commits or a
+    /// message is in doubt.
     ///
     /// Use this for effects that must not be repeated without a person's approval.
     StopAtLoss,

@@ -1,6 +1,7 @@
 //! [`Parts`]: the state that the sources and workers of a running consumer share.
 
 pub(crate) mod commits;
+pub(crate) mod gap_check;
 mod leases;
 mod lock_timeouts;
 mod lookup_batcher;
@@ -13,10 +14,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use inbox_core::store::internal::{AnyUpkeep, OfferSlot, fitting};
-use inbox_core::{Error, ErrorKind, Inbox, Pending, PendingMessage, Result, Scanned, Transactions};
+use inbox_core::{Error, ErrorKind, Inbox, InboxStore, Pending, PendingMessage, Result, Scanned, Transactions};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::gap_check::GapCheckStatus;
 use self::lock_timeouts::LockTimeouts;
 use self::lookup_batcher::LookupBatcher;
 use self::reused_ids::ReusedIds;
@@ -25,7 +27,7 @@ use self::throttle::Throttle;
 use crate::broker::erased::AnyBroker;
 use crate::engine::acks::Acknowledger;
 use crate::engine::counts::LiveCounts;
-use crate::engine::options::Options;
+use crate::engine::options::{Checkpointing, Options};
 use crate::engine::outage::{BrokerHealth, StoreHealth};
 use crate::engine::parts::commits::Commits;
 use crate::engine::parts::leases::Leases;
@@ -71,6 +73,7 @@ pub(crate) struct Shard {
     pub(crate) marked_backlog_changed: watch::Sender<()>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
+    pub(crate) gap_check: Arc<GapCheckStatus>,
     pub(crate) reused_ids: Arc<ReusedIds>,
     pub(crate) lookup_batcher: LookupBatcher,
     /// The last pending message whose keys were compared on behalf of a tombstone.
@@ -150,6 +153,7 @@ impl Parts {
         let inboxes: Vec<&AnyInbox> = stores.iter().map(|store| &store.inbox).collect();
         let commits = Commits::new(&inboxes, &options);
         let shutdown = CancellationToken::new();
+        let has_log = options.checkpointing != Checkpointing::Off && broker.log().is_some();
         let shard = |ShardStore { inbox, upkeep }| Shard {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             take_limit: TakeLimit::new(&options),
@@ -157,6 +161,7 @@ impl Parts {
             marked_backlog_changed: watch::channel(()).0,
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
+            gap_check: Arc::new(GapCheckStatus::new(has_log && inbox.store().checkpoints().is_some())),
             reused_ids: Arc::new(ReusedIds::new(&options, inbox.store().pending().is_some())),
             lookup_batcher: LookupBatcher::default(),
             last_compared: Mutex::default(),

@@ -123,16 +123,24 @@ impl<'p> BrokerSource<'p> {
                 self.admit(deliveries, scheduler);
                 checked?;
             }
-            Event::Gate(GateEvent::Released { passed, skipped }) => {
+            Event::Gate(GateEvent::Released {
+                mut passed,
+                skipped,
+                in_doubt,
+            }) => {
+                for (index, reread) in in_doubt {
+                    passed[index].mark_reread(reread, &self.parts.options);
+                }
                 self.schedule(passed, scheduler);
                 self.skip(skipped);
             }
             Event::Gate(GateEvent::Lost(messages)) => {
                 let parts = self.parts;
-                for (mut fetched, acked) in messages {
+                for (mut fetched, reread, acked) in messages {
                     self.check(&fetched)?;
                     let is_overtaken = std::mem::take(&mut fetched.is_out_of_order);
-                    let job = job(parts, &self.order, fetched, |_| parts.acks.open_reread(acked));
+                    let mut job = job(parts, &self.order, fetched, |_| parts.acks.open_reread(acked));
+                    job.mark_reread(reread, &parts.options);
                     if is_overtaken && job.key().is_some() {
                         parts.counts.out_of_order(&job, Reordering::Gap);
                     }

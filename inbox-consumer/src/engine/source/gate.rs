@@ -11,6 +11,7 @@ use tokio::sync::{oneshot, watch};
 use crate::broker::{Fetched, LogPosition};
 use crate::engine::extension::Background;
 use crate::engine::job::Job;
+use crate::engine::job::reread::Reread;
 use crate::engine::parts::Parts;
 use crate::engine::scheduler::Load;
 use crate::engine::source::standby::Role;
@@ -46,11 +47,15 @@ pub(crate) enum GateEvent {
     /// A shard has become [ready](Gate::is_ready).
     Ready,
     /// The gate has finished checking deliveries that it held back. The jobs in `passed` go to the scheduler. The jobs
-    /// in `skipped` were already processed, and only need an ack.
-    Released { passed: Vec<Job>, skipped: Vec<Job> },
-    /// Acked messages that must run again because the database lost their commits, for example in a restore. We have
-    /// reread them from the broker.
+    /// in `skipped` were already processed, and only need an ack. `in_doubt` has the indexes into `passed` of the jobs
+    /// that may have run before.
+    Released {
+        passed: Vec<Job>,
+        skipped: Vec<Job>,
+        in_doubt: Vec<(usize, Reread)>,
+    },
+    /// Acked messages that have no record, for example after a restore. We have reread them from the broker.
     ///
     /// Each message comes with a channel. Signal it when the message is acked again, and otherwise drop it.
-    Lost(Vec<(Fetched<u64>, oneshot::Sender<()>)>),
+    Lost(Vec<(Fetched<u64>, Reread, oneshot::Sender<()>)>),
 }

@@ -119,7 +119,7 @@ impl<'p> ResultCollector<'p> {
     pub(crate) async fn apply(&mut self, job: Job, decision: Decision) -> Result<()> {
         // Box the rare cases to keep this future small, since every message goes through it.
         match decision {
-            Decision::Done(done @ Done::Parked(ParkReason::Dead)) => {
+            Decision::Done(done @ Done::Parked(ParkReason::Dead | ParkReason::InDoubt)) => {
                 Box::pin(early_end::mark_aliases_processed(self.shard, job.aliases)).await?;
                 self.done(job, done);
             }
@@ -186,6 +186,8 @@ impl<'p> ResultCollector<'p> {
                 self.parts.counts.duplicate(&job);
             }
             Done::Parked(ParkReason::Dead) => self.parts.counts.dead(&job),
+            // The checkpointer has logged the incident.
+            Done::Parked(ParkReason::InDoubt) => self.parts.counts.count_dead(&job),
             Done::Parked(ParkReason::Retry(delay) | ParkReason::Postponed(delay)) => self.due_times.due.push(delay),
             Done::Parked(ParkReason::Suspect | ParkReason::Unattempted) => self.due_times.due.push(Duration::ZERO),
         }

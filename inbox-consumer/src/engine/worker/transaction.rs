@@ -250,6 +250,7 @@ fn row(message: &PendingMessage, reason: ParkReason) -> (PendingMessage, Duratio
         ParkReason::Retry(delay) => (PendingState::Waiting, attempts, delay),
         ParkReason::Postponed(delay) => (PendingState::Waiting, attempts.saturating_sub(1), delay),
         ParkReason::Dead => (PendingState::Dead, attempts, Duration::ZERO),
+        ParkReason::InDoubt => (PendingState::Dead, 0, Duration::ZERO),
         ParkReason::Suspect => (PendingState::Running, 0, Duration::ZERO),
         ParkReason::Unattempted => (PendingState::Waiting, 0, Duration::ZERO),
     };

@@ -7,6 +7,7 @@
 //! | --- | --- | --- | --- | --- |
 //! | `paused` | an operator's pause of the group | the group runs | the group is paused | pausing fails |
 //! | `timers-paused` | an operator's pause of the timers | timers fire | timers are paused | pausing fails |
+//! | `timers-wait` | a running repair of lost commits | timers fire | timers fire | nothing is repaired |
 //! | `limit/ID` | a rate limit's state | the limit starts fresh | the limit starts fresh | a consumer with rate limits does not start |
 //! | `home` | which shard stores schedules and rate limits | a consumer elects a shard | as if the table were missing | the first shard is used, with a warning if there are several |
 //! | `ids` | whether message ids are plain hashes or ordered (sorted by a number) | ids are plain hashes | no consumer that reads from a broker starts | a consumer with ordered ids does not start |
@@ -26,6 +27,7 @@ mod limit;
 mod overview;
 mod pause;
 mod table;
+mod timers;
 
 pub use self::collisions::OldCollisions;
 pub use self::home::{HomeRole, HomeRow, Term};
@@ -35,3 +37,4 @@ pub use self::limit::LimitRow;
 pub(crate) use self::overview::Overview;
 pub use self::pause::Pause;
 pub use self::table::{GroupState, INTERVAL_AFTER_REFUSAL, Rows, is_refusal};
+pub use self::timers::TimerState;

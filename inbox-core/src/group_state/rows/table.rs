@@ -12,6 +12,7 @@ use crate::store::{CLOCK_PREFIX, CheckpointRows, Checkpoints, Transactions};
 // Stores read rows by name prefix, so no name may be a prefix of another.
 pub(super) const PAUSED: &str = "paused";
 pub(super) const TIMERS_PAUSED: &str = "timers-paused";
+pub(super) const TIMERS_WAIT: &str = "timers-wait";
 pub(super) const LIMITS: &str = "limit/";
 pub(super) const HOME: &str = "home";
 pub(super) const IDS: &str = "ids";
@@ -129,7 +130,7 @@ mod tests {
 
     #[test]
     fn no_name_begins_with_another() {
-        let of_checkpoints = ["state/", "part/", "forgotten/"];
+        let of_checkpoints = ["state/", "part/", "forgotten/", TIMERS_WAIT];
         let names = [
             &[
                 PAUSED,

@@ -2,6 +2,7 @@
 
 // Declared first, so that rustdoc lists `Inbox::purge` before `Inbox::purge_every`.
 mod once;
+mod seal;
 
 pub(crate) mod background;
 mod step_size;

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use super::seal::keep_seal;
 use crate::checkpoints::operators::warn_if_denied;
 use crate::checkpoints::shards::Shards;
 use crate::checkpoints::{CheckpointTable, StallReason};
@@ -123,6 +124,10 @@ impl<S: Upkeep> Inbox<S> {
                 release_stalled(table, group, purge.older_than).await?;
             }
             delayed.older_than = purge.older_than.saturating_add(delay(&tables));
+            // A store that presents several shards as one has to keep their seals itself.
+            if let [table] = &tables[..] {
+                keep_seal(self.store(), group, table, &delayed).await?;
+            }
         }
         let mut step = self.store.purge(&delayed).await?;
         meter::purged(group, step.removed);

@@ -21,6 +21,15 @@ local function timeline()
   return run .. '-' .. history
 end
 
+-- Like `redate`, for the record that must never expire.
+local function reseal(record_id, expected, new)
+  local record = key(record_id)
+  need('GET', record) need('SET', record, 0)
+  if redis.call('GET', record) ~= expected then return 0 end
+  redis.call('SET', record, new)
+  return 1
+end
+
 local function read(start)
   local rows = {}
   need('ZRANGE', names, 0, 0) need('GET', row(start))
@@ -64,4 +73,5 @@ end
 
 if ARGV[4] == 'redate' then return redate(unpack(ARGV, 5, 7)) end
 if ARGV[4] == 'read' then return read(ARGV[5]) end
+if ARGV[4] == 'reseal' then return reseal(unpack(ARGV, 5, 7)) end
 return swap(unpack(ARGV, 5, 8))

@@ -131,6 +131,7 @@ impl<'s> PartitionUpdater<'_, 's> {
         mut window: ObservationWindow,
         anchors_verified_at: Option<Instant>,
     ) -> Result<UpdateOutcome, Failure> {
+        ledger.on_witnessed(&self.witness);
         let before = ledger.row().clone();
         // With several shards, this process may already have acked messages for a shard that started earlier. Each
         // shard's checkpoint lists the finished messages of all shards, so include those acks. They also supply the

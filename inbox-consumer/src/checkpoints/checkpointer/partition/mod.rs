@@ -6,6 +6,7 @@ mod reread;
 mod window_state;
 
 use std::mem;
+use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -17,17 +18,17 @@ use tokio::time::Instant;
 
 use self::window_state::WindowState;
 use super::read_limiter::ReadKind;
-use super::start::{ArchivedCheckpoints, needs_archive, needs_first_anchor};
+use super::start::{ArchivedCheckpoints, needs_first_anchor};
 use super::task_context::TaskContext;
 use crate::broker::LogProgress;
 use crate::checkpoints::evidence::CommitTicket;
 use crate::checkpoints::gate::ReplayCheck;
 use crate::checkpoints::ledger::{
-    ArchiveReason, IdChange, Ledger, LogMatch, ObservationWindow, PartitionKind, PartitionObservation, ReplayStatus,
-    Report, SurveyFindings, Warning,
+    IdChange, Ledger, LogMatch, ObservationWindow, PartitionKind, PartitionObservation, ReplayStatus, Report, Warning,
+    Witness,
 };
 use crate::checkpoints::poll::ShardPoll;
-use crate::checkpoints::scan::{GapCheck, Survey};
+use crate::checkpoints::scan::{GapCheck, GapScan, Survey};
 use crate::checkpoints::servers::{Failure, LogReader};
 use crate::engine::acks::outcomes::DeliveryOutcome;
 use crate::engine::outage::LogThrottle;
@@ -74,6 +75,7 @@ pub(super) struct PartitionUpdater<'c, 's> {
     name: Arc<str>,
     sharding: Option<Sharding>,
     window_state: Option<WindowState>,
+    witness: Witness,
     /// This process's acks and nacks from before the current poll.
     outcomes: Vec<DeliveryOutcome>,
     /// Set when another consumer has taken over the checkpoint, although our broker client still reports the partition
@@ -204,6 +206,7 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             name,
             sharding: None,
             window_state: None,
+            witness: Witness::default(),
             outcomes: Vec::new(),
             taken_over: None,
             yielded_gap: None,
@@ -278,6 +281,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             .max()
             .unwrap_or(0);
 
+        if let Some(row) = stored {
+            self.witness.observe(&update.observation, row);
+        }
         let sharding = ctx.shards.ready_sharding(ctx.shard, all, &self.name, self.sharding);
         self.sharding = sharding.or(self.sharding);
         // When we lose the partition (`is_over`), our last write may close the checkpoint, so that purges stop keeping
@@ -376,121 +382,102 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         is_other_active && !observation.progress.is_over && self.yielded_gap.is_some_and(remains)
     }
 
-    /// Performs the regular checkpoint update within a [window](ObservationWindow):
-    ///
-    /// 1. Checks, if needed, that the log has not been replaced or truncated.
-    /// 2. Adds the new acks, and the findings of the [survey](Survey).
-    /// 3. Checks the next batch of the [gap](Ledger::gap), if there is one.
-    /// 4. Writes the result.
+    /// Performs the regular checkpoint update within a [window](ObservationWindow).
     async fn continue_window(
         &mut self,
         update: &UpdateContext<'_, 's>,
         stored: &Checkpoint,
     ) -> Result<UpdateOutcome, Failure> {
-        let UpdateContext { poll, observation, .. } = update;
-        let mut ledger = Ledger::new(stored.clone());
+        let (observation, mut ledger) = (&update.observation, Ledger::new(stored.clone()));
         let Some(state) = &mut self.window_state else {
             return Ok(UpdateOutcome::MoreWork);
         };
         let has_gap = ledger.gap(observation, &state.window).is_some();
-        // Before each read of the gap, verify that the log was not replaced, because the broker client may tell us only
-        // much later. Otherwise we would add messages from the new log to a checkpoint that describes the old one.
-        let needs_verification =
-            has_gap || update.has_replays(self.log, stored) || state.needs_verification(observation, stored);
-        let permit = if needs_verification {
-            let kind = if has_gap { ReadKind::Gap } else { ReadKind::Anchors };
-            ReadPermit::acquire(self.ctx, update.urgency, kind).await
-        } else if state.is_verification_due(observation, stored) {
-            ReadPermit::try_acquire(self.ctx)
-        } else {
-            ReadPermit::NotAcquired
-        };
-        let has_permit = !matches!(permit, ReadPermit::NotAcquired);
-        if needs_verification && !has_permit {
+        let Some(permit) = state.read_permit(self.ctx, self.log, update, stored, has_gap).await else {
             return Ok(UpdateOutcome::MoreWork);
-        }
-        if has_permit {
-            let log_state = state.probe_log(self.log, observation, ledger.row()).await?;
-            if let LogMatch::Diverged { .. } = log_state.log_match {
-                self.end_window();
-                return self.start_verified_window(update, ledger, log_state.log_match).await;
-            }
-            if needs_archive(self.log, observation, ledger.row(), log_state.log_match).await? {
-                let archives = ArchivedCheckpoints::of(&self.log.subscription, poll.stored(&self.name));
-                let is_archived = archives
-                    .archive(poll, observation, &ledger, ArchiveReason::LogChanged, None)
-                    .await?;
-                if !is_archived {
-                    return Ok(UpdateOutcome::WriteConflict(None));
+        };
+        let is_verified = !matches!(permit, ReadPermit::NotAcquired);
+        if is_verified {
+            match state.verify_log(self.log, update, &mut ledger).await? {
+                None => return Ok(UpdateOutcome::WriteConflict(None)),
+                Some(log_match @ LogMatch::Diverged { .. }) => {
+                    self.end_window();
+                    return self.start_verified_window(update, ledger, log_match).await;
                 }
+                Some(_) => {}
             }
-            state.apply_log_state(&log_state, observation, &mut ledger);
         }
-        let mut watched_from = state.window.watched_from();
         if let Some(change) = update.id_change {
             ledger.on_ids_confirmed(observation, change);
-            // The database has lost no commits from `watched_from` on. If an acked message there has no record, we
-            // conclude that a consumer of another database processed it. But the id source has changed, so messages
-            // below `reread_from` may have records under their old ids. Draw that conclusion only for later messages.
-            watched_from = watched_from.max(ledger.row().reread_from);
         }
         let verified = ledger.row().clone();
-
-        state.survey.take_if(|survey| survey.is_stale(&verified));
-        let no_findings = SurveyFindings::default();
-        let findings = state.survey.as_mut().map_or(&no_findings, Survey::findings);
-        let exclusive = state.window.exclusive_positions(observation, &verified);
-        ledger.on_surveyed(findings, watched_from, exclusive, observation.now);
-        let mut commit_ticket = if findings.finished.is_empty() {
-            poll.commit_ticket
-        } else {
-            self.ctx.seal.ticket()
-        };
-        ledger.follow_acks(observation, &mut state.window, poll.kept_since_from_notes());
-
+        let mut commit_ticket = state.add_progress(self.ctx, update, &mut ledger);
         if ledger.row().finished.is_empty() {
             update.anchor_first_delivery(self.log, &mut ledger).await;
         }
-
-        let mut resume = Some(GapResume::Immediately);
-        if let Some(gap) = ledger.gap(observation, &state.window) {
-            let gap_check = self.check_gap(update, &mut ledger, gap.clone()).await?;
-            drop(permit);
-            resume = match gap_check {
-                GapCheck::Advanced => Some(GapResume::Immediately),
-                GapCheck::RetryLater => Some(GapResume::OnNextPoll),
-                // We are giving up the partition, so write the checkpoint and leave the gap to the next consumer.
-                GapCheck::Undecided if observation.progress.is_over => Some(GapResume::OnNextPoll),
-                GapCheck::Undecided => {
-                    self.ctx.gate.partitions.lock().close(&self.name);
-                    return Ok(UpdateOutcome::Yielded);
-                }
-                GapCheck::Lost(lost) => self.reprocess(update, &mut ledger, &verified, lost, gap.end).await?,
+        let mut resume = GapResume::Immediately;
+        if ledger.gap(observation, &state.window).is_some() {
+            resume = match self.continue_gap(update, &mut ledger, &verified, permit).await? {
+                ControlFlow::Continue(resume) => resume,
+                ControlFlow::Break(outcome) => return Ok(outcome),
             };
             commit_ticket = self.ctx.seal.ticket();
-            if let Some(state) = self.window_state.as_mut().filter(|_| resume.is_some()) {
-                ledger.follow_acks(observation, &mut state.window, poll.kept_since_from_notes());
-            }
         }
-        let Some(resume) = resume else {
-            return Ok(UpdateOutcome::WriteConflict(None));
-        };
-
-        let is_written = self.write(update, &mut ledger, &verified, commit_ticket).await?;
-        if !is_written {
-            // Keep the survey going, although this write lost its compare-and-swap. On a slow database, most writes
-            // lose to other processes. If we surveyed only after a successful write, the survey could take so long that
-            // purges would delete the records that it needs.
+        if !self.write(update, &mut ledger, &verified, commit_ticket).await? {
+            // On a slow database, most writes lose to other processes. If we surveyed only after a successful write,
+            // purges could delete the records that the survey needs.
             self.plan_survey(observation, &verified);
-            // Deliveries must keep waiting if we may have to rerun lost messages first (`has_gap`), or if the
-            // checkpoint must first store an anchor.
+            // Deliveries must wait if lost messages may have to run first, or if the checkpoint needs an anchor.
             let may_admit = !has_gap && !needs_first_anchor(observation.kind, &verified);
             return Ok(UpdateOutcome::WriteConflict(may_admit.then(|| Box::new(verified))));
         }
-        if let Some(state) = self.window_state.as_mut().filter(|_| has_permit) {
+        if let Some(state) = self.window_state.as_mut().filter(|_| is_verified) {
             state.anchors_verified_at = Some(Instant::now());
         }
         Ok(self.finish_update(update, ledger, resume))
+    }
+
+    /// Checks the next batch of the [gap](Ledger::gap). Breaks if the update must end without a write.
+    async fn continue_gap(
+        &mut self,
+        update: &UpdateContext<'_, 's>,
+        ledger: &mut Ledger,
+        before: &Checkpoint,
+        permit: ReadPermit<'_>,
+    ) -> Result<ControlFlow<UpdateOutcome, GapResume>, Failure> {
+        let UpdateContext { poll, observation, .. } = update;
+        let with_gap = |state: &WindowState| ledger.gap(observation, &state.window);
+        let (Some(gap), Some(state)) = (self.window_state.as_ref().and_then(with_gap), &mut self.window_state) else {
+            return Ok(ControlFlow::Continue(GapResume::Immediately));
+        };
+        let scan = GapScan {
+            shard: self.ctx.shard,
+            log: self.log,
+            shards: self.ctx.shards,
+            poll,
+            observation,
+            window: &state.window,
+            ledger,
+            state: &mut state.gap_scan,
+        };
+        let gap_check = scan.check_next(gap.clone()).await?;
+        drop(permit);
+        let resume = match gap_check {
+            GapCheck::Advanced => GapResume::Immediately,
+            GapCheck::Undecided if !observation.progress.is_over => {
+                self.ctx.gate.partitions.lock().close(&self.name);
+                return Ok(ControlFlow::Break(UpdateOutcome::Yielded));
+            }
+            GapCheck::RetryLater | GapCheck::Undecided => GapResume::OnNextPoll,
+            GapCheck::Lost(lost) => match self.reprocess(update, ledger, before, lost, gap.end).await? {
+                Some(resume) => resume,
+                None => return Ok(ControlFlow::Break(UpdateOutcome::WriteConflict(None))),
+            },
+        };
+        if let Some(state) = &mut self.window_state {
+            ledger.follow_acks(observation, &mut state.window, poll.kept_since_from_notes());
+        }
+        Ok(ControlFlow::Continue(resume))
     }
 
     /// Writes the checkpoint in `ledger` if necessary, and logs the warnings and errors that the update produced.
@@ -542,6 +529,7 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             }
         }
         self.reported.clear();
+        self.witness.observe(&update.observation, ledger.row());
         for report in other_reports {
             shard.report(report, ledger.row());
         }

@@ -1,46 +1,23 @@
-//! Finds acked messages whose records a database restore or failover has lost, and hands them to the workers again.
-//!
-//! We look for such messages in the [gap](Ledger::gap), one batch at a time.
+//! Hands the messages of a [gap](Ledger::gap) that have no record to the workers, one batch at a time.
 
-use std::ops::Range;
 use std::sync::Arc;
 
 use futures_util::future::join_all;
-use inbox_core::{Checkpoint, Error, ErrorKind, Message};
+use inbox_core::{Checkpoint, Error, ErrorKind};
 use tokio::sync::oneshot;
 
 use super::{GapResume, PartitionUpdater, UpdateContext};
+use crate::checkpoints::doubt::UNPROVEN_ACK;
 use crate::checkpoints::gate::CheckpointerEvent;
 use crate::checkpoints::ledger::Ledger;
-use crate::checkpoints::scan::{GapCheck, GapScan, LostMessages};
+use crate::checkpoints::scan::LostMessages;
 use crate::checkpoints::servers::Failure;
+use crate::engine::job::reread::Reread;
 use crate::engine::options::Checkpointing;
 
 impl<'s> PartitionUpdater<'_, 's> {
-    pub(super) async fn check_gap(
-        &mut self,
-        update: &UpdateContext<'_, 's>,
-        ledger: &mut Ledger,
-        positions: Range<u64>,
-    ) -> Result<GapCheck, Failure> {
-        let Some(state) = &mut self.window_state else {
-            return Ok(GapCheck::RetryLater);
-        };
-        let scan = GapScan {
-            shard: self.ctx.shard,
-            log: self.log,
-            shards: self.ctx.shards,
-            poll: update.poll,
-            observation: &update.observation,
-            window: &state.window,
-            ledger,
-            state: &mut state.gap_scan,
-        };
-        scan.check_next(positions).await
-    }
-
-    /// Reruns acked messages whose commits the database has lost: hands them to the workers, and waits until they are
-    /// acked again.
+    /// Reruns the messages whose acks are [provably ours](Ledger::is_own_ack), and treats the others as in doubt. Waits
+    /// until the workers have finished with all of them.
     ///
     /// We check the [gap](Ledger::gap) batch by batch. `lost` is what the current batch found, and `end` is the end of
     /// the whole gap.
@@ -52,7 +29,7 @@ impl<'s> PartitionUpdater<'_, 's> {
         update: &UpdateContext<'_, 's>,
         ledger: &mut Ledger,
         before: &Checkpoint,
-        mut lost: LostMessages,
+        lost: LostMessages,
         end: u64,
     ) -> Result<Option<GapResume>, Failure> {
         let (ctx, observation, partition) = (self.ctx, &update.observation, Arc::clone(&self.name));
@@ -61,8 +38,8 @@ impl<'s> PartitionUpdater<'_, 's> {
         if ctx.shard.mode == Checkpointing::StopAtLoss {
             let text = format!(
                 "the database has lost commits of the group {group}: up to {} messages of {partition} from position {next}, \
-                 delivered after {since}; run with `Checkpointing::On` to process them again, or reset the checkpoints to \
-                 leave them out. Without a restore or a failover, they may have records under another source of ids",
+                 delivered after {since}; run with `Checkpointing::On` to recover them, or reset the checkpoints to \
+                 leave them out. Without a restore or a failover, they may have been processed without a record",
                 end - next
             );
             return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
@@ -73,19 +50,22 @@ impl<'s> PartitionUpdater<'_, 's> {
         if ledger.row().anchor.is_none() {
             ledger.on_anchors_seen(lost.seen.first().copied().as_slice());
         }
+        // Leave the messages to the partition's next consumer.
         if observation.progress.is_over {
-            tracing::warn!(
-                code = "commits_lost_deferred",
-                %group, %partition, since,
-                help = "Keep a consumer of this group running; it reprocesses them automatically. Check whether the \
-                        database was restored or failed over after the time in `since`, and if so, follow \
-                        docs/src/restore.md.",
-                "the database lost recent commits; those messages' effects are missing until this partition's next \
-                 consumer reprocesses them"
-            );
             return Ok(Some(GapResume::OnNextPoll));
         }
-        let is_suspect = ledger.on_reread_started();
+        let (mut rereads, mut proven, mut doubted_until) = (Vec::new(), 0, 0);
+        for position in lost.messages.iter().map(|fetched| fetched.receipt) {
+            rereads.push(if ledger.is_own_ack(observation, position) {
+                proven += 1;
+                Reread::Run
+            } else {
+                doubted_until = position + 1;
+                let servers = (ctx.shard, ctx.shards, self.log);
+                (ctx.doubts.decide(servers, ledger.row(), position..end, UNPROVEN_ACK)).await?
+            });
+        }
+        let is_suspect = ledger.on_reread_started(doubted_until);
         // An operator who does not want lost messages to run again can delete the checkpoints, and may have done so
         // since we read ours. Write the checkpoint before rerunning anything. If it was deleted, the compare-and-swap
         // fails and we run nothing.
@@ -94,27 +74,34 @@ impl<'s> PartitionUpdater<'_, 's> {
             return Ok(None);
         }
         ctx.gate.partitions.lock().close(&partition);
-        ctx.shard.counts.reread(group, lost.messages.len() as u64);
-        tracing::warn!(
-            code = "commits_lost",
-            %group, %partition, position = next, messages = lost.messages.len(), since,
-            help = "Check whether the database was restored or failed over after `since`. If so, only effects outside \
-                    the database repeat; follow docs/src/restore.md. If not, check whether a deployment changed how \
-                    message ids are derived. Database effects then repeat too; see \
-                    docs/src/runbooks/repeated-effect.md.",
-            "the database appears to have lost commits (restore or failover); reprocessing the affected messages, \
-             which can repeat effects"
-        );
-        for fetched in &mut lost.messages {
-            fetched.message.headers.push(Message::REREAD_HEADER, "true");
-            fetched.is_suspect = is_suspect;
-            fetched.is_out_of_order = observation.admitted_until > end;
+        let running = rereads.iter().filter(|reread| **reread == Reread::Run).count();
+        ctx.shard.counts.reread(group, running as u64);
+        if proven > 0 {
+            tracing::warn!(
+                code = "commits_lost",
+                %group, %partition, position = next, messages = proven, since,
+                help = "Check whether the database was restored or failed over after `since`. If so, follow \
+                        docs/src/restore.md; a leased step with one attempt becomes a dead letter. If not, check \
+                        whether a deployment changed how message ids are derived; see \
+                        docs/src/runbooks/repeated-effect.md.",
+                "the database has lost commits (restore or failover); reprocessing the affected messages, which can \
+                 repeat effects outside the database"
+            );
         }
-        let (senders, acks): (Vec<_>, Vec<_>) = lost.messages.iter().map(|_| oneshot::channel()).unzip();
-        ctx.send_event(CheckpointerEvent::LostMessages(
-            lost.messages.into_iter().zip(senders).collect(),
-        ));
-        let acks = join_all(acks).await;
+        let (mut messages, mut acks) = (Vec::new(), Vec::new());
+        for (mut fetched, reread) in lost.messages.into_iter().zip(rereads) {
+            (fetched.is_suspect, fetched.is_out_of_order) = (is_suspect, observation.admitted_until > end);
+            let (sender, ack) = oneshot::channel();
+            messages.push((fetched, reread, sender));
+            acks.push(ack);
+        }
+        ctx.send_event(CheckpointerEvent::LostMessages(messages));
+        let finished = join_all(acks);
+        let acks = if running > 0 {
+            ctx.timer_guard.during_repair(ctx.shard, finished).await
+        } else {
+            finished.await
+        };
         if acks.iter().any(Result::is_err) {
             return Ok(Some(GapResume::OnNextPoll));
         }

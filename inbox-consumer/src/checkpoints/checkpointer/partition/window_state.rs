@@ -4,11 +4,16 @@
 use std::time::Duration;
 
 use inbox_core::Checkpoint;
-use inbox_core::operators::Anchor;
 use tokio::time::Instant;
 
-use crate::checkpoints::evidence::verify_anchors;
-use crate::checkpoints::ledger::{Ledger, LogMatch, ObservationWindow, PartitionObservation};
+use super::{ReadPermit, UpdateContext};
+use crate::checkpoints::checkpointer::read_limiter::ReadKind;
+use crate::checkpoints::checkpointer::start::ArchivedCheckpoints;
+use crate::checkpoints::checkpointer::task_context::TaskContext;
+use crate::checkpoints::evidence::{CommitTicket, verify_anchors};
+use crate::checkpoints::ledger::{
+    ArchiveReason, Ledger, LogMatch, ObservationWindow, PartitionObservation, SurveyFindings,
+};
 use crate::checkpoints::scan::{GapScanState, Survey};
 use crate::checkpoints::servers::{Failure, LogReader};
 
@@ -27,32 +32,15 @@ pub(super) struct WindowState {
     /// When we last checked that the broker's log has not been replaced or truncated. `None` if we postponed the first
     /// check in order to let deliveries through sooner. While this is `None`, the checkpoint does not advance.
     pub(super) anchors_verified_at: Option<Instant>,
-    /// Whether the checkpoint had an [anchor](Anchor) after our last update. Used to notice that another process has
-    /// added the first anchor.
+    /// Whether the checkpoint had an anchor after our last update, to notice that another process has added the first.
     pub(super) has_had_anchor: bool,
     pub(super) gap_scan: GapScanState,
     pub(super) survey: Option<Survey>,
 }
 
-/// What `probe_log` found when it compared the broker's log with the checkpoint.
-pub(super) struct LogState {
-    pub(super) log_match: LogMatch,
-    before_floor: BeforeFloor,
-    /// The end of the log, if we had to ask the broker for it.
-    end: Option<u64>,
-}
-
-/// What the log has at the last acked position, just below the [floor](crate::broker::LogProgress::floor).
-#[derive(Clone, Copy)]
-enum BeforeFloor {
-    NotRead,
-    Message(Anchor),
-    Missing,
-}
-
 impl WindowState {
     /// Returns whether it is time for the periodic check that the log has not been replaced or truncated.
-    pub(super) fn is_verification_due(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
+    fn is_verification_due(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let interval = if awaits_deliveries(observation, row) {
             VERIFY_INTERVAL_WHILE_PURGES_WAIT
         } else {
@@ -61,9 +49,30 @@ impl WindowState {
         self.anchors_verified_at.is_none_or(|time| time.elapsed() >= interval)
     }
 
-    /// Returns whether we must check that the log has not been replaced or truncated before the checkpoint marks more
-    /// positions as finished.
-    pub(super) fn needs_verification(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
+    /// Gets a permit to verify the log, if that is needed or due. Returns `None` if the update must start over.
+    ///
+    /// We verify before each read of a gap, because the broker client may learn of a replaced log only much later.
+    pub(super) async fn read_permit<'c>(
+        &self,
+        ctx: &'c TaskContext<'_>,
+        log: &LogReader,
+        update: &UpdateContext<'_, '_>,
+        row: &Checkpoint,
+        has_gap: bool,
+    ) -> Option<ReadPermit<'c>> {
+        if has_gap || update.has_replays(log, row) || self.needs_verification(&update.observation, row) {
+            let kind = if has_gap { ReadKind::Gap } else { ReadKind::Anchors };
+            let permit = ReadPermit::acquire(ctx, update.urgency, kind).await;
+            return (!matches!(permit, ReadPermit::NotAcquired)).then_some(permit);
+        }
+        if self.is_verification_due(&update.observation, row) {
+            return Some(ReadPermit::try_acquire(ctx));
+        }
+        Some(ReadPermit::NotAcquired)
+    }
+
+    /// Returns whether we must verify the log before the checkpoint marks more positions as finished.
+    fn needs_verification(&self, observation: &PartitionObservation<'_>, row: &Checkpoint) -> bool {
         let has_new_acks = !self.window.anchors_to_check().is_empty() || row.next < observation.progress.floor;
         let has_surveyed = self.survey.as_ref().is_some_and(Survey::has_covered);
         // If the checkpoint has gained its first anchor since our last update, another process wrote it. We then reread
@@ -75,22 +84,22 @@ impl WindowState {
             || has_first_anchor
     }
 
-    pub(super) async fn probe_log(
+    /// Compares the log with the checkpoint, and applies the result unless the log has [diverged](LogMatch::Diverged).
+    /// Returns `None` if the write of an archive loses its compare-and-swap.
+    pub(super) async fn verify_log(
         &mut self,
         log: &LogReader,
-        observation: &PartitionObservation<'_>,
-        row: &Checkpoint,
-    ) -> Result<LogState, Failure> {
-        let mut seen = Vec::new();
-        let mut before_floor = BeforeFloor::NotRead;
+        UpdateContext { poll, observation, .. }: &UpdateContext<'_, '_>,
+        ledger: &mut Ledger,
+    ) -> Result<Option<LogMatch>, Failure> {
+        let (row, mut seen, mut last_acked) = (ledger.row(), Vec::new(), None);
         if self.window.is_shared(observation) {
             // We detect a truncation by storing the last acked message as an anchor, and checking later that the log
             // still has it. This process may never have received that message, because it went to another process or
             // the subscription's filter excluded it. In that case, read it from the log. It lies just below the floor.
             let floor = observation.progress.floor;
             if row.next.max(row.recognized_until()).max(self.window.seen_until()) < floor {
-                let anchor = log.anchor_at(&row.partition, floor - 1).await?;
-                before_floor = anchor.map_or(BeforeFloor::Missing, BeforeFloor::Message);
+                last_acked = Some(log.anchor_at(&row.partition, floor - 1).await?);
             }
             seen.extend(self.window.anchors_to_check());
             if let Some(survey) = &mut self.survey {
@@ -98,35 +107,31 @@ impl WindowState {
             }
         }
         let log_match = verify_anchors(log, row, &seen, observation.unacked()).await?;
+        if matches!(log_match, LogMatch::Diverged { .. }) {
+            return Ok(Some(log_match));
+        }
         let mut end = None;
         if self.is_verification_due(observation, row) && awaits_deliveries(observation, row) {
             end = Some(log.end(&row.partition).await?);
         }
-        Ok(LogState {
-            log_match,
-            before_floor,
-            end,
-        })
-    }
-
-    pub(super) fn apply_log_state(
-        &mut self,
-        log_state: &LogState,
-        observation: &PartitionObservation<'_>,
-        ledger: &mut Ledger,
-    ) {
-        ledger.on_anchors_verified(observation, log_state.log_match);
-        match log_state.before_floor {
-            _ if log_state.log_match != LogMatch::Same => self.survey = None,
+        if log_match == LogMatch::Empty {
+            let archives = ArchivedCheckpoints::of(&log.subscription, poll.stored(&row.partition));
+            if !(archives.archive(poll, observation, ledger, ArchiveReason::LogChanged, None)).await? {
+                return Ok(None);
+            }
+        }
+        ledger.on_anchors_verified(observation, log_match);
+        match last_acked {
+            _ if log_match != LogMatch::Same => self.survey = None,
             // Before we rerun messages from a gap, we look up the anchor to make sure that the log was not replaced. An
             // anchor that we have only just read would pass that test even in a replaced log, so store none while there
             // is a gap.
             _ if ledger.gap(observation, &self.window).is_some() => {}
-            BeforeFloor::Message(anchor) => ledger.on_anchors_seen(&[anchor]),
-            BeforeFloor::Missing => ledger.on_floor_not_found(observation),
-            BeforeFloor::NotRead => {}
+            Some(Some(anchor)) => ledger.on_anchors_seen(&[anchor]),
+            Some(None) => ledger.on_floor_not_found(observation),
+            None => {}
         }
-        if let Some(end) = log_state.end {
+        if let Some(end) = end {
             ledger.on_log_end_seen(end);
         }
         // The ledger queues a warning if the broker has deleted an anchor's message. Keep that warning only on our
@@ -134,6 +139,32 @@ impl WindowState {
         // time, and would cause a warning on every poll.
         if self.anchors_verified_at.is_some() {
             ledger.take_reports();
+        }
+        Ok(Some(log_match))
+    }
+
+    /// Adds the findings of the survey and the new acks. Returns a ticket that is later than all their commits.
+    pub(super) fn add_progress(
+        &mut self,
+        ctx: &TaskContext<'_>,
+        update: &UpdateContext<'_, '_>,
+        ledger: &mut Ledger,
+    ) -> CommitTicket {
+        let (UpdateContext { poll, observation, .. }, row) = (update, ledger.row());
+        // An acked message without a record from `watched_from` on went to another database. But after a change of the
+        // id source, messages below `reread_from` may have records under their old ids.
+        let watched_from = (self.window.watched_from()).max(update.id_change.map_or(0, |_| row.reread_from));
+        self.survey.take_if(|survey| survey.is_stale(row));
+        let no_findings = SurveyFindings::default();
+        let findings = self.survey.as_mut().map_or(&no_findings, Survey::findings);
+        let exclusive = self.window.exclusive_positions(observation, row);
+        ledger.on_surveyed(findings, watched_from, exclusive, observation.now);
+        let has_covered = !findings.finished.is_empty();
+        ledger.follow_acks(observation, &mut self.window, poll.kept_since_from_notes());
+        if has_covered {
+            ctx.seal.ticket()
+        } else {
+            poll.commit_ticket
         }
     }
 }

@@ -1,0 +1,169 @@
+//! With default settings, messages in doubt become dead letters, and an ordinary day has none.
+
+use inbox_consumer::Checkpointing;
+use inbox_core::PendingState;
+use inbox_simulation::setting::REST;
+use tokio::time::{sleep, timeout};
+
+use crate::{KINDS, Kind, RETENTION, SECOND, World};
+
+fn with_defaults(kind: Kind) -> World {
+    let mut world = World::new(kind);
+    world.checkpointing = Checkpointing::On;
+    world.shows_times = true;
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn forward_move_that_redeliveries_hide_runs_nothing() {
+    let mut world = with_defaults(Kind::Shared);
+    world.bill(10).await;
+    world.publish(40);
+    world.move_without_a_record_to(50);
+    world.bill_without_checkpoints(10).await;
+    world.broker.lock().durable(world.subscription).last_number += 40;
+    assert_eq!((world.run().await.dead, world.tally()), (40, [40, 20, 0]));
+    let dead = world.inbox().list_pending(PendingState::Dead, None, 100).await.unwrap();
+    assert!(dead.iter().all(inbox_core::PendingMessage::may_have_effects));
+    assert_eq!((world.decide().await, world.tally()), (40, [0, 60, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failover_that_loses_dead_letters_in_doubt_does_not_run_them() {
+    let mut world = with_defaults(Kind::Shared);
+    world.bill(10).await;
+    let replica = world.database().backup();
+    world.bill(10).await;
+    world.database().restore_dump(&replica);
+    let process = world.start();
+    world.settled().await;
+    world.publish(5);
+    world.settled().await;
+    world.database().fail_over(&replica);
+    world.settled().await;
+    let counts = process.stop().await;
+    assert_eq!((counts.dead, counts.reread, world.tally()), (20, 5, [10, 15, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn failover_is_repaired_back_to_before_the_start_of_the_running_instances() {
+    for kind in KINDS {
+        let mut world = with_defaults(kind);
+        world.bill(10).await;
+        let replica = world.database().backup();
+        world.bill(20).await;
+        let processes = [(); 3].map(|()| world.start());
+        world.publish(60);
+        world.settled().await;
+        world.database().fail_over(&replica);
+        world.settled().await;
+        for process in processes {
+            assert_eq!(process.stop().await.dead, 0);
+        }
+        assert_eq!(world.tally(), [0, 90, 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumer_stops_instead_of_keeping_too_many_dead_letters() {
+    let mut world = with_defaults(Kind::Owned);
+    world.leave_out(100_001);
+    world.bill_and_crash(0).await;
+    world.move_to(0);
+    let ended = timeout(3_600 * SECOND, world.start().task).await.unwrap();
+    let error = ended.unwrap().unwrap_err();
+    assert!(error.to_string().contains("Checkpointing::RunInDoubt"), "{error}");
+    assert_eq!(
+        (world.inbox().count_pending().await.unwrap().dead, world.floor()),
+        (0, 0)
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn empty_positions_do_not_count_toward_the_limit() {
+    let mut world = with_defaults(Kind::Owned);
+    world.publish(5);
+    world.append_markers(100_001);
+    world.move_to(100_006);
+    world.bill_and_crash(0).await;
+    world.move_to(0);
+    let process = world.start();
+    sleep(600 * SECOND).await;
+    assert_eq!(process.stop().await.dead, 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn our_purges_keep_replays_skipped_however_long_the_consumers_are_down() {
+    for kind in KINDS {
+        let mut world = with_defaults(kind);
+        world.bill(20).await;
+        for _ in 0..3 {
+            world.purge().await;
+        }
+        world.move_to(0);
+        let counts = world.run().await;
+        assert_eq!((counts.skipped, counts.dead), (20, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_long_downtime_runs_although_all_records_are_gone() {
+    for (kind, is_crash) in KINDS.into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
+        let mut world = with_defaults(kind);
+        world.database().quirks.lock().expiry = Some(RETENTION);
+        world.bill(20).await;
+        if is_crash {
+            world.bill_and_crash(0).await;
+        }
+        for _ in 0..3 {
+            sleep(RETENTION).await;
+            world.publish(10);
+            world.database().expire(RETENTION).await;
+        }
+        assert_eq!((world.run().await.dead, world.tally()), (0, [0, 50, 0]), "{kind:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn database_restarts_cause_no_dead_letter() {
+    for kind in KINDS {
+        let mut world = with_defaults(kind);
+        let processes = [(); 2].map(|()| world.start());
+        for _ in 0..10 {
+            world.publish(20);
+            sleep(SECOND / 3).await;
+            world.database().fail_over(&world.database().backup());
+        }
+        world.settled().await;
+        for process in processes {
+            assert_eq!(process.stop().await.dead, 0);
+        }
+        assert_eq!(world.tally(), [0, 200, 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn adopted_subscription_and_empty_database_cause_no_dead_letter() {
+    for (kind, had_checkpoints) in KINDS.into_iter().flat_map(|kind| [(kind, false), (kind, true)]) {
+        let mut world = with_defaults(kind);
+        if had_checkpoints {
+            world.bill(30).await;
+        } else {
+            world.bill_without_checkpoints(30).await;
+        }
+        world.database().restore_dump(&world.empty_backup());
+        let counts = world.bill(10).await;
+        assert_eq!((counts.processed, counts.dead), (10, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn new_messages_of_a_recreated_log_cause_no_dead_letter() {
+    for kind in KINDS {
+        let mut world = with_defaults(kind);
+        world.bill(20).await;
+        sleep(REST).await;
+        world.replace_log();
+        assert_eq!((world.bill(5).await.dead, world.tally()), (0, [0, 25, 0]));
+    }
+}
