@@ -32,6 +32,7 @@ pages! {
     Retention: "retention.md",
     Monitoring: "monitoring.md",
     Deploying: "deploying.md",
+    Upgrading: "upgrading.md",
     OwnTransaction: "own-transaction.md",
     Processing: "processing.md",
     Consumer: "consumer.md",

@@ -100,7 +100,6 @@ pub mod broker;
 mod capability;
 mod consumer;
 mod context;
-mod deprecated;
 mod diagnosis;
 mod erased;
 mod fixture;

@@ -272,15 +272,6 @@ pub struct Failure {
     pub got: String,
     /// The bug that usually causes this failure. Begins with "not known" if the suite cannot tell.
     pub likely_cause: String,
-    /// The same as `steps`.
-    #[deprecated(note = "use `steps`")]
-    pub did: Vec<String>,
-    /// The same as `got`.
-    #[deprecated(note = "use `got`")]
-    pub saw: String,
-    /// The same as `likely_cause`.
-    #[deprecated(note = "use `likely_cause`")]
-    pub suspect: String,
 }
 
 impl fmt::Display for Failure {

@@ -175,11 +175,7 @@ async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
         }
         _ => problem.likely_cause.unwrap_or(log.likely_cause),
     };
-    #[allow(deprecated, reason = "older programs read these fields")]
     Outcome::Failed(Failure {
-        did: log.steps.clone(),
-        saw: problem.got.clone(),
-        suspect: likely_cause.clone(),
         law,
         case: log.case,
         steps: log.steps,

@@ -89,18 +89,10 @@ pub mod for_consumers;
 pub mod input;
 mod memory;
 
-mod deprecated;
-
 pub use answers::Answer;
 pub use async_trait::async_trait;
 pub use claim::{Claim, InFlight, Processed, WaitPolicy};
-#[allow(deprecated, reason = "programs still use them")]
-pub use deprecated::{
-    DeadLetter, DeadLetterInfo, DeadLetterPlace, DeadLetterState, DeadLetters, RetryIf, Turn, TurnQueue,
-};
 pub use error::{BoxError, Delay, EarlyEnd, Error, ErrorKind, Result};
-#[doc(hidden)]
-pub use for_consumers::meter;
 pub use inbox::{BatchOptions, BatchResult, FailedAt, Inbox, RetryPolicy, boxed};
 pub use memory::{MemoryInbox, MemoryTx};
 pub use message::{ConsumerGroup, Delivery, Fingerprint, Headers, Key, Lease, Message, MessageId, check_name};

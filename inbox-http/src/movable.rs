@@ -186,11 +186,6 @@ impl<S: Transactions> Transactions for MovableStore<S> {
         self.0.store().pool_size()
     }
 
-    #[allow(deprecated, reason = "older stores implement it")]
-    fn max_transactions(&self) -> Option<NonZeroUsize> {
-        self.0.store().max_transactions()
-    }
-
     /// Returns `None`, because nothing accesses the store's table of pending messages through this wrapper:
     ///
     /// - Failed HTTP requests are not queued for a retry.

@@ -58,7 +58,6 @@
 mod broker;
 mod connection;
 mod delivery;
-mod deprecated;
 mod fetch;
 mod log;
 mod message;
@@ -70,6 +69,4 @@ mod settings;
 pub use async_nats;
 pub use broker::JetStream;
 pub use delivery::receipt::Receipt;
-#[allow(deprecated, reason = "programs still use it")]
-pub use deprecated::MessageIds;
 pub use publisher::JetStreamPublisher;

@@ -44,12 +44,9 @@ impl RedisInbox {
 #[must_use]
 pub struct Builder {
     prefix: String,
-    /// A hash tag to prepend to the prefix. Only the deprecated `Builder::tag` sets it.
-    pub(crate) tag: Option<String>,
     retention: Option<Duration>,
     max_transactions: NonZeroUsize,
-    pub(crate) timeout: Duration,
-    pub(crate) permit_timeout: Duration,
+    timeout: Duration,
     wait_for: Option<WaitFor>,
     credentials: Option<Credentials>,
     accepted_risks: AcceptedRisks,
@@ -59,11 +56,9 @@ impl Default for Builder {
     fn default() -> Self {
         Self {
             prefix: "inbox".into(),
-            tag: None,
             retention: None,
             max_transactions: const { NonZeroUsize::new(16).unwrap() },
             timeout: Duration::from_secs(5),
-            permit_timeout: Duration::from_secs(5),
             wait_for: None,
             credentials: None,
             accepted_risks: AcceptedRisks::default(),
@@ -107,7 +102,6 @@ impl Builder {
     /// default is 5 seconds.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
-        self.permit_timeout = timeout;
         self
     }
 
@@ -186,10 +180,7 @@ impl Builder {
     /// Returns the same errors as [`connect`](Self::connect). Also returns [`ErrorKind::InvalidInput`] for a cluster if
     /// the [prefix](Self::prefix) has no hash tag.
     pub async fn connect_to(self, servers: &Servers) -> Result<RedisInbox> {
-        let prefix = match &self.tag {
-            Some(tag) => format!("{{{tag}}}:{}", self.prefix),
-            None => self.prefix.clone(),
-        };
+        let prefix = self.prefix.clone();
         check_name("prefix", &prefix, 255)?;
         if servers.is_cluster() && split_at_tag(&prefix).is_none() {
             return Err(no_hash_tag(&prefix));
@@ -223,7 +214,7 @@ impl Builder {
             }),
             db,
             guards,
-            permits: Permits::new(self.max_transactions, self.permit_timeout),
+            permits: Permits::new(self.max_transactions, self.timeout),
             setup: Arc::default(),
             ttl_scans: Arc::default(),
             last_estimates: Arc::default(),

@@ -75,7 +75,6 @@ mod builder;
 mod checkpoints;
 mod claim;
 mod connection;
-mod deprecated;
 mod error;
 mod pending;
 mod schema;

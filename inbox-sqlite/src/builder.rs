@@ -118,13 +118,7 @@ impl Builder {
     }
 
     /// Creates the store. If `reader` is `None`, reads use the `writer` connection.
-    pub(crate) fn build(
-        &self,
-        table: SqliteTable,
-        writer: Connection,
-        hooks: Hooks,
-        reader: Option<Connection>,
-    ) -> SqliteInbox {
+    fn build(&self, table: SqliteTable, writer: Connection, hooks: Hooks, reader: Option<Connection>) -> SqliteInbox {
         let files = Arc::new(Files::of(&writer));
         let renewals = Arc::new(Renewals::new(table.sql.pending.renew.clone()));
         let session = |connection, hooks| {
@@ -164,7 +158,7 @@ impl Builder {
 
     /// Configures the connection so that commits survive a power failure. `what` completes the error message "could not
     /// ...".
-    pub(crate) fn make_durable(&self, connection: Connection, what: &str) -> Result<Connection> {
+    fn make_durable(&self, connection: Connection, what: &str) -> Result<Connection> {
         let configure = || {
             // Without `fullfsync`, macOS does not flush the drive's write cache. Other systems ignore the pragma.
             connection.execute_batch("PRAGMA synchronous = FULL; PRAGMA fullfsync = ON")?;

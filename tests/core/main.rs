@@ -8,7 +8,6 @@ mod checkpoints;
 mod claim;
 #[cfg(feature = "opentelemetry")]
 mod cloud_event_traces;
-mod deprecated;
 mod error_patterns;
 mod errors;
 mod group;

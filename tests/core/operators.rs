@@ -1,14 +1,32 @@
-//! `Inbox::stats`, `Inbox::count_errors`, `Inbox::select_pending` and `Inbox::retry_outcome`.
-
-#![allow(deprecated, reason = "released programs still call these methods")]
+//! `Inbox::stats`, `Inbox::group_errors`, `Inbox::scan` and `Inbox::retry_outcome`.
 
 use std::time::Duration;
 
-use inbox_core::{Error, Inbox, MemoryInbox, Message, MessageId, Pending, PendingMessage, PendingState, Transactions};
+use inbox_core::{
+    Error, ErrorCount, Inbox, MemoryInbox, Message, MessageId, Pending, PendingFilter, PendingMessage, PendingState,
+    Transactions,
+};
 
 use crate::store::{id, ids};
 
 const MINUTE: Duration = Duration::from_secs(60);
+
+async fn dead_errors(inbox: &Inbox<MemoryInbox>) -> Vec<ErrorCount> {
+    let dead = PendingFilter::new().state(PendingState::Dead);
+    inbox.group_errors(&dead, usize::MAX).await.unwrap().groups
+}
+
+async fn dead_ids(
+    inbox: &Inbox<MemoryInbox>,
+    select: impl Fn(&PendingMessage) -> bool,
+) -> Result<Vec<MessageId>, Error> {
+    let mut scan = inbox.scan(&PendingFilter::new().state(PendingState::Dead));
+    let mut selected = Vec::new();
+    while let Some(pending) = scan.next().await? {
+        selected.extend(select(&pending).then_some(pending.message.id));
+    }
+    Ok(selected)
+}
 
 /// Parks a message whose last attempt failed with `error`.
 pub(crate) async fn park(inbox: &Inbox<MemoryInbox>, id: MessageId, state: PendingState, error: &str) {
@@ -58,7 +76,7 @@ async fn stats_contain_every_group() {
 async fn similar_errors_are_counted_together() {
     let inbox = with_dead_letters().await;
     let dead = inbox.list_pending(PendingState::Dead, None, 10).await.unwrap();
-    let errors = inbox.count_errors().await.unwrap();
+    let errors = dead_errors(&inbox).await;
     let errors = errors
         .iter()
         .map(|error| (error.pattern.as_str(), error.count, error.oldest));
@@ -76,10 +94,10 @@ async fn selected_dead_letters_are_retried_or_discarded() {
     let operator = inbox.clone();
     let task = tokio::spawn(async move {
         let is_timeout = |message: &PendingMessage| message.error_pattern() == "order *: timeout";
-        for id in operator.select_pending(PendingState::Dead, is_timeout).await? {
+        for id in dead_ids(&operator, is_timeout).await? {
             assert!(operator.retry_checked(id).await?);
         }
-        for id in operator.select_pending(PendingState::Dead, |_| true).await? {
+        for id in dead_ids(&operator, |_| true).await? {
             assert!(operator.discard(id).await?);
         }
         Ok::<_, Error>(())
@@ -97,8 +115,8 @@ async fn all_pages_of_dead_letters_are_read() {
     for id in ids(1_001) {
         park(&inbox, id, PendingState::Dead, "timeout").await;
     }
-    assert_eq!(inbox.count_errors().await.unwrap()[0].count, 1_001);
-    let selected = inbox.select_pending(PendingState::Dead, |_| true).await.unwrap();
+    assert_eq!(dead_errors(&inbox).await[0].count, 1_001);
+    let selected = dead_ids(&inbox, |_| true).await.unwrap();
     assert_eq!(selected.len(), 1_001);
 }
 
@@ -207,7 +225,7 @@ async fn errors_of_serde_with_one_cause_are_one_group() {
         let error = serde_json::from_str::<bool>(&json).unwrap_err();
         park(&inbox, id, PendingState::Dead, &error.to_string()).await;
     }
-    let errors = inbox.count_errors().await.unwrap();
+    let errors = dead_errors(&inbox).await;
     assert_eq!((errors.len(), errors[0].count), (1, 120));
     assert!(errors[0].example.ends_with("at line 1 column 2"), "{errors:?}");
 }

@@ -235,7 +235,7 @@ async fn restore_never_runs_a_message_that_may_have_effects() {
 }
 
 #[tokio::test]
-async fn filter_accepts_escapes_and_the_patterns_of_earlier_versions() {
+async fn filter_accepts_escapes() {
     let inbox = inbox();
     park(
         &inbox,
@@ -243,11 +243,7 @@ async fn filter_accepts_escapes_and_the_patterns_of_earlier_versions() {
         ["a\u{202e}#x", "no 'ann' in line 7", "no 'bob' in line 8"],
     )
     .await;
-    for filter in [
-        dead().ordering_key(r"a\u202e"),
-        dead().text(r"A\u202e#"),
-        dead().error_group("no 'ann' in line 7"),
-    ] {
+    for filter in [dead().ordering_key(r"a\u202e"), dead().text(r"A\u202e#")] {
         assert_eq!(inbox.count_matching(&filter).await.unwrap(), 1, "{filter:?}");
     }
 }

@@ -124,24 +124,14 @@ impl<S: Transactions> Outbox<S> {
     /// The outbox can tell these two cases apart only in a handler that a [`Consumer`](crate::Consumer),
     /// [`Inbox::process`] or [`Inbox::process_batch`] runs. Elsewhere, `send` fails in both.
     pub fn follow_up_as(&self, cause: &Message, name: &str, payload: impl Into<Vec<u8>>) -> NewMessage {
-        let mut follow_up = self.derive_follow_up(cause, [format!("name:{name}").into_bytes()], payload.into());
-        follow_up.message.origin = format!("{FOLLOW_UP_ORIGIN}{}", cause.id);
-        follow_up.with_follow_up_id()
-    }
-
-    fn derive_follow_up<const N: usize>(
-        &self,
-        cause: &Message,
-        labelled: [Vec<u8>; N],
-        payload: Vec<u8>,
-    ) -> NewMessage {
-        // `from_parts` rejects blank parts. Callers prefix each part with a label such as `name:`, so none is blank.
-        let origin = format!("{}/{}", self.inbox.group().as_str(), cause.id).into_bytes();
-        let id = MessageId::from_parts([origin].into_iter().chain(labelled));
+        let origin = format!("{}/{}", self.inbox.group().as_str(), cause.id);
+        // `from_parts` rejects blank parts, which the label `name:` rules out.
+        let id = MessageId::from_parts([origin, format!("name:{name}")]);
         let mut message = Message::new(id.unwrap_or_else(|_| unreachable!("no part is blank")), payload);
         self.inherit_id_order(cause.id, &mut message);
         message.continue_trace(Some(cause));
-        message.into()
+        message.origin = format!("{FOLLOW_UP_ORIGIN}{}", cause.id);
+        NewMessage::from(message).with_follow_up_id()
     }
 
     fn inherit_id_order(&self, cause: MessageId, message: &mut Message) {
@@ -149,35 +139,6 @@ impl<S: Transactions> Outbox<S> {
             message.id = with_number(message.id, number);
             message.original_id = message.id.to_string();
         }
-    }
-
-    /// Like [`follow_up_as`](Self::follow_up_as), but derives the id from the subject and payload instead of a name.
-    ///
-    /// Two follow-ups of one cause that differ only in their headers, key or delay thus get the same id, and
-    /// [`send`](Self::send) rejects the second.
-    #[deprecated(
-        note = "use `follow_up_as`; after a restore, a payload that differs would reach receivers under a new id"
-    )]
-    pub fn follow_up(&self, cause: &Message, subject: impl Into<String>, payload: impl Into<Vec<u8>>) -> NewMessage {
-        if cause.is_reread() {
-            tracing::warn!(
-                code = "follow_up_may_repeat",
-                group = %self.inbox.group(), cause = cause.original_id,
-                help = "This happens only if the outgoing payload differs from the first run, because `follow_up` \
-                        derives the id from it. Check the receivers for duplicates. `cause` is the incoming message's \
-                        id. Use `follow_up_as` to prevent this.",
-                "a message is being reprocessed after a database restore or failover; receivers may process its outbox \
-                 message twice"
-            );
-        }
-        let (subject, payload) = (subject.into(), payload.into());
-        let labelled = [
-            format!("subject:{subject}").into_bytes(),
-            [b"payload:", &payload[..]].concat(),
-        ];
-        self.derive_follow_up(cause, labelled, payload)
-            .subject(subject)
-            .with_derived_id()
     }
 
     /// Stores an outgoing message in `tx`, which can be a store transaction or, for PostgreSQL and MySQL, your driver's

@@ -55,6 +55,8 @@ mod pause;
 mod payloads;
 mod rate_limits;
 mod read_ahead;
+#[path = "../../../tests/released/data/recipes.rs"]
+mod recipes;
 mod requests;
 mod retention;
 mod reused_ids;
@@ -80,6 +82,7 @@ mod test_kit;
 mod timers;
 mod troubles;
 mod unknown_types;
+mod upgrade_recipes;
 mod waits;
 mod workers;
 mod wrapped_errors;

@@ -147,19 +147,14 @@ async fn only_committed_follow_ups_are_published_with_their_key_and_trace() {
 }
 
 #[tokio::test]
-#[allow(deprecated, reason = "programs still use it")]
-async fn only_named_follow_ups_keep_their_id_when_their_cause_runs_again() {
+async fn follow_ups_keep_their_id_when_their_cause_runs_again() {
     let outbox = Outbox::new(&Setup::new().inbox).unwrap();
     let first = Message::new(MessageId::new("order-17").unwrap(), []);
     let mut again = first.clone();
     again.headers.push(Message::REREAD_HEADER, "true");
     let runs = [(&first, "at 9:00"), (&again, "at 9:05")];
-    let warned = inbox_test_support::warnings("code=follow_up_may_repeat", async {
-        let [a, b] = runs.map(|(cause, time)| outbox.follow_up_as(cause, "invoice", time).message.id);
-        let [c, d] = runs.map(|(cause, time)| outbox.follow_up(cause, "invoices", time).message.id);
-        assert!(a == b && c != d);
-    });
-    assert!(matches!(&warned.await[..], [one] if one.contains("Use `follow_up_as`")));
+    let [a, b] = runs.map(|(cause, time)| outbox.follow_up_as(cause, "invoice", time).message.id);
+    assert_eq!(a, b);
 }
 
 #[tokio::test(start_paused = true)]

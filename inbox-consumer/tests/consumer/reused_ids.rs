@@ -168,12 +168,11 @@ async fn follow_ups_with_one_name_are_rejected_in_the_applications_own_transacti
 }
 
 #[tokio::test(start_paused = true)]
-#[allow(deprecated, reason = "programs still use it")]
 async fn follow_ups_that_differ_only_in_key_headers_or_delay_are_refused() {
     let setup = Setup::new();
     let outbox = Outbox::new(&setup.inbox).unwrap();
     let cause = Message::new(MessageId::new("transfer-17").unwrap(), "");
-    let follow_up = || outbox.follow_up(&cause, "accounts.changed", "");
+    let follow_up = || crate::recipes::follow_up(&outbox, &cause, "accounts.changed", b"").unwrap();
     let mut tx = setup.store().begin().await.unwrap();
     assert_eq!(outbox.send(&mut tx, follow_up()).await.unwrap(), Enqueued::New);
     assert_eq!(outbox.send(&mut tx, follow_up()).await.unwrap(), Enqueued::Duplicate);

@@ -81,14 +81,6 @@ impl<S: InboxStore> Inbox<S> {
         self
     }
 
-    /// Returns the inbox unchanged.
-    #[doc(hidden)]
-    #[must_use]
-    #[deprecated = "has no effect; pass `BatchOptions` to `process_batch_with`"]
-    pub fn for_consumer(self, _is_ordered: bool) -> Self {
-        self
-    }
-
     /// Returns the store.
     pub fn store(&self) -> &S {
         &self.store

@@ -9,7 +9,7 @@ use crate::error::markers::POISON;
 use crate::inbox::Inbox;
 use crate::input::short;
 use crate::store::Pending;
-use crate::store::types::{PendingMessage, PendingState};
+use crate::store::types::PendingMessage;
 
 /// How many distinct error patterns to track in memory, unless the caller's `limit` is higher.
 const MAX_PATTERNS: usize = 5_000;
@@ -53,17 +53,6 @@ pub struct ErrorGroups {
 
 /// # For operators: messages by error
 impl<S: Pending> Inbox<S> {
-    /// Groups the dead letters by error, and returns all groups, largest first.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Pending::scan_pending`].
-    #[deprecated(note = "use `group_errors`, with a filter for `PendingState::Dead`")]
-    pub async fn count_errors(&self) -> Result<Vec<ErrorCount>> {
-        let dead = PendingFilter::new().state(PendingState::Dead);
-        Ok(self.group_errors(&dead, usize::MAX).await?.groups)
-    }
-
     /// Counts the messages that match `filter` by error pattern, and returns the `limit` most common patterns.
     ///
     /// The returned counts are always exact, but the choice of patterns can be approximate. To keep memory use

@@ -36,25 +36,10 @@ impl PendingMessage {
             _ => without_unquoted_values(&line),
         }
     }
-
-    /// Returns every pattern by which a filter can match this error: the current [pattern](Self::error_pattern), then
-    /// the patterns that earlier versions of this library computed, because operators' scripts may still use them.
-    /// Version 0.1.9 had no placeholder for the invalid value in a JSON decode error, and older patterns replaced fewer
-    /// values with `*`.
-    pub(super) fn error_patterns(&self) -> impl Iterator<Item = String> {
-        let line = head_and_tail(self.error_line());
-        let masked = without_quoted(&line);
-        let without_placeholder = InvalidValue::find(&masked).map(|value| without_unquoted_values(&value.removed()));
-        let earlier = [without_addresses(&line).into_owned(), line.into_owned()].into_iter();
-        std::iter::once(self.error_pattern())
-            .chain(without_placeholder)
-            .chain(earlier.map(|line| without_numbers(&line, |_, word| word.len() > 3)))
-    }
 }
 
 fn without_unquoted_values(line: &str) -> String {
-    let is_value = |before: &str, word: &str| word.len() > 3 || !ends_with_one_of(before, &CODE_KEYWORDS);
-    without_lists(&without_numbers(&without_addresses(line), is_value))
+    without_lists(&without_numbers(&without_addresses(line)))
 }
 
 /// Shortens a long error line by removing its middle. We keep the end because it often states the cause. The end may
@@ -153,11 +138,11 @@ fn variable_part(word: &str) -> Option<usize> {
     (!name.is_empty() && domain.starts_with(char::is_alphanumeric)).then(|| before.len() - name.len())
 }
 
-/// Replaces each word that contains a digit with `*`, if `is_value` returns `true` for it. `is_value` receives the
-/// pattern so far and the word.
+/// Replaces each word that contains a digit with `*`, unless it is a short code after one of the [`CODE_KEYWORDS`].
 ///
 /// Also masks any word longer than [`MAX_PATTERN_BYTES`], and truncates the result at about that length.
-fn without_numbers(line: &str, is_value: impl Fn(&str, &str) -> bool) -> String {
+fn without_numbers(line: &str) -> String {
+    let is_value = |before: &str, word: &str| word.len() > 3 || !ends_with_one_of(before, &CODE_KEYWORDS);
     let in_word = |c: char| c.is_alphanumeric() || c == '-';
     let mut pattern = String::new();
     for part in line.split_inclusive(|c| !in_word(c)) {

@@ -36,7 +36,7 @@ pub struct PendingFilter {
     /// match, because CloudEvents from different sources can share an id.
     pub original_id: Option<String>,
     /// Matches messages whose error has exactly this [pattern](PendingMessage::error_pattern): the error's first line,
-    /// with values such as ids replaced by `*`. A pattern that an earlier version of the library computed also matches.
+    /// with values such as ids replaced by `*`.
     pub error_group: Option<String>,
     /// Matches messages whose error contains this text. The text can also be a whole [error
     /// pattern](PendingMessage::error_pattern), in which values such as ids are replaced by `*`.
@@ -155,7 +155,7 @@ impl PendingFilter {
         };
         let has_subject = |subject| interpretations(subject).any(|subject| subject == pending.message.subject);
         let has_id = |id| interpretations(id).any(|id| id == pending.message.original_id);
-        let is_in_group = |group| patterns(pending).any(|pattern| pattern == printable(group));
+        let is_in_group = |group| pattern(pending) == printable(group);
         let was_discarded = |period: &Range<SystemTime>| {
             pending.state == PendingState::Discarded && pending.available_at.is_some_and(|at| period.contains(&at))
         };
@@ -209,11 +209,11 @@ impl PendingFilter {
 /// Operators copy `text` from output in which invisible characters are escaped, so we compare the escaped forms.
 fn has_error(pending: &PendingMessage, text: &str) -> bool {
     let text = printable(text);
-    printable(&pending.error).contains(&text) || patterns(pending).any(|pattern| pattern.trim() == text)
+    printable(&pending.error).contains(&text) || pattern(pending).trim() == text
 }
 
-fn patterns(pending: &PendingMessage) -> impl Iterator<Item = String> {
-    pending.error_patterns().map(|pattern| printable(&pattern))
+fn pattern(pending: &PendingMessage) -> String {
+    printable(&pending.error_pattern())
 }
 
 /// Returns the one or two strings that an operator's input can mean.

@@ -6,9 +6,9 @@ use std::{fmt, vec};
 use super::PendingFilter;
 use crate::error::Result;
 use crate::inbox::Inbox;
-use crate::message::{Headers, MessageId};
+use crate::message::Headers;
 use crate::store::Pending;
-use crate::store::types::{PendingMessage, PendingState, ScanPage, Scanned};
+use crate::store::types::{PendingMessage, ScanPage, Scanned};
 
 /// The maximum number of messages to read per page.
 const MAX_PAGE_SIZE: u32 = 1_000;
@@ -211,25 +211,5 @@ impl<S: Pending> Inbox<S> {
             count += 1;
         }
         Ok(count)
-    }
-
-    /// Returns the ids of all messages in `state` for which `select` returns `true`, oldest first. `select` receives
-    /// the messages without headers and payloads.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Scan::next`].
-    #[deprecated(note = "use `scan` to read messages, or `select` to change them")]
-    pub async fn select_pending(
-        &self,
-        state: PendingState,
-        select: impl Fn(&PendingMessage) -> bool,
-    ) -> Result<Vec<MessageId>> {
-        let mut scan = self.scan(&PendingFilter::new().state(state));
-        let mut selected = Vec::new();
-        while let Some(pending) = scan.next().await? {
-            selected.extend(select(&pending).then_some(pending.message.id));
-        }
-        Ok(selected)
     }
 }

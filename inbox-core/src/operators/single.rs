@@ -79,17 +79,6 @@ impl<S: Pending> Inbox<S> {
         Ok(changed == [true])
     }
 
-    /// Like [`retry_checked`](Self::retry_checked), but retries the message even if a failed attempt [may have stored
-    /// its effects](PendingMessage::may_have_effects).
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Pending::retry`].
-    #[deprecated = "can repeat effects; call `retry_checked`"]
-    pub async fn retry(&self, id: MessageId) -> Result<bool> {
-        self.store.retry(&self.key(id)).await
-    }
-
     /// Discards a dead letter or a waiting message. Consumers no longer process it, and redeliveries are duplicates.
     /// Returns `false` if there is no such message.
     ///

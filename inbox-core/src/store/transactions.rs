@@ -331,12 +331,6 @@ pub trait Transactions: InboxStore {
         None
     }
 
-    /// Returns how many transactions can be open at once. The default implementation returns `None`, for unknown.
-    #[deprecated(note = "the library no longer calls this method; ask your pool for its size")]
-    fn max_transactions(&self) -> Option<NonZeroUsize> {
-        None
-    }
-
     /// Returns `self` if the store also keeps [pending messages](Pending).
     ///
     /// Without pending messages, consumers nack failed messages and never dead-letter them, and leases are not

@@ -74,11 +74,6 @@ pub trait Pool: Clone + Send + Sync + 'static {
     /// waiting for the response.
     const PIPELINES: bool = false;
 
-    /// Whether the driver implements `run_script`.
-    #[doc(hidden)]
-    #[deprecated(note = "the store no longer reads it")]
-    const RUNS_SCRIPTS: bool = false;
-
     /// Whether a connection's buffers stay as large as its largest request or row until the connection is closed.
     #[doc(hidden)]
     const KEEPS_BUFFERS: bool = false;
@@ -128,20 +123,6 @@ pub trait Pool: Clone + Send + Sync + 'static {
         async move { conn.run(&format!("BEGIN; {setup}")).await }
     }
 
-    /// Begins a transaction in the same way as [`begin`](Self::begin), runs `insert` in the same round trip, and
-    /// returns the number of rows that it inserted.
-    ///
-    /// The default implementation only begins the transaction, and returns `None`.
-    #[deprecated(note = "the store calls `begin_with_query` instead, because it needs the inserted row")]
-    fn begin_with_insert(
-        conn: &mut Self::Connection,
-        setup: &str,
-        insert: &str,
-    ) -> impl Future<Output = Result<Option<u64>, BoxError>> + Send {
-        let _ = insert;
-        async move { Self::begin(conn, setup).await.map(|()| None) }
-    }
-
     /// Begins a transaction like [`begin`](Self::begin), runs `query` in the same round trip, and returns the query's
     /// row, if any. All columns have type `bigint`.
     ///
@@ -154,16 +135,6 @@ pub trait Pool: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = Result<Option<Row>, BoxError>> + Send {
         let _ = query;
         async move { Self::begin(conn, setup).await.map(|()| None) }
-    }
-
-    /// Sends all statements of a transaction as one simple query. If they all succeed, returns each statement's rows.
-    #[doc(hidden)]
-    #[deprecated(note = "the store no longer calls it")]
-    fn run_script(
-        _conn: &mut Self::Connection,
-        _script: &str,
-    ) -> impl Future<Output = Result<Vec<Vec<TextRow>>, BoxError>> + Send {
-        async { Err(Error::new(ErrorKind::Unsupported, "this driver returns no rows of a simple query").into()) }
     }
 
     /// Opens a connection that has the pool's options but doesn't count toward its size limit.
@@ -413,9 +384,6 @@ impl Value<'_> {
 /// A result row. Create one by collecting its column values from an iterator.
 #[derive(Debug, Clone)]
 pub struct Row(Vec<Value<'static>>);
-
-/// The columns of a row in PostgreSQL's text format.
-type TextRow = Vec<Option<String>>;
 
 impl FromIterator<Value<'static>> for Row {
     fn from_iter<I: IntoIterator<Item = Value<'static>>>(columns: I) -> Self {

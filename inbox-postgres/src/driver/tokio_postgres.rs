@@ -58,14 +58,6 @@ impl Pool for deadpool_postgres::Pool {
         Ok(Some(SpareConnection::new(Unpooled(conn))))
     }
 
-    async fn begin_with_insert(conn: &mut PoolClient, setup: &str, insert: &str) -> Result<Option<u64>, BoxError> {
-        let results = conn.simple_query(&format!("BEGIN; {setup}; {insert}")).await?;
-        Ok(match results.last() {
-            Some(SimpleQueryMessage::CommandComplete(rows)) => Some(*rows),
-            _ => None,
-        })
-    }
-
     async fn begin_with_query(conn: &mut PoolClient, setup: &str, query: &str) -> Result<Option<Row>, BoxError> {
         let results = conn.simple_query(&format!("BEGIN; {setup}; {query}")).await?;
         let [.., SimpleQueryMessage::Row(row), SimpleQueryMessage::CommandComplete(_)] = &results[..] else {

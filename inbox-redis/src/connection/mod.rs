@@ -19,7 +19,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use inbox_core::{Error, Result};
-use redis::aio::MultiplexedConnection;
 use redis::cluster_routing::Slot;
 use redis::{
     Cmd, FromRedisValue, Pipeline, RedisError, RedisResult, ServerErrorKind, Value as Reply, cmd, from_redis_value,
@@ -72,8 +71,7 @@ pub(crate) enum Purpose {
     /// Commands that watch no keys.
     Commands,
     Transaction,
-    /// A transaction whose socket must not be put into the pool afterwards, for example because the application
-    /// supplied the socket.
+    /// A transaction whose socket must not be put into the pool afterwards.
     Unpooled,
 }
 
@@ -92,22 +90,13 @@ impl Connection {
             .take()
             .await
             .map_err(|error| error::command_error("connect", error))?;
-        Ok(Self::new(pool, socket, State::Free, purpose))
+        Ok(Self::new(pool, socket, purpose))
     }
 
-    pub(crate) fn borrowed(pool: &Arc<Pool>, driver: MultiplexedConnection) -> Self {
-        Self::new(
-            pool,
-            Socket::new(driver, Instant::now().into()),
-            State::Bound,
-            Purpose::Unpooled,
-        )
-    }
-
-    fn new(pool: &Arc<Pool>, socket: Socket, state: State, purpose: Purpose) -> Self {
+    fn new(pool: &Arc<Pool>, socket: Socket, purpose: Purpose) -> Self {
         Self {
             socket: Some(socket),
-            state,
+            state: State::Free,
             purpose,
             pool: Arc::clone(pool),
             outage: None,

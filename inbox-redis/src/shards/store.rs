@@ -300,11 +300,6 @@ impl Transactions for Shards {
         self.stores()[0].pool_size()
     }
 
-    #[allow(deprecated, reason = "older programs call it")]
-    fn max_transactions(&self) -> Option<NonZeroUsize> {
-        self.stores()[0].max_transactions()
-    }
-
     fn retention(&self, group: &ConsumerGroup) -> Option<Duration> {
         self.stores()[0].retention(group)
     }

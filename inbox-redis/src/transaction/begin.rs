@@ -32,7 +32,7 @@ impl Permits {
         }
         guards.db.poll_evictions().await;
         let connection = Connection::open(&guards.db.pool, Purpose::Transaction).await?;
-        Ok(RedisTx::new(connection, Some(permit), Arc::clone(guards)))
+        Ok(RedisTx::new(connection, permit, Arc::clone(guards)))
     }
 
     async fn permit(&self) -> Result<OwnedSemaphorePermit> {

@@ -72,7 +72,7 @@ pub struct RedisTx {
     /// Whether the transaction replaces or cancels a pending message.
     pub(crate) has_replaced: bool,
     pub(crate) enqueues: UnfinishedEnqueues,
-    _permit: Option<OwnedSemaphorePermit>,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// A record that the commit writes.
@@ -92,7 +92,7 @@ struct Change {
 }
 
 impl RedisTx {
-    pub(crate) fn new(connection: Connection, permit: Option<OwnedSemaphorePermit>, guards: Arc<Guards>) -> Self {
+    pub(crate) fn new(connection: Connection, permit: OwnedSemaphorePermit, guards: Arc<Guards>) -> Self {
         Self {
             connection,
             guards,

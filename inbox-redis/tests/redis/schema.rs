@@ -270,20 +270,10 @@ async fn newer_version_is_refused() {
 }
 
 #[tokio::test]
-#[allow(deprecated, reason = "this tests the deprecated items")]
-async fn deprecated_items_work_on_old_data() {
-    let (server, database) = restore(V1).await;
-    let builder = RedisInbox::builder().tag("billing");
+async fn tag_in_the_prefix_finds_the_records_of_a_tagged_store() {
+    let (server, _) = restore(V1).await;
+    let builder = RedisInbox::builder().prefix("{billing}:inbox");
     let inbox = Inbox::new(builder.connect(server.url()).await.unwrap(), GROUP).unwrap();
-    let store = inbox.store();
-    let mut tx = store.begin_on(database.connection.clone()).await.unwrap();
-    assert!(inbox.try_claim(&mut tx, id("own")).await.unwrap().is_new());
-    store.commit(tx).await.unwrap();
-    for (name, is_new) in [("done", false), ("own", false), ("new", true), ("new", false)] {
-        assert_eq!(
-            store.claim_now(inbox.group(), id(name)).await.unwrap().is_new(),
-            is_new,
-            "{name}"
-        );
-    }
+    assert!(is_duplicate(&inbox, id("done")).await);
+    assert!(!is_duplicate(&inbox, id("new")).await);
 }

@@ -236,6 +236,13 @@ impl Statements {
     }
 }
 
+/// Prints the name of the table.
+impl fmt::Display for SqliteTable {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.sql.names.plain)
+    }
+}
+
 impl fmt::Debug for Statements {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Statements")

@@ -220,32 +220,3 @@ async fn missing_trigger_is_reported_and_repaired() {
     inbox.setup().await.unwrap();
     assert_eq!(process_due(&inbox).await, ["waiting"]);
 }
-
-#[tokio::test]
-#[allow(deprecated, reason = "older programs use these items")]
-async fn store_works_on_the_callers_connection() {
-    let database = Database::new();
-    let inbox = Inbox::new(SqliteInbox::from_connection(database.connect()).await.unwrap(), "group").unwrap();
-    inbox.setup().await.unwrap();
-    assert!(process(&inbox, "a").await.unwrap().may_acknowledge());
-    let mut connection = database.connect();
-    let tx = connection.transaction().unwrap();
-    let claims = inbox
-        .store()
-        .try_claim_batch_in(&tx, inbox.group(), &[id("a").into(), id("b").into()]);
-    let are_new: Vec<bool> = claims
-        .unwrap()
-        .into_iter()
-        .map(|claim| claim.unwrap().is_new())
-        .collect();
-    assert_eq!(are_new, [false, true]);
-
-    for sql in ["BEGIN", "ATTACH ':memory:' AS other"] {
-        let connection = database.connect();
-        connection.execute_batch(sql).unwrap();
-        assert_eq!(
-            SqliteInbox::from_connection(connection).await.unwrap_err().kind(),
-            ErrorKind::InvalidInput
-        );
-    }
-}

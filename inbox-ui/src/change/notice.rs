@@ -22,7 +22,6 @@ pub(crate) struct Notice {
     /// The message id, if the action targeted a single message.
     which: Option<String>,
     /// The job's handle in `App::jobs`.
-    #[serde(alias = "retry")]
     job: Option<u64>,
 }
 
@@ -34,9 +33,7 @@ pub(super) fn link_for(target: &Target, change: PendingChange, job: &Job, handle
     if let ([id], true) = (target.messages.as_slice(), back.starts_with("group?")) {
         fields.push(("which", id.clone()));
     }
-    if change == PendingChange::Retry {
-        fields.push(("retry", handle.to_string()));
-    } else if !is_done || target.shown.is_some() || target.discarded_from.is_some() {
+    if change == PendingChange::Retry || !is_done || target.shown.is_some() || target.discarded_from.is_some() {
         fields.push(("job", handle.to_string()));
     }
     form_urlencoded::Serializer::for_suffix(back, 0)

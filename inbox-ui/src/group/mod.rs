@@ -142,9 +142,6 @@ async fn matching_errors<S: Pending>(
             cached
                 .groups
                 .retain(|error| error.pattern == *only || input::printable(&error.pattern) == *only);
-            if cached.groups.is_empty() {
-                cached = app::errors(inbox, filter).await?; // the link may use an older version's error pattern
-            }
             Ok(Some(cached))
         }
         _ => app::errors(inbox, filter).await.map(Some),

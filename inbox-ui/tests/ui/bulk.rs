@@ -173,20 +173,6 @@ async fn undo_works_after_a_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pattern_of_an_earlier_version_selects_the_same_messages() {
-    let inbox = billing();
-    for name in ["ann", "joann"] {
-        park(&inbox, &dead(&inbox, name, &format!("{name}@example.com is full"))).await;
-    }
-    let (router, error) = (crate::router(inbox.clone()), "error=ann%40example.com+is+full");
-    get(&router, &format!("/group?name=billing&{error}"))
-        .await
-        .assert_shows("1 matching message");
-    post(&router, "/retry", &format!("group=billing&{error}")).await;
-    assert_eq!(dead_waiting_discarded(&inbox).await, [1, 1, 0]);
-}
-
-#[tokio::test(start_paused = true)]
 async fn discard_says_that_an_undo_does_not_block_keys_again() {
     for blocks_key in [false, true] {
         let inbox = billing();

@@ -37,7 +37,7 @@ async fn retry_of_one_message_can_be_repeated() {
             "group=billing&message=order-1&back=group%3Fname%3Dbilling",
         )
         .await;
-        let notice = "group?name=billing&did=retry&changed=1&which=order-1&retry=";
+        let notice = "group?name=billing&did=retry&changed=1&which=order-1&job=";
         assert!(answer.location().starts_with(notice), "{}", answer.location());
         assert_eq!(state(&inbox, "order-1").await, Some(PendingState::Waiting));
         let page = get(&router, &format!("/{}", answer.location())).await.body;
@@ -81,7 +81,7 @@ async fn messages_with_one_error_change_together() {
     assert!(
         answer
             .location()
-            .starts_with("group?name=billing&did=retry&changed=1&retry=")
+            .starts_with("group?name=billing&did=retry&changed=1&job=")
     );
     assert_eq!(state(&inbox, "order-3").await, Some(PendingState::Waiting));
 

@@ -1,4 +1,7 @@
-//! What `write.rs` stores, and `check.rs` expects. This file also compiles with the commits 09cf252 and 6abc485.
+//! What `write.rs` stores, and `check.rs` expects.
+
+#[path = "recipes.rs"]
+mod recipes;
 
 use std::time::Duration;
 
@@ -43,9 +46,8 @@ pub(crate) fn payload(name: &str) -> Vec<u8> {
     [b"\x00\xff", name.as_bytes()].concat()
 }
 
-#[allow(deprecated, reason = "released programs use it")]
 pub(crate) fn follow_up<S: Transactions>(outbox: &Outbox<S>, cause: &Message) -> NewMessage {
-    let invoice = outbox.follow_up(cause, "invoices", cause.payload.clone());
+    let invoice = recipes::follow_up(outbox, cause, "invoices", &cause.payload).unwrap();
     invoice.ordering_key(key(&cause.original_id))
 }
 

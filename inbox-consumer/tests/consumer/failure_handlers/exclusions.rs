@@ -37,9 +37,12 @@ async fn never_runs_for_possible_effects_bad_ids_unknown_types_bad_payloads_or_r
     assert_eq!(mismatches.count(), 2, "{dead:#?}");
 
     // After an operator's retry, only the missing id and the reread are still known.
-    #[allow(deprecated, reason = "it also retries messages that may have effects")]
     for dead in &dead {
-        assert!(setup.inbox.retry(dead.message.id).await.unwrap());
+        assert!(
+            inbox_core::Pending::retry(setup.inbox.store(), &dead.key())
+                .await
+                .unwrap()
+        );
     }
     let counts = finish(setup.consumer(), routes()).await;
     assert_eq!((counts.dead, counts.handled_failures), (5, 1));

@@ -136,11 +136,6 @@ forward! {
             self.0.pool_size()
         }
 
-        #[allow(deprecated, reason = "every method is forwarded")]
-        fn max_transactions(&self) -> Option<NonZeroUsize> {
-            self.0.max_transactions()
-        }
-
         fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
             self.0.classify(error)
         }

@@ -198,11 +198,6 @@ forward! {
         self.store.pool_size()
     }
 
-    #[allow(deprecated, reason = "every method is forwarded")]
-    fn max_transactions(&self) -> Option<NonZeroUsize> {
-        self.store.max_transactions()
-    }
-
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         self.store.classify(error)
     }

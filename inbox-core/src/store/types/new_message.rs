@@ -144,8 +144,8 @@ impl NewMessage {
         (pending, self.delay)
     }
 
-    /// Marks the id as derived from the message's cause, subject and payload.
-    #[doc(hidden)]
+    /// Marks the id as derived from the message's cause, subject and payload. Two messages with this id then also
+    /// conflict if they differ only in their [delay](Self::delay()).
     pub const fn with_derived_id(mut self) -> Self {
         self.id_origin = IdOrigin::Content(self.message.id);
         self

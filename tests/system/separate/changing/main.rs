@@ -32,7 +32,6 @@ async fn survives<Old: Store, New: Store>(old: &Inbox<Old>, change: impl AsyncFn
         "ERROR",
         "code=commits_lost*",
         "code=checkpoints_disabled",
-        "code=follow_up_may_repeat",
         "code=records_gone",
         "code=out_of_order_*",
     ] {
