@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, UNIX_EPOCH};
 
 use clap::ValueEnum;
-use inbox::{Broker, Committed, Delivery, Fetched, Inbox, Message, MessageId, Transactions, async_trait};
+use inbox::{Broker, Committed, Delivery, Fetched, IdSource, Inbox, Message, MessageId, Transactions, async_trait};
 
 use crate::Result;
 
@@ -69,6 +69,10 @@ impl Broker for Endless {
     }
 
     fn ack_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
         None
     }
 }

@@ -67,11 +67,11 @@
 //! # The verdict
 //!
 //! Several required tests need an optional [`Fixture`] method, such as [`Fixture::fail_statement`]. Without the method,
-//! the rule is **not verified**: the test does not fail, but the store may still lose messages. The [`Report`] starts
+//! the rule is **not verified**: no check has failed, but the store may still lose messages. The [`Report`] starts
 //! with a verdict that lists each such rule, its risk and the method to implement. If a rule **cannot apply** to your
 //! database, return the reason from [`Fixture::cannot`] instead.
 //!
-//! [`Report::is_verified`] and `laws!(strict: fixture)` accept a store only if no test fails and no required rule is
+//! [`Report::is_verified`] and [`laws!`] accept a store only if no test fails and no required rule is
 //! left unverified.
 //!
 //! # Further checks
@@ -122,7 +122,7 @@ pub use any_database::AnyDatabase;
 pub use capability::{Capability, Support};
 pub use fixture::Fixture;
 #[doc(hidden)]
-pub use harness::{Mode, Test, test};
+pub use harness::{Test, test};
 /// Re-exported because implementations of [`Fixture`] need it.
 pub use inbox_core::async_trait;
 pub use key_value::KeyValueFixture;
@@ -135,9 +135,8 @@ pub use timing::{Measurement, Timing, Work};
 
 /// Generates one `#[test]` per [`Law`]. Each test runs on the fixture that the given expression returns.
 ///
-/// **Prefer `laws!(strict: fixture)`**, which also fails each required test that is [not
-/// verified](crate#the-verdict) because the fixture lacks a method. Without `strict:`, such a test prints a warning and
-/// passes.
+/// A required test also fails if its rule is [not verified](crate#the-verdict) because the fixture lacks a method. A
+/// `strict:` before the expression has no effect.
 ///
 /// The expression runs once per test, and may contain `.await`. To test several configurations of a store, use one
 /// module for each:
@@ -170,7 +169,7 @@ pub use timing::{Measurement, Timing, Work};
 /// }
 /// mod not_waiting {
 ///     # use inbox_core::WaitPolicy;
-///     inbox_conformance::laws!(strict: super::Place::new(WaitPolicy::DontWait).await);
+///     inbox_conformance::laws!(super::Place::new(WaitPolicy::DontWait).await);
 /// }
 /// # fn main() {}
 /// ```
@@ -182,19 +181,19 @@ pub use timing::{Measurement, Timing, Work};
 #[macro_export]
 macro_rules! laws {
     (strict: $fixture:expr $(,)?) => {
-        $crate::__each_law! { __law_tests! { ($fixture, Strict) } }
+        $crate::laws!($fixture);
     };
     ($fixture:expr $(,)?) => {
-        $crate::__each_law! { __law_tests! { ($fixture, Lenient) } }
+        $crate::__each_law! { __law_tests! { ($fixture) } }
     };
 }
 
 #[doc(hidden)]
 #[macro_export]
 macro_rules! __law_tests {
-    (($fixture:expr, $mode:ident) $($law:ident $name:ident $promise:literal;)*) => {
+    (($fixture:expr) $($law:ident $name:ident $promise:literal;)*) => {
         fn __test(test: $crate::Test) {
-            $crate::test(test, $crate::Mode::$mode, async || $fixture);
+            $crate::test(test, async || $fixture);
         }
 
         #[test]

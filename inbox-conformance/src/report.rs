@@ -75,16 +75,10 @@ pub enum Outcome {
 }
 
 impl Report {
-    /// Returns `true` if no law (conformance test) failed. Required tests may have been skipped, so prefer
-    /// [`is_verified`](Self::is_verified).
-    pub fn is_conforming(&self) -> bool {
-        self.failures().next().is_none()
-    }
-
     /// Returns `true` if no test failed, and no required rule was left [unverified](crate#the-verdict) because the
     /// fixture lacks a method. Considers only the tests that the [options](crate::Options::only) selected.
     pub fn is_verified(&self) -> bool {
-        self.is_conforming() && !self.laws.iter().any(LawReport::is_unverified)
+        self.failures().next().is_none() && !self.laws.iter().any(LawReport::is_unverified)
     }
 
     /// Returns the outcomes of all laws that ran, in order.

@@ -55,7 +55,7 @@ pub(crate) async fn report<F>(
         timings: Ok(Vec::new()),
     };
     if let Some(backlogs) = options.measured_backlogs() {
-        report.timings = if report.is_conforming() {
+        report.timings = if report.failures().next().is_none() {
             measure(backlogs, options, erase(fixture().await)).await
         } else {
             Err("a test failed".into())

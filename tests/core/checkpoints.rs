@@ -59,6 +59,10 @@ impl Checkpoints for Watched {
         self.request().await?.swap_checkpoint(group, swap).await
     }
 
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        self.request().await?.has_processed_messages(group).await
+    }
+
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
         self.request().await?.redate_record(key, expected, new).await
     }

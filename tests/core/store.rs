@@ -10,6 +10,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, InboxStore, Key, MemoryInbox, MemoryTx, MessageId,
     Outcome, Pending, Result, RetryPolicy, Transactions, Upkeep, WaitPolicy, async_trait,
@@ -146,6 +147,10 @@ impl Transactions for Faulty {
     fn longest_wait(&self) -> Duration {
         let default = self.memory.longest_wait();
         self.longest_wait.get().copied().unwrap_or(default)
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut Tx) -> Option<&'t mut UnfinishedEnqueues> {
+        self.memory.unfinished_enqueues(tx)
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = Tx>> {

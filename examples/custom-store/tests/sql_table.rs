@@ -47,7 +47,7 @@ fn fixture(schema: String) -> KeyValueFixture {
 }
 
 mod laws {
-    inbox_conformance::laws!(strict: super::fixture(super::unique_name()));
+    inbox_conformance::laws!(super::fixture(super::unique_name()));
 }
 
 /// Otherwise, the laws would run in one process.

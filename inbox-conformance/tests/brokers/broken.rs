@@ -7,7 +7,7 @@ use std::time::Duration;
 use inbox_conformance::async_trait;
 use inbox_conformance::broker::{Fixture, Publishing};
 use inbox_consumer::broker::{Log, LogPosition};
-use inbox_consumer::{Broker, Committed, DeliveryOrder, Fetched, MemoryBroker, Publisher};
+use inbox_consumer::{Broker, Committed, DeliveryOrder, Fetched, IdSource, MemoryBroker, Publisher};
 use inbox_core::{Error, ErrorKind, Headers, Message, MessageId, Result};
 
 use crate::broken_log::{BrokenLog, Messages, PARTITION};
@@ -261,6 +261,10 @@ impl Broker for Broken {
 
     fn ack_deadline(&self) -> Option<Duration> {
         self.inner.ack_deadline()
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
+        self.inner.id_source()
     }
 
     fn keep_order(&self) -> DeliveryOrder {

@@ -71,7 +71,7 @@ async fn each_failure_of_a_coarse_clock_names_it() {
     let is_named = report
         .failures()
         .all(|failure| failure.likely_cause.contains("whole seconds"));
-    assert!(is_named && !report.is_conforming(), "{report}");
+    assert!(is_named && report.failures().count() > 0, "{report}");
 }
 
 #[tokio::test]

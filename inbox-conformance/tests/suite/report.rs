@@ -24,7 +24,7 @@ fn backlogs(report: &Report) -> Vec<(Work, usize, usize)> {
 #[tokio::test]
 async fn correct_store_passes_on_one_thread() {
     let report = report_of(Mistake::None, Options::new().backlogs(1, 250)).await;
-    assert!(report.is_conforming(), "{report}");
+    assert!(report.failures().next().is_none(), "{report}");
     assert_prints(&report, "\n\nrequired rules:\npassed           first, together, once, ");
     assert_prints(&report, "\nnetwork          skipped; risk: after a broken connection");
 
@@ -52,7 +52,7 @@ async fn correct_store_passes_on_one_thread() {
 #[tokio::test]
 async fn store_with_only_the_required_methods_conforms_and_lacks_every_capability() {
     let report = report_of(Mistake::HasNothingOptional, Options::new().backlogs(10, 20)).await;
-    assert!(report.is_conforming(), "{report}");
+    assert!(report.failures().next().is_none(), "{report}");
     for &capability in Capability::ALL {
         assert_eq!(report.support(capability), Some(Support::Absent), "{capability}");
         let line = format!("\n{capability:<17}absent; without it, {}\n", capability.without_it());
@@ -117,7 +117,10 @@ async fn some_laws_prove_no_capability_and_measure_nothing() {
 #[tokio::test]
 async fn measurement_that_fails_does_not_fail_the_store() {
     let report = report_of(Mistake::RefusesGroupOfTimings, Options::new()).await;
-    assert!(report.is_conforming() && report.timings().is_empty(), "{report}");
+    assert!(
+        report.failures().next().is_none() && report.timings().is_empty(),
+        "{report}"
+    );
     assert_prints(
         &report,
         "time per message: not measured, because the run with backlogs of 100 and 10000",

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use inbox_conformance::{Fixture, Law, async_trait};
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Enqueued, Error, ErrorKind, Health, Inbox, InboxStore, Key,
     MemoryInbox, MemoryTx, MessageId, Pending, PendingMessage, PendingState, Processed, Purge, PurgeCursor, Purged,
@@ -182,6 +183,8 @@ pub(crate) struct Tx {
     open: Option<MemoryTx<Vec<String>>>,
     claimed: Vec<(ConsumerGroup, Delivery)>,
     has_failed_statement: bool,
+    /// `commit` does not check this counter, so that the law `enqueue_failed` has a fault to find.
+    enqueues: UnfinishedEnqueues,
 }
 
 impl Tx {
@@ -360,6 +363,7 @@ impl Transactions for Store {
             open: Some(self.memory.begin().await?),
             claimed: Vec::new(),
             has_failed_statement: false,
+            enqueues: UnfinishedEnqueues::default(),
         })
     }
 
@@ -410,6 +414,10 @@ impl Transactions for Store {
             Mistake::HasNothingOptional => Duration::from_secs(1),
             _ => self.memory.longest_wait(),
         }
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut Tx) -> Option<&'t mut UnfinishedEnqueues> {
+        Some(&mut tx.enqueues)
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = Tx>> {

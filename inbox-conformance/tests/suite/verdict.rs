@@ -83,7 +83,7 @@ async fn verdict_lists_each_unverified_rule_with_its_method_in_50_lines() {
     const MAX_LINES: usize = 50;
     let report = report_of(&[], minimal).await;
     let text = report.to_string();
-    assert!(report.is_conforming() && !report.is_verified(), "{text}");
+    assert!(report.failures().next().is_none() && !report.is_verified(), "{text}");
     assert!(
         text.starts_with("verdict: NOT VERIFIED. No test failed, but 9 required rule(s)"),
         "{text}"
@@ -140,7 +140,7 @@ async fn purge_needs_advance_clock_even_if_clock_cannot_apply() {
         ..minimal()
     };
     let report = report_of(&[Law::Purge], fixture).await;
-    assert!(report.is_conforming() && !report.is_verified(), "{report}");
+    assert!(report.failures().next().is_none() && !report.is_verified(), "{report}");
 }
 
 async fn handover_without_a_server(mistake: Mistake) -> Report {
@@ -161,7 +161,7 @@ async fn lock_timeout_as_duplicate_fails_without_a_server() {
 #[tokio::test(start_paused = true)]
 async fn lock_timeout_that_is_too_long_to_reach_is_not_verified() {
     let report = handover_without_a_server(Mistake::WaitsForAnHour).await;
-    assert!(report.is_conforming() && !report.is_verified(), "{report}");
+    assert!(report.failures().next().is_none() && !report.is_verified(), "{report}");
     assert!(report.to_string().contains("`longest_wait` of at most"), "{report}");
 }
 
@@ -179,7 +179,7 @@ async fn blanket_promise_does_not_fail_a_test_that_lacks_its_hook() {
         Law::Network,
     ];
     let report = report_of(&laws, fixture).await;
-    assert!(report.is_conforming() && !report.is_verified(), "{report}");
+    assert!(report.failures().next().is_none() && !report.is_verified(), "{report}");
 }
 
 #[tokio::test]
@@ -246,7 +246,7 @@ fn run_tests(filters: &[&str], settings: &[(&str, &str)]) -> (bool, String) {
     (output.status.success(), text)
 }
 
-/// The environment variable that makes the tests in `lenient` and `strict` run on a fixture that declares nothing.
+/// The environment variable that makes the tests in `plain` and `strict` run on a fixture that declares nothing.
 const WITHOUT_HOOKS: &str = "INBOX_TEST_WITHOUT_HOOKS";
 
 const LIST_SKIPS: &str = "INBOX_CONFORMANCE_LIST_SKIPS";
@@ -259,7 +259,7 @@ fn fixture_for_macros() -> Minimal {
     }
 }
 
-mod lenient {
+mod plain {
     inbox_conformance::laws!(super::fixture_for_macros());
 }
 
@@ -268,10 +268,10 @@ mod strict {
 }
 
 #[test]
-fn laws_macro_warns_about_an_unverified_rule_without_nocapture() {
-    let (has_passed, text) = run_tests(&["verdict::lenient::failed_statement", "verdict::lenient::take"], &[]);
+fn laws_macro_fails_an_unverified_rule() {
+    let (has_passed, text) = run_tests(&["verdict::plain::failed_statement", "verdict::plain::take"], &[]);
     assert!(
-        has_passed && text.contains("law `failed_statement` is NOT VERIFIED"),
+        !has_passed && text.contains("law `failed_statement` is NOT VERIFIED"),
         "{text}"
     );
     assert!(text.contains("implement `Fixture::fail_statement`"), "{text}");
@@ -284,9 +284,9 @@ fn laws_macro_warns_about_an_unverified_rule_without_nocapture() {
 
 #[test]
 fn laws_macro_lists_each_skipped_test_on_request() {
-    let (_, text) = run_tests(&["verdict::lenient::take"], &[(LIST_SKIPS, "1")]);
+    let (_, text) = run_tests(&["verdict::plain::take"], &[(LIST_SKIPS, "1")]);
     for law in [Law::Take, Law::TakeBatch] {
-        let notice = format!("verdict::lenient::{law}: law `{law}` does not apply: ");
+        let notice = format!("verdict::plain::{law}: law `{law}` does not apply: ");
         assert!(text.contains(&notice), "{text}");
     }
 }

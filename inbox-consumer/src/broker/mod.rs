@@ -2,10 +2,9 @@
 //!
 //! | to support | implement |
 //! | --- | --- |
-//! | consuming (**required**) | [`fetch`](Broker::fetch), [`ack`](Broker::ack), [`nack`](Broker::nack), [`extend`](Broker::extend) and [`ack_deadline`](Broker::ack_deadline) |
+//! | consuming (**required**) | [`fetch`](Broker::fetch), [`ack`](Broker::ack), [`nack`](Broker::nack), [`extend`](Broker::extend), [`ack_deadline`](Broker::ack_deadline) and [`id_source`](Broker::id_source) |
 //! | message order and partitions | [`keep_order`](Broker::keep_order), [`key_scope`](Broker::key_scope), [`is_current`](Broker::is_current), [`close`](Broker::close) |
 //! | recovery from database restores and broker replays | [`Log`], returned by [`Broker::log`] |
-//! | rejecting a changed id source, and [sortable message ids](crate::OrderedIds) | [`id_source`](Broker::id_source) |
 //! | publishing from an outbox | [`Publisher`](crate::Publisher) |
 //! | health and configuration checks | [`source`](Broker::source), [`ping`](Broker::ping) |
 //! | higher throughput and bounded memory | [`ack_batch`](Broker::ack_batch), [`fetch_within`](Broker::fetch_within) |
@@ -183,14 +182,12 @@ pub trait Broker: Send + Sync + 'static {
     ///
     /// Replacing the source, or turning [ordered ids](crate::OrderedIds) on or off, changes message ids, so existing
     /// records would no longer catch duplicates. The consumer checks the returned source at startup, and fails to start
-    /// if it does not match the group's records. The default implementation returns `None`, which counts as unordered,
-    /// and leaves a replacement unnoticed.
+    /// if it does not match the group's records. Return `None` only if the broker uses no [`IdSource`]. Its ids
+    /// then count as unordered, and a change to them goes unnoticed.
     ///
     /// By convention, a broker lets applications set this source with an `ids(impl Into<IdSource>)` method, and exports
     /// the name of its id header as a constant.
-    fn id_source(&self) -> Option<IdSource> {
-        None
-    }
+    fn id_source(&self) -> Option<IdSource>;
 
     /// Checks that the broker is reachable, without subscribing or consuming a message.
     ///

@@ -6,6 +6,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use inbox_core::Result;
 
+use crate::broker::ids::IdSource;
 use crate::broker::{Broker, Committed, Fetched};
 
 /// The placeholder broker of [`Consumer::from_store`](crate::Consumer::from_store). It never delivers a message.
@@ -34,6 +35,10 @@ impl Broker for NoBroker {
     }
 
     fn ack_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
         None
     }
 }

@@ -387,7 +387,7 @@ fn mismatch_error(inbox: &AnyInbox, first: u64, end: u64) -> Error {
     };
     startup_error(format!(
         "the group {} has records that this consumer would not recognize; its id source must end with `{setting}`, and \
-         a custom broker must implement `Broker::id_source`",
+         a custom broker must return it from `Broker::id_source`",
         inbox.group()
     ))
 }

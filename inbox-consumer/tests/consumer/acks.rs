@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use inbox_consumer::{Broker, Committed, Consumer, Fetched, MemoryBroker};
+use inbox_consumer::{Broker, Committed, Consumer, Fetched, IdSource, MemoryBroker};
 use inbox_core::{BoxError, Result, async_trait};
 use tokio::time::sleep;
 
@@ -40,6 +40,10 @@ impl Broker for Noting {
 
     fn ack_deadline(&self) -> Option<Duration> {
         self.0.ack_deadline()
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
+        self.0.id_source()
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use inbox_consumer::{Broker, Committed, Consumer, Fetched, MemoryBroker, Routes, TestKit};
+use inbox_consumer::{Broker, Committed, Consumer, Fetched, IdSource, MemoryBroker, Routes, TestKit};
 use inbox_core::{BoxError, Error, Message, MessageId, NewMessage, Result, Timer, Transactions, async_trait};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -70,6 +70,10 @@ impl Broker for Untimed {
     }
 
     fn ack_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
         None
     }
 }

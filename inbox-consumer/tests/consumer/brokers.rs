@@ -3,7 +3,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use inbox_consumer::{Broker, Committed, Consumer, DeliveryOrder, Fetched, MemoryBroker};
+use inbox_consumer::{Broker, Committed, Consumer, DeliveryOrder, Fetched, IdSource, MemoryBroker};
 use inbox_core::{Error, ErrorKind, Result, async_trait};
 use tokio::time::sleep;
 
@@ -44,6 +44,10 @@ impl Broker for Other {
 
     fn ack_deadline(&self) -> Option<Duration> {
         self.0.ack_deadline()
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
+        self.0.id_source()
     }
 
     fn keep_order(&self) -> DeliveryOrder {

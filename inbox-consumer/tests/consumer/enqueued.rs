@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use inbox_consumer::Consumer;
-use inbox_core::{ErrorKind, Key, MessageId, NewMessage, Pending, Transactions};
-use inbox_test_support::warnings;
+use inbox_core::{ErrorKind, MessageId, NewMessage, Pending, Transactions};
 use tokio::time::sleep;
 
 use crate::store::{Setup, Store, handle};
@@ -76,18 +75,13 @@ async fn store_without_pending_messages_is_refused() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn store_that_cannot_refuse_the_commit_after_a_failed_enqueue_says_so() {
-    let setup = Setup::new();
-    let leased = Key::new(setup.inbox.group().clone(), MessageId::new("leased").unwrap());
-    let _lease = setup.store().acquire(&leased, HOUR).await.unwrap();
-    let test = async {
-        let mut tx = setup.store().begin().await.unwrap();
-        for _ in 0..2 {
-            setup.inbox.enqueue(&mut tx, job("free")).await.unwrap();
-        }
-        setup.inbox.enqueue(&mut tx, job("leased")).await.unwrap_err();
-    };
-    let said = warnings("code=enqueue_incomplete", test).await;
-    assert!(matches!(&said[..], [one] if one.contains("leased")), "{said:?}");
-    assert!(said[0].contains("roll back"), "{said:?}");
+async fn store_that_cannot_refuse_the_commit_after_a_failed_enqueue_cannot_enqueue() {
+    let mut store = Setup::new().store().clone();
+    store.counts_enqueues = false;
+    let setup = Setup::with(store);
+    let mut tx = setup.store().begin().await.unwrap();
+    let error = setup.inbox.enqueue(&mut tx, job("a")).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unsupported);
+    let _refused = setup.store().commit(tx).await;
+    assert!(setup.inbox.find(MessageId::new("a").unwrap()).await.unwrap().is_none());
 }

@@ -206,4 +206,8 @@ impl Broker for Once {
     fn ack_deadline(&self) -> Option<Duration> {
         None
     }
+
+    fn id_source(&self) -> Option<IdSource> {
+        None
+    }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_consumer::{Broker, Committed, Consumer, Fetched};
+use inbox_consumer::{Broker, Committed, Consumer, Fetched, IdSource};
 use inbox_core::{BoxError, Error, ErrorKind, Inbox, MemoryInbox, Message, Result, async_trait};
 use tokio::time::sleep;
 
@@ -181,6 +181,10 @@ impl Broker for IdleBroker {
     }
 
     fn ack_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
         None
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{BrokerEvent, Consumer, MemoryBroker};
 use inbox_core::store::Due;
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::store::internal::OfferSlot;
 use inbox_core::{
     Acquired, BoxError, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd,
@@ -34,6 +35,7 @@ pub(crate) struct Store {
     /// The results of the next commits. Later commits succeed.
     commits: Arc<Mutex<VecDeque<Commit>>>,
     keeps_pending: bool,
+    pub(crate) counts_enqueues: bool,
     keeps_checkpoints: bool,
     /// Whether `redate_record` changes records that have a fingerprint.
     pub(crate) can_redate: bool,
@@ -87,6 +89,7 @@ impl Store {
             ended: Arc::default(),
             commits: Arc::default(),
             keeps_pending: true,
+            counts_enqueues: true,
             keeps_checkpoints: false,
             can_redate: true,
             lookups: Arc::default(),
@@ -295,6 +298,10 @@ impl Transactions for Store {
 
     fn classify(&self, error: &(dyn StdError + 'static)) -> Option<ErrorKind> {
         error.downcast_ref::<DriverError>().map(|driver| driver.0)
+    }
+
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut Tx) -> Option<&'t mut UnfinishedEnqueues> {
+        self.memory.unfinished_enqueues(tx).filter(|_| self.counts_enqueues)
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = Tx>> {

@@ -5,10 +5,10 @@ use std::time::SystemTime;
 
 use async_trait::async_trait;
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::Result;
 use crate::message::{ConsumerGroup, Key, MessageId};
 #[cfg(doc)]
-use crate::{Checkpoint, Inbox, InboxStore, Upkeep};
+use crate::{Checkpoint, ErrorKind, Inbox, InboxStore, Upkeep};
 
 /// A prefix that matches no row of the checkpoint table. Every read of that table also returns the store's current
 /// time, so reading this prefix fetches only the time.
@@ -113,15 +113,9 @@ pub trait Checkpoints: Send + Sync {
     ///
     /// # Errors
     ///
-    /// Implementations return [`ErrorKind::Unsupported`] if they cannot tell within a few seconds, as the default
-    /// implementation always does. The consumer then logs a warning and starts anyway.
-    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
-        let _ = group;
-        Err(Error::new(
-            ErrorKind::Unsupported,
-            "this store cannot tell whether a group has processed messages",
-        ))
-    }
+    /// Implementations return [`ErrorKind::Unsupported`] if they cannot tell within a few seconds. The consumer then
+    /// logs a warning and starts anyway.
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool>;
 
     /// Returns each shard's checkpoints, if this store presents several shards as one to operator tools. The default
     /// implementation returns an empty list, which means that the store is not sharded.

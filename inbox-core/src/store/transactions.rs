@@ -371,8 +371,8 @@ pub trait Transactions: InboxStore {
     /// An enqueue stays unfinished if its future is dropped. The default [`enqueue`](Self::enqueue) also stays
     /// unfinished if it fails when it may have written the deduplication record but not the message.
     ///
-    /// The default implementation returns `None`. An unfinished enqueue then only logs a warning, and committing `tx`
-    /// can lose the message.
+    /// The default implementation returns `None`. The default `enqueue` then fails with
+    /// [`ErrorKind::Unsupported`], because committing `tx` could lose the message.
     fn unfinished_enqueues<'t>(&self, tx: &'t mut Self::Tx) -> Option<&'t mut UnfinishedEnqueues> {
         let _ = tx;
         None

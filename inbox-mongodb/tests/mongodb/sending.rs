@@ -127,11 +127,7 @@ async fn cancel_everywhere(shop: &Shop, call: Call, commit: Commit, order: Order
         }
         assert_eq!(stored, [0; 3], "{name}");
         // The driver does not ask the server to commit a transaction in which no operation has ended.
-        let codes = [
-            "code=mongodb_enqueue_aborted",
-            "code=enqueue_canceled",
-            "code=enqueue_incomplete",
-        ];
+        let codes = ["code=mongodb_enqueue_aborted", "code=enqueue_canceled"];
         let has_warned = order == Order::Never && codes.iter().any(|code| warnings.count(code) > 0);
         assert!(committed.is_err() || has_warned, "{name}");
         assert_eq!(*session.id(), session_id, "{name}");

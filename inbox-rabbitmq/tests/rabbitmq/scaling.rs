@@ -5,7 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use inbox_consumer::{Broker, Committed, Consumer, ConsumerCounts, FetchLimit, Fetched, LiveCounts, LiveStatus};
+use inbox_consumer::{
+    Broker, Committed, Consumer, ConsumerCounts, FetchLimit, Fetched, IdSource, LiveCounts, LiveStatus,
+};
 use inbox_core::{BoxError, Inbox, MemoryInbox, Result};
 use inbox_rabbitmq::{Queue, RabbitMq, Receipt};
 use tokio::sync::{oneshot, watch};
@@ -51,6 +53,10 @@ impl Broker for Watched {
 
     fn ack_deadline(&self) -> Option<Duration> {
         self.broker.ack_deadline()
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
+        self.broker.id_source()
     }
 
     async fn close(&self) -> Result<()> {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use inbox_consumer::broker::{Excerpt, Log, LogPosition, LogProgress};
-use inbox_consumer::{Broker, Committed, FetchLimit, Fetched};
+use inbox_consumer::{Broker, Committed, FetchLimit, Fetched, IdSource};
 use inbox_core::uuid::Uuid;
 use inbox_core::{Message, MessageId, Result, async_trait};
 
@@ -117,6 +117,10 @@ impl Broker for Client {
     }
 
     fn ack_deadline(&self) -> Option<Duration> {
+        None
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
         None
     }
 

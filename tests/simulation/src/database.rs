@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::store::Due;
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     Acquired, Checkpoint, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error,
     ErrorKind, InboxStore, Key, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingCounts, PendingMessage,
@@ -265,6 +266,10 @@ impl Transactions for Database {
         self.carry().await
     }
 
+    fn unfinished_enqueues<'t>(&self, tx: &'t mut Tx) -> Option<&'t mut UnfinishedEnqueues> {
+        self.server.lock().memory.unfinished_enqueues(&mut tx.memory)
+    }
+
     fn pending(&self) -> Option<&dyn Pending<Tx = Tx>> {
         Some(self)
     }
@@ -297,6 +302,10 @@ impl Checkpoints for Database {
             Ok(is_written)
         })
         .await
+    }
+
+    async fn has_processed_messages(&self, _: &ConsumerGroup) -> Result<bool> {
+        Err(Error::new(ErrorKind::Unsupported, "the simulated store cannot tell"))
     }
 
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {

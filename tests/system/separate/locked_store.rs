@@ -78,6 +78,10 @@ impl<B: Broker> Broker for Watched<B> {
         self.broker.ack_deadline()
     }
 
+    fn id_source(&self) -> Option<IdSource> {
+        self.broker.id_source()
+    }
+
     async fn ping(&self) -> Result<()> {
         self.broker.ping().await
     }

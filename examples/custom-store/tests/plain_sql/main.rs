@@ -8,5 +8,5 @@ mod fixture;
 mod planted_bugs;
 
 mod laws {
-    inbox_conformance::laws!(strict: crate::fixture::Schema::new().await);
+    inbox_conformance::laws!(crate::fixture::Schema::new().await);
 }

@@ -64,7 +64,7 @@ async fn store_that_loses_messages_is_not_verified_by_a_minimal_fixture() {
     let report = run_with(&Options::new().backlogs(10, 20), fixture).await;
     let text = report.to_string();
     println!("{text}");
-    assert!(report.is_conforming() && !report.is_verified());
+    assert!(report.failures().next().is_none() && !report.is_verified());
     assert!(text.starts_with("verdict: NOT VERIFIED."));
     assert!(text.contains("\nfailed_statement skipped; risk: a message whose handler ignores a failed statement"));
     assert!(text.contains("implement `Fixture::fail_statement`"));

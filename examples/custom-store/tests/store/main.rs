@@ -42,7 +42,7 @@ fn redb_fixture() -> KeyValueFixture {
 }
 
 mod on_redb {
-    inbox_conformance::laws!(strict: super::redb_fixture());
+    inbox_conformance::laws!(super::redb_fixture());
 
     #[test]
     fn kills() {
@@ -63,7 +63,7 @@ fn fjall_fixture() -> KeyValueFixture {
 }
 
 mod on_fjall {
-    inbox_conformance::laws!(strict: super::fjall_fixture());
+    inbox_conformance::laws!(super::fjall_fixture());
 
     #[test]
     fn kills() {

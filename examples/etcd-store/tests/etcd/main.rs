@@ -36,7 +36,7 @@ fn fixture(name: String) -> KeyValueFixture {
 }
 
 mod laws {
-    inbox_conformance::laws!(strict: super::fixture(super::unique_name()));
+    inbox_conformance::laws!(super::fixture(super::unique_name()));
 }
 
 #[test]

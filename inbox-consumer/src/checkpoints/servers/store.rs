@@ -135,6 +135,10 @@ impl Checkpoints for RecordStore {
         with_store_timeout(&self.inbox, self.checkpoint_store()?.swap_checkpoint(group, swap)).await
     }
 
+    async fn has_processed_messages(&self, group: &ConsumerGroup) -> Result<bool> {
+        with_store_timeout(&self.inbox, self.checkpoint_store()?.has_processed_messages(group)).await
+    }
+
     async fn redate_record(&self, key: &Key, expected: SystemTime, new: SystemTime) -> Result<Option<SystemTime>> {
         with_store_timeout(&self.inbox, self.checkpoint_store()?.redate_record(key, expected, new)).await
     }

@@ -2,7 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_consumer::{Broker, Committed, DeliveryOrder, Fetched, MemoryBroker, Publisher};
+use inbox_consumer::{Broker, Committed, DeliveryOrder, Fetched, IdSource, MemoryBroker, Publisher};
+use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind,
     InboxStore, Key, MemoryInbox, Message, Pending, PendingCounts, PendingMessage, PendingState, Result, Transactions,
@@ -93,6 +94,10 @@ forward! {
 
 forward! {
     Transactions for MemoryInbox<Effects>, by reach {
+        fn unfinished_enqueues<'t>(&self, tx: &'t mut Tx) -> Option<&'t mut UnfinishedEnqueues> {
+            MemoryInbox::with_state(Effects::default()).unfinished_enqueues(tx)
+        }
+
         fn pending(&self) -> Option<&dyn Pending<Tx = Tx>> {
             Some(self)
         }
@@ -106,6 +111,7 @@ forward! {
     Checkpoints for MemoryInbox<Effects>, by reach {}
     fn read_checkpoints(group: &ConsumerGroup, prefix: &str) -> CheckpointRows;
     fn swap_checkpoint(group: &ConsumerGroup, swap: CheckpointSwap<'_>) -> bool;
+    fn has_processed_messages(group: &ConsumerGroup) -> bool;
     fn redate_record(key: &Key, expected: SystemTime, new: SystemTime) -> Option<SystemTime>;
 }
 
@@ -133,6 +139,10 @@ forward! {
         type Receipt = usize;
 
         fn ack_deadline(&self) -> Option<Duration> {
+            None
+        }
+
+        fn id_source(&self) -> Option<IdSource> {
             None
         }
 

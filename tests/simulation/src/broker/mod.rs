@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_consumer::broker::{Excerpt, Log, LogPosition, LogProgress};
-use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched};
+use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
 use inbox_core::{Error, Message, Result, async_trait};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
@@ -208,6 +208,10 @@ impl Broker for Client {
 
     fn ack_deadline(&self) -> Option<Duration> {
         (self.kind != Kind::Owned).then_some(ACK_DEADLINE)
+    }
+
+    fn id_source(&self) -> Option<IdSource> {
+        None
     }
 
     fn keep_order(&self) -> DeliveryOrder {
