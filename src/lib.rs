@@ -40,8 +40,8 @@
 //! | write a tool for operators | [`inbox_core::operators`] |
 //! | support another database or broker | [`inbox_core::store`] or [`inbox_consumer::broker`] |
 //!
-//! This page lists what most applications need. Everything else in [`inbox_core`] and [`inbox_consumer`] is available
-//! under `inbox::` too.
+//! This page lists what most applications need. The other types and traits of [`inbox_core`] and [`inbox_consumer`] are
+//! available under `inbox::` too.
 //!
 //! # Features
 //!
@@ -81,8 +81,28 @@
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
+// Names that the guide, the examples or a public signature need, but that few applications import.
+#[cfg(feature = "service")]
 #[doc(no_inline)]
-pub use {inbox_consumer::*, inbox_core::*};
+pub use inbox_consumer::Stop;
+#[doc(hidden)]
+pub use inbox_consumer::stored_texts;
+#[doc(no_inline)]
+pub use inbox_consumer::{
+    Broker, BrokerEvent, Committed, ConsumerCounts, Delivered, DeliveryOrder, Failed, FetchLimit, Fetched, HandlerFn,
+    LiveCounts, LiveStatus, Missed, Next, NoBroker, Payload, Prepared, Publisher, RouteFn, Routed, StepFn, WrapperFn,
+    broker,
+};
+#[doc(no_inline)]
+pub use inbox_core::{
+    Acquired, Answer, BatchResult, BlockedKey, Cancellation, Checkpoint, CheckpointRows, CheckpointSwap, Checkpoints,
+    ClaimIn, ConsumerGroup, Counts, Delay, EarlyEnd, EnqueueIn, Enqueued, ErrorCount, ErrorGroups, FailedAt, Finding,
+    Fingerprint, GroupStats, InFlight, Key, KeyQueue, Lease, MemoryTx, Pending, PendingChange, PendingCounts,
+    PendingFilter, PendingMessage, PendingState, Processed, Purge, PurgeCursor, Purged, Record, RecordAges,
+    RecordCounts, RetryOutcome, Revision, Scan, ScanPage, Scanned, SchemaVersion, Selection, SetupProgress, Severity,
+    Snapshot, Take, Transactions, Upkeep, async_trait, duration_to_ticks, for_consumers, from_ticks, input, operators,
+    propagate_traces, store, to_ticks, try_tables, uuid,
+};
 
 // Inline only what most applications need, so that the crate's rustdoc front page stays short.
 #[cfg(feature = "json")]

@@ -2,10 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox::{
-    Checkpoint, ConsumerGroup, Fingerprint, Inbox, PendingFilter, PendingMessage, from_ticks, stored_ordering_key,
-    to_ticks,
-};
+use inbox::store::stored_ordering_key;
+use inbox::{Checkpoint, ConsumerGroup, Fingerprint, Inbox, PendingFilter, PendingMessage, from_ticks, to_ticks};
 
 use crate::databases::Store;
 use crate::service::{DELIVERED, id};
