@@ -4,9 +4,8 @@
 //! limit. When the limit has capacity, a consumer searches the store for that text and [makes the messages due
 //! now](Backlog::promote).
 //!
-//! The stored due time is only a fallback in case no consumer does that, such as after a rollback to version 0.1.4. We
-//! therefore never need to reschedule the messages when a rate changes, a paused limit resumes, or a message leaves the
-//! backlog.
+//! The stored due time is only a fallback in case no consumer does that. We therefore never need to reschedule the
+//! messages when a rate changes, a paused limit resumes, or a message leaves the backlog.
 
 use std::time::{Duration, SystemTime};
 

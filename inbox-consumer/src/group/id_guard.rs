@@ -77,13 +77,13 @@ impl IdGuard {
                 if end < stored {
                     return Err(mismatch_error(inbox, first, stored));
                 }
-                end_switch(inbox, ids, end).await?;
+                check_pending_messages(inbox, ids, end).await?;
             }
             (IdOrder::Unordered, IdOrder::Ordered { .. }) => self.check_group_is_new(parts, shard, configured).await?,
             (IdOrder::Switching { first }, IdOrder::Ordered { end, .. }) => {
                 check_numbers(inbox, first, configured)?;
                 check_switch_age(inbox, &read, first, Retention::of(&parts.options, shard).as_ref())?;
-                end_switch(inbox, ids, end).await?;
+                check_pending_messages(inbox, ids, end).await?;
             }
             _ => tracing::warn!(
                 code = "ordered_ids_switch_started",
@@ -327,22 +327,6 @@ fn check_switch_age(
             Ok(())
         }
     }
-}
-
-async fn end_switch(inbox: &AnyInbox, ids: &OrderedIds, end: u64) -> Result<()> {
-    check_pending_messages(inbox, ids, end).await?;
-    // A process on version 0.1.4 or earlier may still be recording unordered ids. Those versions do not store their id
-    // format, so we cannot detect such a process and can only warn.
-    tracing::warn!(
-        code = "ordered_ids_switch_ended",
-        group = %inbox.group(), end,
-        help = "Check that no instance runs inbox 0.1.4 or earlier. If one got a message numbered `end` or higher \
-                within the retention period, deploy the `switching_at` setting again until no duplicate of it can \
-                arrive. See docs/src/ordered-ids.md.",
-        "the group finished switching to time-ordered message ids; effects could repeat if inbox 0.1.4 or earlier got \
-         newer messages"
-    );
-    Ok(())
 }
 
 /// Fails if a pending message (such as a retry or a dead letter) would lose its protection against duplicates when the

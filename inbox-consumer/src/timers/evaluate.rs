@@ -20,7 +20,7 @@ use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
 ///
 /// Normally, a process that declares the schedule enqueues the run on time and moves the row's due time forward. The
 /// row therefore reaches this due time only if the run is overdue. The [leader](super::leadership) then dequeues the
-/// row. On version 0.1.4, the leader also enqueues the run itself.
+/// row.
 const TAKE_DELAY: Duration = Duration::from_secs(3);
 
 /// The maximum number of scheduled runs to enqueue in one transaction.

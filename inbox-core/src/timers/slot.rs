@@ -71,8 +71,7 @@ pub enum Content {
 
 /// The stored state of a schedule.
 ///
-/// Version 0.1.4 of this library knows only `rule` and `next`. If a process on that version rewrites the row, the other
-/// fields are lost.
+/// A row from version 0.1.4 has only `rule` and `next`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recurrence {
     /// The recurrence rule, such as `every 1h`, as declared by the process that last wrote the row.
@@ -241,8 +240,7 @@ impl Slot {
 
     /// Returns the key of the row that one call of [`Inbox::request_run`](crate::Inbox::request_run) writes.
     ///
-    /// The row is encoded as a timer whose message has this `id`. Version 0.1.4 of this library, which does not know
-    /// run requests, can therefore still fire it as an ordinary timer.
+    /// The row is encoded as a timer whose message has this `id`.
     ///
     /// # Errors
     ///

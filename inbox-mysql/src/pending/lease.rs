@@ -3,7 +3,6 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-use inbox_core::store::Blocker;
 use inbox_core::uuid::Uuid;
 use inbox_core::{
     Acquired, ConsumerGroup, InFlight, Key, Lease, PendingMessage, PendingState, Result, duration_to_micros,
@@ -163,7 +162,7 @@ impl PendingMessages {
     }
 
     pub(crate) async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        let state = Blocker::state_for(error).as_str();
+        let state = PendingState::Waiting.as_str();
         let block = || query(&self.sql.block).bind(error.as_bytes()).bind(state);
         self.sessions.change(|| bind_key(block(), key).bind(token)).await
     }

@@ -3,9 +3,8 @@
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
-use inbox_core::store::Blocker;
 use inbox_core::uuid::Uuid;
-use inbox_core::{Acquired, ConsumerGroup, InFlight, Key, Lease, Result, duration_to_micros};
+use inbox_core::{Acquired, ConsumerGroup, InFlight, Key, Lease, PendingState, Result, duration_to_micros};
 
 use super::PendingTable;
 use super::row::{attempt, text};
@@ -66,7 +65,7 @@ impl<P: Pool> PendingTable<'_, P> {
     pub(crate) async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
         let block = self.message_query(&self.sql.messages.block, key).bind(token);
         let block = block.bind(text(error)).bind(None::<i64>);
-        self.change(block.bind(text(Blocker::state_for(error).as_str()))).await
+        self.change(block.bind(text(PendingState::Waiting.as_str()))).await
     }
 
     pub(crate) async fn bring_forward(

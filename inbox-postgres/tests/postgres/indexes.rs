@@ -24,7 +24,7 @@ async fn check_names_damaged_indexes_and_prints_their_repair() {
         format!("DROP INDEX inbox_events_{index}; CREATE INDEX inbox_events_{index} ON inbox_pending {definition}")
     };
     let by_key = r#"(consumer_group COLLATE "POSIX", ordering_key COLLATE "POSIX", position)"#;
-    let partial = "DROP INDEX inbox_events_due, inbox_events_order, inbox_events_ready, inbox_events_queued, \
+    let partial = "DROP INDEX inbox_events_due, inbox_events_ready, inbox_events_queued, \
                    inbox_events_running";
     let without_collation = "(consumer_group, state, available_at) WHERE NOT is_behind";
     let invalidate = |index: &str| {

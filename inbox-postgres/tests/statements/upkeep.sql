@@ -258,8 +258,6 @@ CREATE TABLE IF NOT EXISTS "inbox_pending" (
 CREATE INDEX IF NOT EXISTS "inbox_events_due" ON "inbox_pending" (consumer_group, state, available_at)
     WHERE state IN ('dead', 'discarded', 'leased');
 CREATE INDEX IF NOT EXISTS "inbox_events_list" ON "inbox_pending" (consumer_group, created_at, event_id) WITH (fillfactor = 45);
-CREATE INDEX IF NOT EXISTS "inbox_events_order" ON "inbox_pending" (consumer_group, ordering_key, position)
-    WHERE ordering_key IS NOT NULL AND state IN ('waiting', 'running');
 CREATE INDEX IF NOT EXISTS "inbox_events_ready" ON "inbox_pending"
     (consumer_group COLLATE "POSIX", state COLLATE "POSIX", available_at) WHERE NOT is_behind;
 CREATE INDEX IF NOT EXISTS "inbox_events_queued" ON "inbox_pending"
@@ -452,8 +450,6 @@ CREATE TABLE IF NOT EXISTS "inbox_pending" (
 CREATE INDEX IF NOT EXISTS "inbox_events_due" ON "inbox_pending" (consumer_group, state, available_at)
     WHERE state IN ('dead', 'discarded', 'leased');
 CREATE INDEX IF NOT EXISTS "inbox_events_list" ON "inbox_pending" (consumer_group, created_at, event_id) WITH (fillfactor = 45);
-CREATE INDEX IF NOT EXISTS "inbox_events_order" ON "inbox_pending" (consumer_group, ordering_key, position)
-    WHERE ordering_key IS NOT NULL AND state IN ('waiting', 'running');
 CREATE INDEX IF NOT EXISTS "inbox_events_ready" ON "inbox_pending"
     (consumer_group COLLATE "POSIX", state COLLATE "POSIX", available_at) WHERE NOT is_behind;
 CREATE INDEX IF NOT EXISTS "inbox_events_queued" ON "inbox_pending"

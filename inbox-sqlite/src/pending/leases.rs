@@ -2,7 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::store::Blocker;
 use inbox_core::{Acquired, InFlight, Lease, MessageId, PendingState, from_ticks, to_ticks};
 use rusqlite::{OptionalExtension, Result};
 
@@ -57,7 +56,7 @@ impl Messages<'_> {
     }
 
     pub(crate) fn block(self, id: MessageId, token: i64, error: &str) -> Result<bool> {
-        let state = Blocker::state_for(error).as_str();
+        let state = PendingState::Waiting.as_str();
         let params = (id.as_bytes(), self.group.as_str(), token, error, state);
         execute(self.connection, &self.sql.block, params)
     }

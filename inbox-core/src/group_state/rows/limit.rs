@@ -16,8 +16,7 @@ use crate::store::from_ticks;
 /// Before a process runs messages, it reserves them in this row. The next reservation must wait until the time that the
 /// rate allows for those messages has passed.
 ///
-/// Times are in microseconds since the Unix epoch. Version 0.1.4 of this library knows only the first three fields, and
-/// drops the others when it writes the row.
+/// Times are in microseconds since the Unix epoch. A row from version 0.1.4 has only the first three fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LimitRow {

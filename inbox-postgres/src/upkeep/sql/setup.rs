@@ -153,17 +153,15 @@ CREATE INDEX IF NOT EXISTS {purge_index} ON {table}
 /// Creates the table of pending messages, and its indexes.
 ///
 /// - The `position` column is the order in which messages were stored.
-/// - The `order` index is only used by applications built for schema version 2.
 /// - The `list` index has a low fill factor. Dequeuing a message updates its row, which adds a second index entry.
 ///
 /// Tables created by earlier releases have slightly different indexes, which only affects performance:
 ///
 /// - `list` has the default fill factor.
 /// - `due` also covers waiting and running messages.
-/// - `order` also covers messages without an ordering key.
+/// - They have an `order` index, which no query needs.
 fn create_pending(names: &Names) -> Step {
     let pending = &names.pending;
-    let order_index = names.index("order");
     Step {
         name: "creating the table of pending messages",
         is_needed: format!("{} IS NULL", regclass(pending)),
@@ -192,8 +190,6 @@ CREATE TABLE IF NOT EXISTS {pending} (
 );
 {due_index}
 {list_index}
-CREATE INDEX IF NOT EXISTS {order_index} ON {pending} (consumer_group, ordering_key, position)
-    WHERE ordering_key IS NOT NULL AND state IN ('waiting', 'running');
 {indexes_for_take}
 {index_running}
 {save_version}",
