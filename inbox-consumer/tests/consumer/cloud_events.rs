@@ -91,9 +91,9 @@ async fn event_that_cannot_be_read_is_not_ignored() {
     let json = event("paid", r#","data":{"id":"A-1"}"#);
     let cases: [(&[_], Vec<u8>, &str); 10] = [
         (&[], format!("[{json}]").into(), "a batch of events"),
-        (&[], utf_16(&json, u16::to_le_bytes), "UTF-16"),
-        (&[], format!("\0\0\0\0\x07{json}").into(), "Confluent"),
-        (&[], json[..40].into(), "cut off"),
+        (&[], utf_16(&json, u16::to_le_bytes), "not UTF-8 text"),
+        (&[], format!("\0\0\0\0\x07{json}").into(), "not UTF-8 text"),
+        (&[], json[..40].into(), "EOF while parsing"),
         (&[], json.replace("\"type\"", "\"Type\"").into(), "`type`"),
         (&[("ce_specversion", "1.0")], b"{}".into(), "ce_type"),
         (

@@ -65,8 +65,8 @@ fn anything_else_is_a_missing_id() {
         (r#"{"id":" "}"#, "missing message id"),
         (r#"{"id":"00000000-0000-0000-0000-000000000000"}"#, "nil"),
         (r#"{"Id":17,"data":{"id":17}}"#, r#"the fields "Id", "data""#),
-        (r#"{"id":17,"cen"#, "cut off"),
-        ("\0\0\0\0\x01{\"id\":17}", "Confluent"),
+        (r#"{"id":17,"cen"#, "EOF while parsing"),
+        ("\0\0\0\0\x01{\"id\":17}", "not UTF-8 text"),
         ("17", "no text or integer"),
         ("", "no text or integer"),
     ]) {

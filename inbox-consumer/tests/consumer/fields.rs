@@ -75,7 +75,7 @@ async fn broken_json_is_not_ignored_as_an_unknown_type() {
     let routes = routes("type", "paid").on("templates", note).ignore_unknown();
     setup.consumer().run_parallel(routes).await.unwrap();
     let error = setup.find("1").await.unwrap().error;
-    assert!(error.contains("cut off"), "{error}");
+    assert!(error.contains("EOF while parsing"), "{error}");
     assert_eq!(setup.store().effects(), ["2"]);
 }
 

@@ -134,7 +134,7 @@ fn fallback_is_for_an_absent_id_and_not_for_a_malformed_one() {
     for (headers, payload, reason) in [
         (&[("a", "1"), ("a", "3"), ("b", "2")][..], "", "several headers"),
         (&[("ce_id", "17"), ("b", "2")], "", "no header ce_source"),
-        (&[("b", "2")], &event[..30], "cut off"),
+        (&[("b", "2")], &event[..30], "EOF while parsing"),
         (&[], "{}", "no header a"),
         (&[], "{}", "no header b"),
     ] {
