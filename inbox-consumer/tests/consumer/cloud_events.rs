@@ -99,7 +99,7 @@ async fn event_that_cannot_be_read_is_not_ignored() {
         (
             &[("Amqp-Content-Type", "application/cloudevents+avro")],
             b"\x02\x01".into(),
-            "binary",
+            "is not JSON",
         ),
         (&[], event("paid", r#","data_base64":"?""#).into(), "not Base64"),
         (&[], event("paid", r#","data":1,"data_base64":"MQ==""#).into(), "both"),

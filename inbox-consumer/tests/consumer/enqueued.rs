@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_consumer::Consumer;
-use inbox_core::{ErrorKind, MessageId, NewMessage, Pending, Transactions};
+use inbox_core::{ErrorKind, MessageId, NewMessage, Transactions};
 use tokio::time::sleep;
 
 use crate::store::{Setup, Store, handle};

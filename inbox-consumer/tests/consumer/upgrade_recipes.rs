@@ -3,7 +3,6 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_consumer::{IdSource, Outbox};
-use inbox_core::for_consumers::ordered::number_of;
 use inbox_core::{Inbox, MemoryInbox, Message, MessageId};
 
 use crate::recipes::jetstream_id;
@@ -45,8 +44,5 @@ async fn ordered_outbox_derives_its_ids_as_the_page_says() {
     let cause = Message::new(MessageId::ordered(17, "order-17").unwrap(), []);
     let [plain, ordered] =
         [outbox(), outbox().ordered_ids_from(0)].map(|out| out.follow_up_as(&cause, "a", []).message.id);
-    assert_eq!(
-        ordered,
-        MessageId::ordered(number_of(cause.id).unwrap(), plain.to_string()).unwrap()
-    );
+    assert_eq!(ordered, MessageId::ordered(17, plain.to_string()).unwrap());
 }

@@ -78,7 +78,7 @@ impl<B: Broker> Broker for Watched<B> {
         self.broker.ack_deadline()
     }
 
-    fn id_source(&self) -> Option<IdSource> {
+    fn id_source(&self) -> Option<inbox::IdSource> {
         self.broker.id_source()
     }
 
