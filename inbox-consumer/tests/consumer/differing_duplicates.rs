@@ -136,11 +136,7 @@ async fn changes_that_are_resent_with_new_timestamps_block_no_key_and_need_a_con
                     .broker
                     .publish_with_headers("rows", headers, format!("{change:02} at {time}"));
             }
-            let consumer = setup
-                .consumer()
-                .batch(batch)
-                .in_order_of_keys()
-                .dead_letters_block_keys();
+            let consumer = setup.consumer().batch(batch).in_order_of_keys();
             timeout(Duration::from_secs(600), consumer.run(handle))
                 .await
                 .unwrap()

@@ -83,5 +83,7 @@ async fn store_that_cannot_refuse_the_commit_after_a_failed_enqueue_cannot_enque
     let error = setup.inbox.enqueue(&mut tx, job("a")).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unsupported);
     let _refused = setup.store().commit(tx).await;
-    assert!(setup.inbox.find(MessageId::new("a").unwrap()).await.unwrap().is_none());
+    let mut tx = setup.store().begin().await.unwrap();
+    let claim = setup.inbox.try_claim(&mut tx, MessageId::new("a").unwrap()).await;
+    assert!(claim.unwrap().is_new());
 }

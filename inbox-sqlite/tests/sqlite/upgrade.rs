@@ -10,7 +10,7 @@ use inbox_core::{
 use inbox_sqlite::{SqliteInbox, SqliteTable, SqliteTx};
 use tokio::sync::Notify;
 
-use crate::{Database, id, is_duplicate, process};
+use crate::{Database, id, is_duplicate};
 
 const V1: &str = include_str!("../fixtures/v1.sql");
 // The messages must also be due on a machine whose clock is behind the one that wrote them.
