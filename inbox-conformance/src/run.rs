@@ -55,7 +55,7 @@ pub(crate) async fn report<F>(
         timings: Ok(Vec::new()),
     };
     if let Some(backlogs) = options.measured_backlogs() {
-        report.timings = if report.is_conforming() {
+        report.timings = if report.failures().next().is_none() {
             measure(backlogs, options, erase(fixture().await)).await
         } else {
             Err("a test failed".into())
@@ -175,11 +175,7 @@ async fn run_on(law: Law, options: &Options, cx: &Context) -> Outcome {
         }
         _ => problem.likely_cause.unwrap_or(log.likely_cause),
     };
-    #[allow(deprecated, reason = "older programs read these fields")]
     Outcome::Failed(Failure {
-        did: log.steps.clone(),
-        saw: problem.got.clone(),
-        suspect: likely_cause.clone(),
         law,
         case: log.case,
         steps: log.steps,

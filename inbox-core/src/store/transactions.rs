@@ -331,12 +331,6 @@ pub trait Transactions: InboxStore {
         None
     }
 
-    /// Returns how many transactions can be open at once. The default implementation returns `None`, for unknown.
-    #[deprecated(note = "the library no longer calls this method; ask your pool for its size")]
-    fn max_transactions(&self) -> Option<NonZeroUsize> {
-        None
-    }
-
     /// Returns `self` if the store also keeps [pending messages](Pending).
     ///
     /// Without pending messages, consumers nack failed messages and never dead-letter them, and leases are not
@@ -377,8 +371,8 @@ pub trait Transactions: InboxStore {
     /// An enqueue stays unfinished if its future is dropped. The default [`enqueue`](Self::enqueue) also stays
     /// unfinished if it fails when it may have written the deduplication record but not the message.
     ///
-    /// The default implementation returns `None`. An unfinished enqueue then only logs a warning, and committing `tx`
-    /// can lose the message.
+    /// The default implementation returns `None`. The default `enqueue` then fails with
+    /// [`ErrorKind::Unsupported`], because committing `tx` could lose the message.
     fn unfinished_enqueues<'t>(&self, tx: &'t mut Self::Tx) -> Option<&'t mut UnfinishedEnqueues> {
         let _ = tx;
         None

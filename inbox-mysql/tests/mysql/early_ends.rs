@@ -54,7 +54,7 @@ async fn message_that_another_consumer_processes_after_a_deadlock_is_a_duplicate
         assert_eq!(process(&inbox, "a").await.unwrap(), Outcome::Processed(()));
         Err::<(), _>(deadlock)
     });
-    let outcome = outcome.await;
+    let outcome = Box::pin(outcome).await;
     assert!(matches!(outcome, Ok(Outcome::Duplicate(_))), "{outcome:?}");
     assert_eq!(database.counts().await, (1, 1));
 }

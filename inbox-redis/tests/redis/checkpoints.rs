@@ -71,7 +71,8 @@ async fn connections_to_a_replaced_primary_are_not_used_after_the_timeline_has_c
 #[tokio::test]
 async fn redating_renews_the_ttl_of_a_record_and_its_answer_but_gives_a_pending_record_none() {
     let database = Database::new().await;
-    let (inbox, prefix) = (&database.inbox, &database.prefix);
+    let expiring = inbox_redis::RedisInbox::builder().retention(Duration::from_secs(86_400));
+    let (inbox, prefix) = (database.inbox_with(expiring, &database.url).await, &database.prefix);
     let store = inbox.store();
     let mut tx = store.begin().await.unwrap();
     assert!(
