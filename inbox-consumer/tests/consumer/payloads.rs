@@ -22,6 +22,10 @@ async fn order(tx: &mut Tx, Json(order): Json<Order>) -> Result<(), BoxError> {
     text(tx, format!("{} {} {}", order.customer, order.number, order.weight)).await
 }
 
+async fn result(tx: &mut Tx, Json(result): Json<Result<u8, u8>>) -> Result<(), BoxError> {
+    text(tx, format!("{result:?}")).await
+}
+
 #[allow(clippy::unused_async, reason = "it is a handler")]
 pub(crate) async fn text(tx: &mut Tx, text: String) -> Result<(), BoxError> {
     tx.apply(|effects| effects.push(text));
@@ -86,7 +90,7 @@ async fn error_says_what_the_payload_is() {
         (b"\xac\xed\0\x05sr".into(), "not UTF-8 text"),
         (b"\x0a\x03pen\x10\x01".into(), "expected value"),
         (Vec::new(), "EOF while parsing"),
-        (serde_json::to_vec(ORDER).unwrap(), "invalid type: string"),
+        (serde_json::to_vec(ORDER).unwrap(), "inside a JSON string"),
         (changed("1.5}", "1."), "EOF while parsing"),
         (format!("{ORDER}\n{ORDER}").into(), "trailing characters"),
         (changed("}", ",}"), ": its JSON is invalid: trailing comma"),
@@ -153,6 +157,9 @@ async fn payload_that_is_only_a_value_stays_out_of_the_log() {
         let error = outcome(routes, &[], br#""specversion secret""#).await.unwrap_err();
         assert!(!error.contains("secret"), "{error}");
     }
+    let with_enum = Routes::new(()).on("orders", result);
+    let error = outcome(with_enum, &[], br#""{\"Ok\":\"secret\"}""#).await.unwrap_err();
+    assert!(!error.contains("secret"), "{error}");
     let logged = logs.take_text();
     assert!(
         logged.contains("invalid type: string") && !logged.contains("secret"),

@@ -30,6 +30,10 @@ pub fn json_problem(payload: &[u8], error: &serde_json::Error, field: Option<&st
     if let Some(problem) = other_format(payload) {
         return problem;
     }
+    // For an enum, serde would quote the whole string as an unknown variant, and decode errors are logged.
+    if matches!(payload.trim_ascii_start(), [b'"', b'{' | b'[', ..]) {
+        return "the payload is JSON inside a JSON string; let the producer encode it only once".into();
+    }
     let cause = without_value(&error.to_string());
     match field {
         Some(field) => format!("the field `{field}` of its JSON is invalid: {cause}"),

@@ -98,7 +98,7 @@ impl Payload for Message {
 /// A JSON payload, used as `Json(order): Json<Order>`.
 ///
 /// The payload must be UTF-8, or UTF-16 with a byte order mark. If it does not deserialize into `T`, the dead letter's
-/// error names the offending field. If it is not JSON, the error names the format that it appears to have.
+/// error names the offending field.
 ///
 /// [`NewMessage::json`](inbox_core::NewMessage::json) writes such payloads.
 #[cfg(feature = "json")]
