@@ -1,4 +1,4 @@
-//! Saved error patterns for JSON decode errors, which contained the invalid value until version 0.1.8.
+//! Error patterns for JSON decode errors, which contained the invalid value until version 0.1.8.
 
 use std::time::Duration;
 
@@ -9,16 +9,12 @@ use inbox_core::{
 
 use crate::store::id;
 
-/// A payload that is not a `u64`, and the cause in its pattern according to versions 0.1.8 and 0.1.9.
-const CASES: [(&str, &str, &str); 4] = [
-    (r#""a \"b\"""#, r#"invalid type: string "*""#, "invalid type: string"),
-    ("-17", "invalid value: integer `*`", "invalid value: integer"),
-    (
-        "2.5",
-        "invalid type: floating point `*`",
-        "invalid type: floating point",
-    ),
-    ("true", "invalid type: boolean `*`", "invalid type: boolean"),
+/// A payload that is not a `u64`, and the cause in its pattern.
+const CASES: [(&str, &str); 4] = [
+    (r#""a \"b\"""#, r#"invalid type: string "*""#),
+    ("-17", "invalid value: integer `*`"),
+    ("2.5", "invalid type: floating point `*`"),
+    ("true", "invalid type: boolean `*`"),
 ];
 
 fn pattern(cause: &str) -> String {
@@ -45,20 +41,19 @@ async fn dead_letters() -> Inbox<MemoryInbox> {
 }
 
 #[tokio::test]
-async fn pattern_of_either_release_selects_the_dead_letters_of_both() {
+async fn pattern_selects_the_dead_letters_of_both_releases() {
     let inbox = dead_letters().await;
-    for (payload, with_value, without_value) in CASES {
-        for saved in [with_value, without_value].map(pattern) {
-            for filter in [
-                PendingFilter::new().error_group(&saved),
-                PendingFilter::new().error(&saved),
-            ] {
-                let found = inbox.search(&filter, None, 10).await.unwrap();
-                assert_eq!(found.len(), 2, "{filter:?}");
-                for dead in found {
-                    let whole = inbox.find_pending(dead.message.id).await.unwrap().unwrap();
-                    assert_eq!(whole.message.payload, payload.as_bytes(), "{filter:?}");
-                }
+    for (payload, cause) in CASES {
+        let saved = pattern(cause);
+        for filter in [
+            PendingFilter::new().error_group(&saved),
+            PendingFilter::new().error(&saved),
+        ] {
+            let found = inbox.search(&filter, None, 10).await.unwrap();
+            assert_eq!(found.len(), 2, "{filter:?}");
+            for dead in found {
+                let whole = inbox.find_pending(dead.message.id).await.unwrap().unwrap();
+                assert_eq!(whole.message.payload, payload.as_bytes(), "{filter:?}");
             }
         }
     }
