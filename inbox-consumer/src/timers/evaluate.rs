@@ -41,6 +41,8 @@ pub(crate) struct EvaluationContext {
     pub(crate) is_paused: bool,
     /// When this shard took over the schedules from another shard, if it did.
     pub(crate) home_since: Option<SystemTime>,
+    /// See [`PlanInput::waiting_since`].
+    pub(crate) waiting_since: Option<SystemTime>,
 }
 
 impl EvaluationContext {
@@ -49,6 +51,7 @@ impl EvaluationContext {
             now,
             is_paused,
             home_since: None,
+            waiting_since: None,
         }
     }
 }
@@ -73,6 +76,7 @@ impl Slots<'_> {
             now,
             is_paused,
             home_since,
+            waiting_since,
         }: EvaluationContext,
         last_evaluated: Option<SystemTime>,
     ) -> Result<Option<Evaluation>> {
@@ -90,6 +94,7 @@ impl Slots<'_> {
         let input = PlanInput {
             now,
             last_evaluated,
+            waiting_since,
             home_since,
             is_paused,
             is_run_waiting: self.is_run_waiting(schedule, stored.as_ref()).await?,

@@ -34,6 +34,7 @@ use self::lateness::Lateness;
 use self::leadership::Leadership;
 pub(crate) use self::requests::RunRequest;
 use self::schedule::Schedule;
+use self::schedule::plan::GRACE_PERIOD;
 pub(crate) use self::slots::Slots;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::TimeSource;
@@ -154,6 +155,8 @@ struct ScheduleState<'a> {
     /// When this process last checked the schedule for due runs, by the store's clock. A pause or a store outage resets
     /// this to `None`. The schedule's `Missed` policy then applies to all runs that became due in the meantime.
     last_evaluated: Option<SystemTime>,
+    /// The first and the latest time at which the next evaluation had to wait for a gap check or a repair.
+    wait: Option<(SystemTime, SystemTime)>,
 }
 
 enum NextEvaluation {
@@ -304,6 +307,7 @@ impl Timers {
             schedule,
             next_evaluation: Instant::now(),
             last_evaluated: None,
+            wait: None,
         };
         let mut states: Vec<ScheduleState<'_>> = self.schedules.iter().map(new_state).collect();
         loop {
@@ -385,6 +389,7 @@ impl Timers {
                     Err(error) => delay_after_error(group, &error, EVALUATION_BACKOFF.pause_after(1)),
                 }
             } else {
+                state.wait = None;
                 state.last_evaluated = None;
                 EVALUATION_BACKOFF.pause_after(1)
             };
@@ -400,9 +405,13 @@ impl Timers {
         clock: &mut StoreClock,
     ) -> Result<NextEvaluation> {
         let (mut context, firing) = clock.evaluation_context(&self.parts.shards[shard_index], slots).await?;
+        // A wait that we have not confirmed for so long was interrupted by an outage, or the clock has stepped back.
+        let is_current =
+            |(_, latest): &(SystemTime, SystemTime)| (*latest..=*latest + GRACE_PERIOD).contains(&context.now);
+        context.waiting_since = state.wait.filter(is_current).map(|(first, _)| first);
         if firing == Firing::AwaitsRepair {
             // The runs that become due from now on are late, not missed.
-            state.last_evaluated.get_or_insert(context.now);
+            state.wait = Some((context.waiting_since.unwrap_or(context.now), context.now));
             return Ok(NextEvaluation::After(MAX_POLL_INTERVAL / 4));
         }
         let read_at = Instant::now();
@@ -419,6 +428,7 @@ impl Timers {
         let Some(evaluation) = slots.evaluate(state.schedule, context, state.last_evaluated).await? else {
             return Ok(NextEvaluation::After(MIN_EVALUATION_INTERVAL));
         };
+        state.wait = None;
         if context.is_paused {
             return Ok(NextEvaluation::After(MAX_POLL_INTERVAL * 2));
         }

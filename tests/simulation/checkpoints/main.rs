@@ -1,6 +1,7 @@
 //! Scripted tests of checkpoints, with the broker, the databases and the programs of the simulation in `../src`.
 #![allow(clippy::unwrap_used, reason = "a panic fails the test")]
 
+mod schedules;
 mod script;
 
 mod dead_letters;

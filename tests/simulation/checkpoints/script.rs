@@ -257,9 +257,13 @@ impl World {
         Process { task, stop }
     }
 
-    pub(crate) fn consume(&self, stop: &CancellationToken) -> BoxFuture<'static, Result<ConsumerCounts>> {
+    pub(crate) fn connect(&self) -> Client {
         let by = (Service::Blue, self.network.clone(), self.truth.clone());
-        let connection = Connection(self.broker.connect(self.subscription, 1, by).ids(self.ids));
+        self.broker.connect(self.subscription, 1, by).ids(self.ids)
+    }
+
+    pub(crate) fn consume(&self, stop: &CancellationToken) -> BoxFuture<'static, Result<ConsumerCounts>> {
+        let connection = Connection(self.connect());
         let mut setting = self.truth.lock().setting;
         setting.shard_version = self.shard_version;
         setting.retention = self.retention;

@@ -32,7 +32,9 @@ const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(8);
 ///
 /// - If a process has not checked a schedule for this long, the runs that became due meanwhile count as missed.
 /// - `Missed::Skip` still runs the latest missed occurrence if it is no older than this.
-const GRACE_PERIOD: Duration = Duration::from_secs(60);
+///
+/// A wait for a gap check or a repair does not count toward either.
+pub(crate) const GRACE_PERIOD: Duration = Duration::from_secs(60);
 
 /// The inputs for planning one evaluation of a schedule.
 #[derive(Debug, Clone, Copy)]
@@ -41,6 +43,9 @@ pub(crate) struct PlanInput {
     /// When this process last evaluated the schedule. `None` if it has not yet, or if a pause or an outage has
     /// intervened.
     pub(crate) last_evaluated: Option<SystemTime>,
+    /// When this evaluation began to wait for a gap check or a repair, if it had to. The wait makes runs late, but
+    /// never missed.
+    pub(crate) waiting_since: Option<SystemTime>,
     /// When the schedules moved to this shard from another one. Occurrences up to and including this time were the
     /// other shard's responsibility, so we ignore them. This matters if this shard still has an outdated row for the
     /// schedule.
@@ -53,6 +58,13 @@ pub(crate) struct PlanInput {
     pub(crate) skips_next: bool,
     /// The maximum number of runs that fit in the transaction. At least 1.
     pub(crate) max_runs: usize,
+}
+
+impl PlanInput {
+    /// Returns when the evaluation would have happened without a wait.
+    fn ready_at(&self) -> SystemTime {
+        self.waiting_since.unwrap_or(self.now)
+    }
 }
 
 /// Why an occurrence is skipped.
@@ -114,7 +126,8 @@ impl RunPlan {
         let before: Vec<Version> = entries.iter().map(|entry| entry.version.clone()).collect();
         let last_evaluated = input
             .last_evaluated
-            .filter(|time| (input.now - GRACE_PERIOD..=input.now).contains(time));
+            .filter(|time| (input.ready_at() - GRACE_PERIOD..=input.now).contains(time))
+            .or(input.waiting_since);
         let last_rule = stored.map(|stored| stored.rule.as_str());
         let current = register_version(
             &mut entries,
@@ -264,7 +277,7 @@ fn apply_policy(
         count += times - u64::from(latest == Some(last));
         latest = latest.max(Some(last));
     }
-    let is_in_time = |time: &SystemTime| schedule.missed != Missed::Skip || input.now <= *time + GRACE_PERIOD;
+    let is_in_time = |time: &SystemTime| schedule.missed != Missed::Skip || input.ready_at() <= *time + GRACE_PERIOD;
     let kept = latest.filter(is_in_time).filter(|_| !input.is_run_waiting);
     let reason = if input.is_run_waiting {
         Skip::RunIsWaiting
