@@ -2,15 +2,16 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::{Checkpoint, Error, ErrorKind};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::ledger::is_finished;
+use super::ledger::{is_finished, is_new_since};
 use super::servers::{Failure, LogReader, ShardContext};
 use super::shards::Shards;
+use crate::broker::Fetched;
 use crate::engine::job::reread::Reread;
 use crate::engine::options::Checkpointing;
 
@@ -34,11 +35,14 @@ pub(super) struct Doubts(Mutex<BTreeMap<String, (Range<u64>, Instant)>>);
 impl Doubts {
     /// Decides what to do with the message at the start of `positions`, and with later ones that are in doubt for the
     /// same `reason`. Logs once per incident. Returns [`Failure::Loss`] if the consumer must stop.
+    ///
+    /// Messages that are [new according to `new_since`](is_new_since) are not in doubt.
     pub(super) async fn decide(
         &self,
         (shard, shards, log): (&ShardContext, &Shards, &LogReader),
         row: &Checkpoint,
         positions: Range<u64>,
+        new_since: Option<(u64, SystemTime)>,
         reason: &'static str,
     ) -> Result<Reread, Failure> {
         let (group, partition) = (shard.store.group(), &row.partition);
@@ -61,14 +65,24 @@ impl Doubts {
             Checkpointing::RunInDoubt => None,
             Checkpointing::StopAtLoss => Some("`Checkpointing::On` would keep them as dead letters"),
             _ if !shard.store.has_pending() => Some("this store cannot keep them as dead letters"),
-            _ => (has_too_many(shard, shards, log, row, positions.clone()).await?)
+            _ => (has_too_many(shard, shards, log, row, positions.clone(), new_since).await?)
                 .then_some("more than 100,000 are too many to keep as dead letters"),
         };
         if let Some(obstacle) = obstacle {
+            let target = new_since.map_or_else(
+                || until.to_string(),
+                |(from, time)| {
+                    format!(
+                        "the first new message (at or above {from}, and published after {}), but no further than \
+                         {until},",
+                        humantime::format_rfc3339_millis(time)
+                    )
+                },
+            );
             let text = format!(
                 "the group {group} may have processed messages of {partition} from position {position} to below \
                  {until}, and {obstacle}. None has run again. To run them, start once with \
-                 `Checkpointing::RunInDoubt`. To skip them, move the subscription to {until} if it is behind, and \
+                 `Checkpointing::RunInDoubt`. To skip them, move the subscription to {target} if it is behind, and \
                  otherwise run `inbox checkpoints reset`. The first is in doubt because {reason}"
             );
             return Err(Failure::Loss(Error::new(ErrorKind::Store, text)));
@@ -97,19 +111,25 @@ impl Doubts {
     }
 }
 
-/// Returns whether more than [`MAX_DEAD_LETTERS`] messages at `positions` are neither finished nor have a record.
-/// Positions can be empty or filtered out, so we have to read the log.
+/// Returns whether more than [`MAX_DEAD_LETTERS`] messages at `positions` are not finished, are not new and have no
+/// record. Positions can be empty or filtered out, so we have to read the log.
 async fn has_too_many(
     shard: &ShardContext,
     shards: &Shards,
     log: &LogReader,
     row: &Checkpoint,
     Range { mut start, end }: Range<u64>,
+    new_since: Option<(u64, SystemTime)>,
 ) -> Result<bool, Failure> {
     let mut count = 0;
     while count <= MAX_DEAD_LETTERS && MAX_DEAD_LETTERS - count < end.saturating_sub(start) {
         let mut excerpt = log.read(&row.partition, start..end).await?;
-        (excerpt.messages).retain(|fetched| !is_finished(row, &*log.inner, fetched));
+        let is_new = |fetched: &Fetched<u64>| is_new_since(new_since, fetched.receipt, fetched.message.published_at);
+        // The rest of the log is the backlog of the downtime. Reading all of it would delay the partition.
+        if !excerpt.messages.is_empty() && excerpt.messages.iter().all(is_new) {
+            break;
+        }
+        (excerpt.messages).retain(|fetched| !is_new(fetched) && !is_finished(row, &*log.inner, fetched));
         let routed = shards.route_messages(shard, excerpt.messages);
         count += shards.look_up_records(routed).await?.missing.len() as u64;
         start = excerpt.end;

@@ -1,10 +1,11 @@
 //! With default settings, messages in doubt become dead letters, and an ordinary day has none.
 
 use inbox_consumer::Checkpointing;
-use inbox_core::PendingState;
+use inbox_core::{ErrorKind, PendingState};
 use inbox_simulation::setting::REST;
 use tokio::time::{sleep, timeout};
 
+use crate::script::STARTUP;
 use crate::{KINDS, Kind, RETENTION, SECOND, World};
 
 fn with_defaults(kind: Kind) -> World {
@@ -121,6 +122,65 @@ async fn backlog_of_a_long_downtime_runs_although_all_records_are_gone() {
             world.database().expire(RETENTION).await;
         }
         assert_eq!((world.run().await.dead, world.tally()), (0, [0, 50, 0]), "{kind:?}");
+    }
+}
+
+/// Processes 20 messages. Five more are published after the last checkpoint write and committed, but a crash loses
+/// their acks. All records then expire.
+async fn after_crash_and_expiry() -> World {
+    let mut world = with_defaults(Kind::Owned);
+    world.database().quirks.lock().expiry = Some(RETENTION);
+    world.bill(20).await;
+    let process = world.start();
+    sleep(STARTUP).await;
+    world.broker.lock().quirks.drops_acks = true;
+    world.publish(5);
+    while world.total_effects() < 25 {
+        sleep(SECOND / 100).await;
+    }
+    process.crash().await;
+    world.broker.lock().quirks.drops_acks = false;
+    sleep(2 * RETENTION).await;
+    world.database().expire(RETENTION).await;
+    world
+}
+
+#[tokio::test(start_paused = true)]
+async fn commits_after_the_last_checkpoint_write_do_not_repeat_when_their_records_expire() {
+    let mut world = after_crash_and_expiry().await;
+    assert_eq!((world.bill(10).await.dead, world.tally()), (5, [0, 35, 0]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_long_downtime_does_not_count_toward_the_limit() {
+    let mut world = after_crash_and_expiry().await;
+    world.publish(100_001);
+    let process = world.start();
+    while world.floor() < 50 && !process.task.is_finished() {
+        sleep(SECOND / 10).await;
+    }
+    assert_eq!(process.stop().await.dead, 5);
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_a_long_downtime_runs_although_the_first_log_requests_fail() {
+    for kind in KINDS {
+        let mut world = with_defaults(kind);
+        world.database().quirks.lock().expiry = Some(RETENTION);
+        world.bill(20).await;
+        world.bill_and_crash(0).await;
+        sleep(2 * RETENTION).await;
+        world.database().expire(RETENTION).await;
+        world.publish(200);
+        sleep(SECOND).await;
+        world.broker.lock().quirks.read_refusal = Some(ErrorKind::Unavailable);
+        let process = world.start();
+        while world.total_effects() == 20 {
+            sleep(SECOND / 100).await;
+        }
+        world.broker.lock().quirks.read_refusal = None;
+        world.settled().await;
+        assert_eq!((process.stop().await.dead, world.tally()), (0, [0, 220, 0]), "{kind:?}");
     }
 }
 

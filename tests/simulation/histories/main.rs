@@ -91,6 +91,13 @@ fn no_history_breaks_a_law() {
     }
 }
 
+/// A work queue, a clean stop, a long downtime, a purge, and network errors at startup.
+#[test]
+fn lost_deliveries_after_a_clean_stop_cause_no_dead_letter() {
+    let verdict = run(136_002_882);
+    assert!(verdict.violation.is_none() && verdict.no_help.is_none(), "{verdict}");
+}
+
 #[test]
 fn no_history_repeats_or_loses_a_timer_or_a_run() {
     for seed in seeds().take(number("INBOX_TEST_SEEDS").map_or(12, |_| usize::MAX)) {

@@ -10,7 +10,7 @@ use inbox_core::{Checkpoint, Error, Message};
 use tokio::sync::oneshot;
 
 use crate::broker::{Fetched, Log, LogPosition};
-use crate::checkpoints::ledger::{ReplayStatus, is_purge_protected};
+use crate::checkpoints::ledger::{ReplayStatus, is_new_since, is_purge_protected};
 use crate::engine::job::reread::Reread;
 
 /// Asks the checkpointer task whether a delivery should be skipped because its message is already finished. The
@@ -30,10 +30,10 @@ impl ReplayCheck {
     }
 
     pub(crate) fn replay_status(&self, checkpoint: &Checkpoint, log: &dyn Log) -> ReplayStatus {
-        let is_newer = |(position, time)| position <= self.position() && Some(time) < self.published_at;
+        let is_new = is_new_since(checkpoint.evidence.new_since, self.position(), self.published_at);
         match ReplayStatus::of(checkpoint, log, self.position(), &self.subject) {
             ReplayStatus::New if self.was_covered => ReplayStatus::InDoubt,
-            ReplayStatus::InDoubt if checkpoint.evidence.new_since.is_some_and(is_newer) => ReplayStatus::New,
+            ReplayStatus::InDoubt if is_new => ReplayStatus::New,
             status => status,
         }
     }

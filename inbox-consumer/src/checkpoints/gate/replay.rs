@@ -80,10 +80,9 @@ impl ReplayTracker {
             let is_wiped = check.position() < row.evidence.wiped_until;
             let reason = if is_wiped { WIPED_RECORDS } else { UNKNOWN_REPLAY };
             let positions = check.position()..until;
-            in_doubt.push((
-                index,
-                (held.doubts.decide((shard, held.shards, log), row, positions, reason)).await?,
-            ));
+            let (servers, new_since) = ((shard, held.shards, log), row.evidence.new_since);
+            let reread = held.doubts.decide(servers, row, positions, new_since, reason).await?;
+            in_doubt.push((index, reread));
         }
         // Skip every delivery that our checkpoint lists as finished. For some of them, we have just found a record, so
         // a worker would normally detect the duplicate too. But a purge could delete that record before the worker gets

@@ -167,8 +167,14 @@ impl Ledger {
         } else {
             floor
         };
+        // After a clean stop, the messages from the floor on have no old records that a purge could have deleted.
+        let since = if !has_older_messages && observation.follows_clean_stop(&self.row) {
+            observation.now
+        } else {
+            self.row.complete_at
+        };
         self.row
-            .add_unsurveyed(start..end_of(&uncovered).max(delivered_until), self.row.complete_at);
+            .add_unsurveyed(start..end_of(&uncovered).max(delivered_until), since);
         self.row.passed.end = self.row.passed.end.max(floor);
         self.row.evidence.unrecognized_until = delivered_until;
         if has_older_messages && first.is_some() {

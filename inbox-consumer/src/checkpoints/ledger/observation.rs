@@ -109,6 +109,17 @@ impl PartitionObservation<'_> {
     pub(crate) fn has_moved(&self, checkpoint: &Checkpoint) -> bool {
         self.move_since(checkpoint) != SubscriptionMove::None
     }
+
+    /// Returns whether the broker may be delivering messages again that the checkpoint has passed.
+    pub(super) fn may_be_rewound(&self, checkpoint: &Checkpoint) -> bool {
+        self.has_moved(checkpoint) || self.progress.floor < checkpoint.next
+    }
+
+    /// Returns whether the last consumer stopped cleanly, and nobody has moved the subscription since. A consumer
+    /// writes the checkpoint before it processes a message, so later deliveries alone are no sign of a commit.
+    pub(super) fn follows_clean_stop(&self, checkpoint: &Checkpoint) -> bool {
+        !checkpoint.is_open && !checkpoint.is_released && !self.may_be_rewound(checkpoint)
+    }
 }
 
 /// Whether, and to which position, an operator or another program has moved the subscription, as in an offset reset.

@@ -1,5 +1,7 @@
 //! [`ReplayStatus`]: whether a message is new, in doubt or finished, according to a checkpoint.
 
+use std::time::SystemTime;
+
 use inbox_core::Checkpoint;
 use inbox_core::operators::{Anchor, FormerFilter};
 
@@ -52,6 +54,11 @@ impl ReplayStatus {
 pub(crate) fn is_finished(checkpoint: &Checkpoint, log: &dyn Log, fetched: &Fetched<u64>) -> bool {
     checkpoint.finished.around(fetched.receipt).is_some()
         || ReplayStatus::of(checkpoint, log, fetched.receipt, &fetched.message.subject) == ReplayStatus::Finished
+}
+
+/// Returns whether a checkpoint's `new_since` shows a message as new, although its position may be in doubt.
+pub(crate) fn is_new_since(since: Option<(u64, SystemTime)>, position: u64, published_at: Option<SystemTime>) -> bool {
+    since.is_some_and(|(from, time)| from <= position && Some(time) < published_at)
 }
 
 /// Returns a checkpoint's [anchors](Anchor), oldest first.

@@ -3,7 +3,7 @@
 
 use std::mem;
 use std::ops::Range;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::Checkpoint;
 use inbox_core::for_consumers::{Numbers, Unexplained};
@@ -12,6 +12,11 @@ use inbox_core::operators::Ranges;
 use super::observation::PartitionObservation;
 use super::replay_status::end_of;
 use super::report::{Reason, Report, Unchecked};
+
+/// How long we assume that a consumer kept processing messages after its last checkpoint write, if it then crashed.
+/// This covers the shortest [heartbeat](inbox_core::for_consumers::heartbeat) and the longest poll interval. A larger
+/// margin would turn more of the messages that were published after the crash into dead letters.
+const CRASH_MARGIN: Duration = Duration::from_secs(15);
 
 #[derive(Debug, Clone)]
 pub(crate) struct Ledger {
@@ -98,8 +103,23 @@ impl Ledger {
             for position in positions {
                 this.row.add_unsurveyed(position..position + 1, now);
             }
+            // The next window needs the time of the last regular write to recognize the backlog of a downtime as new.
+            if this.row.evidence.new_since.is_none() {
+                this.set_new_since(this.row.next, None);
+            }
             this.row.written_at = now;
         });
+    }
+
+    /// Declares the messages at or above `from` as new if they were published after the checkpoint's last write.
+    ///
+    /// A consumer that left the checkpoint open may have processed some of those messages before it crashed. Unless
+    /// their records were kept (`kept_since`), the messages of the first [`CRASH_MARGIN`] therefore stay in doubt.
+    pub(super) fn set_new_since(&mut self, from: u64, kept_since: Option<SystemTime>) {
+        let row = &mut self.row;
+        let may_lack_records = row.is_open && kept_since.is_none_or(|kept| row.written_at < kept);
+        let margin = if may_lack_records { CRASH_MARGIN } else { Duration::ZERO };
+        row.evidence.new_since = Some((from, row.written_at + margin));
     }
 
     /// Returns whether the checkpoint may count more messages as committed to the database than `previous` did.

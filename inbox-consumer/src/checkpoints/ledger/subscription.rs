@@ -57,10 +57,15 @@ impl Ledger {
             }
             this.uncover_unrecognized();
             this.protect_hidden_gap(observation, start.log_end, start.kept_since);
-            let is_rewound = observation.has_moved(&this.row) || observation.progress.floor < this.row.next;
-            if is_rewound || this.row.evidence.new_since.is_none() {
-                let from = if is_rewound { 0 } else { observation.exclusive_from() };
-                this.row.evidence.new_since = Some((from, this.row.written_at));
+            if observation.may_be_rewound(&this.row) {
+                this.set_new_since(0, start.kept_since);
+            } else if this.row.evidence.new_since.is_none() {
+                let from = if observation.follows_clean_stop(&this.row) {
+                    this.row.next
+                } else {
+                    observation.exclusive_from()
+                };
+                this.set_new_since(from, start.kept_since);
             }
             this.follow_moves(observation, has_other_filter);
             this.exclude_foreign_acks(observation);

@@ -62,7 +62,9 @@ impl<'s> PartitionUpdater<'_, 's> {
             } else {
                 doubted_until = position + 1;
                 let servers = (ctx.shard, ctx.shards, self.log);
-                (ctx.doubts.decide(servers, ledger.row(), position..end, UNPROVEN_ACK)).await?
+                (ctx.doubts
+                    .decide(servers, ledger.row(), position..end, None, UNPROVEN_ACK))
+                .await?
             });
         }
         let is_suspect = ledger.on_reread_started(doubted_until);
