@@ -8,8 +8,8 @@ use inbox_core::store::internal::url::{Parameters, invalid_url};
 use crate::store::SqliteInbox;
 
 impl SqliteInbox {
-    /// Returns the path in `sqlite:PATH` or `sqlite://PATH`, as [`open`](Self::open) and the CLI read it. The path is
-    /// not percent-decoded. The only parameter is `mode`: `rwc` is the default, and `rw` requires the file to exist.
+    /// Returns the path in `sqlite:PATH` or `sqlite://PATH`, as [`open`](Self::open) and the CLI read it. Nothing is
+    /// percent-decoded. The only parameter is `mode`: `rwc` is the default, and `rw` requires the file to exist.
     ///
     /// # Errors
     ///
@@ -32,7 +32,7 @@ impl SqliteInbox {
         if path.is_empty() {
             return Err(invalid_url("it has no path; use sqlite:PATH"));
         }
-        let mut parameters = Parameters::parse(query);
+        let mut parameters = Parameters::verbatim(query);
         if let Some(mode) = parameters.take(&["mode"])? {
             match &*mode.value {
                 "rwc" => {}

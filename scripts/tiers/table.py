@@ -166,7 +166,6 @@ PARTS: dict[str, list[Row]] = {
         Tests(CI, "inbox-rabbitmq", "rabbitmq", needs=RABBITMQ, is_slow=True),
     ],
     "nats": [
-        Tests(CI, "inbox-nats", "lib"),
         Tests(ALL, "inbox-nats", "jetstream", "_of_the_minority$", needs="nats-server"),
         Tests(CI, "inbox-nats", "jetstream", needs="nats-server"),
     ],

@@ -57,23 +57,35 @@ async fn take_costs_the_same_beside_renewed_leases() -> Test {
 }
 
 async fn with_waiting(count: usize, change: impl Fn(NewMessage) -> NewMessage) -> Test<Billing> {
-    let inbox = open(Database::new(None)).await?;
+    add_waiting(open(Database::new(None)).await?, count, change).await
+}
+
+async fn add_waiting(inbox: Billing, count: usize, change: impl Fn(NewMessage) -> NewMessage) -> Test<Billing> {
     let waiting = messages("waiting", count).map(|message| message.delay(100 * HOUR));
     enqueue(&inbox, waiting.map(change)).await?;
     sleep(2 * HOUR).await;
     Ok(inbox)
 }
 
-/// Returns the calls that the first message waits for. Only they advance the simulated clock.
-async fn calls_of_start(waiting: usize) -> Test<u128> {
-    let (inbox, broker) = (with_waiting(waiting, |message| message).await?, MemoryBroker::new());
-    inbox.store().database().state().latency = Duration::from_millis(1);
-    broker.publish("orders", "first", "");
+/// Returns how long a new consumer takes to process one message.
+async fn start(inbox: Billing, id: &str) -> Duration {
+    let broker = MemoryBroker::new();
+    broker.publish("orders", id, "");
     let (began, consumer) = (Instant::now(), Consumer::new(broker.clone(), inbox).retention(HOUR));
     tokio::select! {
         ended = consumer.run(async |_, _| Test::Ok(())) => panic!("{ended:?}"),
-        () = broker.drained() => Ok(began.elapsed().as_millis()),
+        () = broker.drained() => began.elapsed(),
     }
+}
+
+/// Returns the calls that the first message waits for. Only they advance the simulated clock.
+async fn calls_of_start(waiting: usize) -> Test<u128> {
+    let inbox = open(Database::new(None)).await?;
+    // A group's very first start samples up to 1,000 pending messages, to learn whether the group has run before.
+    Box::pin(start(inbox.clone(), "earlier")).await;
+    let inbox = add_waiting(inbox, waiting, |message| message).await?;
+    inbox.store().database().state().latency = Duration::from_millis(1);
+    Ok(Box::pin(start(inbox, "first")).await.as_millis())
 }
 
 #[tokio::test(start_paused = true)]

@@ -25,15 +25,17 @@ async fn markup_is_escaped_in_every_field() {
 
     let router = crate::router(inbox);
     let text = "%3Cscript%3Ealert(%22x%22)%3C/script%3E'%26";
+    // An error's pattern has `*` in place of a quoted value.
+    let pattern = text.replace("%22x%22", "%22*%22");
     for (page, fields) in [
         ("/groups".to_owned(), 2),
         (format!("/group?name={text}"), 7),
-        (format!("/group?name={text}&error={text}"), 7),
+        (format!("/group?name={text}&error={pattern}"), 7),
         (format!("/group?name=unknown{text}"), 1),
         (format!("/message?group={text}&id={text}"), 9),
         (format!("/message?group=other&id={text}"), 1),
         (format!("/discard?group={text}&message={text}&back={text}"), 3),
-        (format!("/discard?group={text}&error={text}&back={text}"), 3),
+        (format!("/discard?group={text}&error={pattern}&back={text}"), 3),
         (format!("/group?name={text}&text={text}&subject={text}&key={text}"), 10),
         (format!("/repair?group={text}&id={text}"), 3),
         (format!("/search?id=unknown{text}"), 1),
@@ -41,6 +43,7 @@ async fn markup_is_escaped_in_every_field() {
         let body = get(&router, &page).await.body;
         assert!(!body.contains("<script>alert"), "{page}: {body}");
         let escaped = body
+            .replace("&quot;*&quot;", "&quot;x&quot;")
             .matches("&lt;script&gt;alert(&quot;x&quot;)&lt;/script&gt;")
             .count();
         assert!(escaped >= fields, "{page} shows {escaped} fields: {body}");

@@ -5,6 +5,7 @@
 
 #![allow(missing_debug_implementations, reason = "a URL contains secrets")]
 
+use std::borrow::Cow;
 use std::fmt::Display;
 use std::str::FromStr;
 
@@ -29,6 +30,7 @@ pub fn is_secret_parameter(name: &str) -> bool {
 
 /// The parts of `SCHEME://CREDENTIALS@HOSTS/PATH?PARAMETERS`, still percent-encoded. The `url` crate cannot parse a
 /// list of hosts, or credentials without a host.
+#[cfg(feature = "server-urls")]
 pub struct ServerUrl<'a> {
     /// In lowercase.
     pub scheme: String,
@@ -42,6 +44,7 @@ pub struct ServerUrl<'a> {
     pub parameters: Parameters,
 }
 
+#[cfg(feature = "server-urls")]
 impl<'a> ServerUrl<'a> {
     /// Splits a URL that has one of `schemes`. Errors recommend the first scheme.
     ///
@@ -63,7 +66,9 @@ impl<'a> ServerUrl<'a> {
         if rest.contains('#') || (authority.contains(':') && path.contains('@')) {
             return Err(invalid_url(format!("it has a misplaced `#` or `@`; {ESCAPING}")));
         }
-        let parameters = Parameters::parse(query);
+        let parameters = Parameters::decode(query, |pair| {
+            form_urlencoded::parse(pair.as_bytes()).next().unwrap_or_default()
+        });
         let user = credentials.split(':').next().unwrap_or_default();
         let public = parameters.0.iter().filter(|other| !is_secret_parameter(&other.name));
         let values = public.map(|other| &*other.value);
@@ -83,6 +88,7 @@ impl<'a> ServerUrl<'a> {
 }
 
 /// Returns whether a secret parameter was appended to `text` with `;` instead of `&`, as in `app;password=…`.
+#[cfg(feature = "server-urls")]
 fn has_appended_secret(text: &str) -> bool {
     let mut pairs = text.split(';').skip(1).filter_map(|pair| pair.split_once('='));
     pairs.any(|(name, _)| is_secret_parameter(name))
@@ -92,8 +98,15 @@ fn has_appended_secret(text: &str) -> bool {
 pub struct Parameters(Vec<Parameter>);
 
 impl Parameters {
-    /// Parses the text after a URL's first `?`.
-    pub fn parse(query: &str) -> Self {
+    /// Splits the text after a URL's first `?`, without percent-decoding it.
+    pub fn verbatim(query: &str) -> Self {
+        Self::decode(query, |pair| {
+            let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+            (name.into(), value.into())
+        })
+    }
+
+    fn decode(query: &str, name_and_value: fn(&str) -> (Cow<'_, str>, Cow<'_, str>)) -> Self {
         const LONGEST_NAME: usize = 64;
         let pairs: Vec<&str> = query.split('&').filter(|pair| !pair.is_empty()).collect();
         // In `//user:12?ab=cd@host`, everything before the last `@` was meant as the password.
@@ -101,7 +114,7 @@ impl Parameters {
         // In `?password=ab&cd=ef`, everything after `password=` may have been meant as the password.
         let mut follows_secret = false;
         let parameters = pairs.iter().enumerate().map(|(index, pair)| {
-            let (name, value) = form_urlencoded::parse(pair.as_bytes()).next().unwrap_or_default();
+            let (name, value) = name_and_value(pair);
             // With a wrong separator, as in `?password:ab`, the name includes the value.
             let is_name = pair.contains('=')
                 && name.len() <= LONGEST_NAME
@@ -256,6 +269,7 @@ impl Parameter {
 }
 
 #[cfg(test)]
+#[cfg(feature = "server-urls")]
 mod tests {
     use proptest::prelude::*;
     use proptest::test_runner::RngSeed;

@@ -4,7 +4,6 @@ use inbox::kafka::Kafka;
 use inbox::nats::JetStream;
 use inbox::rabbitmq::RabbitMq;
 use inbox::{Broker, Consumer, IdSource, Inbox, MemoryInbox, PendingState, Routes};
-use inbox_test_support::Logs;
 
 use crate::WAIT;
 use crate::brokers;
@@ -24,7 +23,6 @@ pub(crate) struct Seen {
     pub(crate) effects: Vec<String>,
     /// Their errors.
     pub(crate) dead_letters: Vec<String>,
-    pub(crate) warnings: Logs,
 }
 
 impl Seen {
@@ -46,7 +44,6 @@ impl Replay {
         }
     }
 
-    /// Uses only this thread, so that the warnings are those of one consumer.
     #[tokio::main(flavor = "current_thread")]
     pub(crate) async fn run(self) -> Seen {
         let capture = self.capture;
@@ -58,7 +55,6 @@ impl Replay {
     }
 
     async fn consume<B: Broker>(self, mut broker: B, with_ids: fn(B, IdSource) -> B) -> Seen {
-        let (warnings, _collecting) = Logs::warnings();
         if let Some(ids) = self.ids {
             broker = with_ids(broker, ids);
         }
@@ -82,7 +78,6 @@ impl Replay {
         Seen {
             effects,
             dead_letters: dead.into_iter().map(|dead| dead.error).collect(),
-            warnings,
         }
     }
 }
