@@ -61,7 +61,13 @@ async fn first_message_does_not_wait_for_the_scan_of_all_keys() {
     const KEYS_PER_SCAN: usize = 500;
     for keys in [20_000, 200_000] {
         let (_server, database) = start().await;
-        assert!(database.process(&database.inbox, "old").await.is_ok());
+        // A group's very first start searches for a processed message, to learn whether the group has run before.
+        let earlier = broker_with("old");
+        let consumer = Consumer::new(earlier.clone(), database.inbox.clone());
+        let consumer = consumer.until(async move { earlier.drained().await });
+        Box::pin(consumer.run(async |_, _| Ok::<_, BoxError>(())))
+            .await
+            .unwrap();
         for first in (0..keys).step_by(10_000) {
             let () = database.run(cmd("EVAL").arg((FILL, 0, first))).await;
         }

@@ -8,8 +8,9 @@ use inbox_core::Checkpoint;
 use inbox_core::operators::Sharding;
 use tokio::time::{Instant, timeout};
 
+use super::update::{ReadPermit, UpdateContext};
 use super::window_state::WindowState;
-use super::{GapResume, PartitionUpdater, ReadPermit, UpdateContext, UpdateOutcome};
+use super::{GapResume, PartitionUpdater, UpdateOutcome};
 use crate::checkpoints::checkpointer::read_limiter::ReadKind;
 use crate::checkpoints::checkpointer::start::{ArchivedCheckpoints, first_anchor, first_checkpoint};
 use crate::checkpoints::evidence::{has_other_id, verify_anchors};

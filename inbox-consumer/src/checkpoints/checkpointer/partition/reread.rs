@@ -6,7 +6,8 @@ use futures_util::future::join_all;
 use inbox_core::{Checkpoint, Error, ErrorKind};
 use tokio::sync::oneshot;
 
-use super::{GapResume, PartitionUpdater, UpdateContext};
+use super::update::UpdateContext;
+use super::{GapResume, PartitionUpdater};
 use crate::checkpoints::doubt::UNPROVEN_ACK;
 use crate::checkpoints::gate::CheckpointerEvent;
 use crate::checkpoints::ledger::Ledger;

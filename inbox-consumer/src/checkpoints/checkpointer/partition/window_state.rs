@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::Checkpoint;
 use tokio::time::Instant;
 
-use super::{ReadPermit, UpdateContext};
+use super::update::{ReadPermit, UpdateContext};
 use crate::checkpoints::checkpointer::read_limiter::ReadKind;
 use crate::checkpoints::checkpointer::start::ArchivedCheckpoints;
 use crate::checkpoints::checkpointer::task_context::TaskContext;
