@@ -52,7 +52,7 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
                 }),
                 inboxes: inboxes(&shards, group)?,
                 retention: settings.retention,
-                checkpointing: checkpointing(arguments),
+                has_checkpoints: !arguments.no_checkpoints,
                 has_failure_handler: arguments.failure_handlers,
                 shutdown: shutdown.clone(),
             };
@@ -73,18 +73,6 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
     ended
 }
 
-/// No operator decides on messages in doubt, such as those that a restore loses on JetStream. A run that loses no
-/// commits must have none, so it uses the default.
-fn checkpointing(arguments: &Arguments) -> Checkpointing {
-    if arguments.no_checkpoints {
-        Checkpointing::Off
-    } else if arguments.loses_commits() || arguments.no_syncs {
-        Checkpointing::RunInDoubt
-    } else {
-        Checkpointing::default()
-    }
-}
-
 /// A line on standard input asks for a shutdown or a crash. The input closes when the test ends, even if it is killed.
 fn watch_input() -> [CancellationToken; 2] {
     let requests = [CancellationToken::new(), CancellationToken::new()];
@@ -103,7 +91,7 @@ struct Member<S> {
     handler: Arc<Handler<S>>,
     inboxes: Vec<Inbox<S>>,
     retention: Option<Duration>,
-    checkpointing: Checkpointing,
+    has_checkpoints: bool,
     has_failure_handler: bool,
     shutdown: CancellationToken,
 }
@@ -140,12 +128,18 @@ impl<S: Ledger> Member<S> {
         let mut consumer = Consumer::new(broker, self.inboxes[0].clone())
             .batch(BATCHES[self.handler.process])
             .concurrency(3)
-            .checkpoints(self.checkpointing)
             .backoff(Duration::from_millis(20), Duration::from_millis(500))
             .until(self.shutdown.clone().cancelled_owned());
         if let Some(retention) = self.retention {
             consumer = consumer.retention(retention);
         }
+        // No operator decides on messages in doubt, such as those that a restore loses on JetStream. Most other runs
+        // backdate the records and the seal by a day, which looks like a partial restore and causes doubt too.
+        consumer = consumer.checkpoints(if self.has_checkpoints {
+            Checkpointing::RunInDoubt
+        } else {
+            Checkpointing::Off
+        });
         if let count @ 2.. = self.inboxes.len() {
             consumer = consumer.sharded(self.inboxes.clone(), move |message| {
                 usize::from(key_of(message)) % count
