@@ -163,19 +163,24 @@ impl<S: InboxStore> IdempotencyLayer<S> {
         self
     }
 
-    /// Makes the layer deduplicate all requests with this HTTP method, as it does for `POST` and `PATCH`. For `PUT` and
-    /// `DELETE`, the idempotency key is optional.
+    /// Makes the layer open a transaction, or take a [lease](Self::leased), for all requests with this HTTP method, as
+    /// it does for `POST` and `PATCH`. For `PUT` and `DELETE`, the idempotency key is optional.
     ///
-    /// By default, a layer without a lease deduplicates `PUT` and `DELETE` only if the handler uses the
+    /// By default, a layer without a lease opens a transaction for `PUT` and `DELETE` only if the handler uses the
     /// [`Tx`](crate::Tx) extractor. To find that out, the layer first forwards the request without a transaction. If
     /// the request reaches a `Tx` extractor, the layer starts it over with a transaction. Middleware and extractors
     /// between the layer and `Tx` therefore start twice.
+    ///
+    /// If such a request has a key, the layer first marks it as running, like a request that is past its
+    /// [timeout](Self::time_limit). A handler without `Tx` thus runs once per key, and can open its own transaction.
+    /// Its request's body can exceed [`max_request_body`](Self::max_request_body), in which case only the start is
+    /// compared with a retry.
     ///
     /// Call this method for `PUT` or `DELETE` in these cases:
     ///
     /// - Middleware or an extractor between the layer and `Tx` reads the body.
     /// - You use a [lease](Self::leased), and the handler needs one even if the request has no key.
-    /// - The handler has no `Tx`, and must not run again for the same key. Prefer a [lease](Self::leased) for that.
+    /// - All your handlers for the method use `Tx`, and you want to save the commit that marks a request as running.
     /// - You get the transaction with [`Tx::take`](crate::Tx::take) instead of the extractor.
     pub fn method(mut self, method: Method) -> Self {
         self.options.methods.push(method);

@@ -40,9 +40,8 @@
 //!
 //! # Which requests are the same
 //!
-//! The layer handles `POST` and `PATCH` requests, and `PUT` and `DELETE` requests whose handlers use [`Tx`]. Under a
-//! lease, it handles `PUT` and `DELETE` requests that have a key. Others pass through; see
-//! [`IdempotencyLayer::method`].
+//! The layer handles `POST` and `PATCH` requests, and `PUT` and `DELETE` requests that have a key or whose handlers use
+//! [`Tx`]. Others pass through; see [`IdempotencyLayer::method`].
 //!
 //! The client sends a unique key in the [`Idempotency-Key`] header, such as `"8e03978e-40d5-43e8-bc93-6894a57f9324"`,
 //! with or without the quotes. A request is a retry of another if both have the same key, method, path and

@@ -1,5 +1,5 @@
-//! Decides whether the layer handles a `PUT` or `DELETE` request: under a lease if the request has a key, and otherwise
-//! if its handler uses the `Tx` extractor.
+//! Decides whether the layer handles a `PUT` or `DELETE` request: if the request has a key, or if its handler uses the
+//! `Tx` extractor.
 //!
 //! The layer cannot simply open a transaction for every such request. A handler without `Tx` may open its own
 //! transaction, and would then wait for a lock or connection that the layer is holding.

@@ -30,12 +30,13 @@ impl<S: Transactions> IdempotencyLayer<S> {
     pub(crate) async fn respond<H: Handler>(
         self: Arc<Self>,
         mut request: Request,
+        has_optional_key: bool,
         handler: H,
     ) -> Result<Response, EarlyExit<H::Failure>> {
         if request.extensions_mut().insert(LayerMarker).is_some() {
             return Err(problem::two_layers().into());
         }
-        let request = Arc::new(BufferedRequest::read(request, handler, &self.options).await?);
+        let request = Arc::new(BufferedRequest::read(request, has_optional_key, handler, &self.options).await?);
         let (start, mut backoff) = (Instant::now(), Duration::from_millis(10));
         loop {
             let remaining = self.options.wait.saturating_sub(start.elapsed());
@@ -60,6 +61,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let (mut delivery, mut may_take_over) = (request.identity.delivery, true);
         let response = loop {
             let response = match self.options.lease {
+                None if request.has_optional_key => Box::pin(self.under_reservation(&request, delivery, &run)).await,
                 None => self.in_transaction(&request, delivery, &run).await,
                 // Box this large future. Otherwise every request would allocate and copy space for it, even without a
                 // lease.
@@ -83,7 +85,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
 
     /// Runs the handler in a transaction, and commits its changes, the record of the request, and the response
     /// together.
-    async fn in_transaction<H: Handler>(
+    pub(crate) async fn in_transaction<H: Handler>(
         self: &Arc<Self>,
         request: &Arc<BufferedRequest<H>>,
         delivery: Delivery,
@@ -176,19 +178,39 @@ impl<S: Transactions> IdempotencyLayer<S> {
         delivery: Delivery,
     ) -> Result<Response, EarlyExit<E>> {
         // A handler that failed before the timeout has been rolled back, and needs no reservation.
-        let reply = if tx.is_none() && call.run().await.is_none() {
-            call.finish().await
-        } else {
-            match self.finish_without_tx(call, tx, identity).await {
-                (Ok(reply), outcome) if reply.answer.is_some() => {
-                    meter::message(self.inbox.group(), outcome.as_ref());
-                    self.log_if_not_stored(outcome, identity);
-                    return Ok(reply.response);
-                }
-                // If we failed to release the reservation, it expires.
-                (reply, _) => reply,
+        if tx.is_none() && call.run().await.is_none() {
+            return self.failed_without_tx(call.finish().await, identity, delivery).await;
+        }
+        let (reply, outcome) = self.finish_without_tx(call, tx, identity).await;
+        self.after_reservation(reply, outcome, identity, delivery).await
+    }
+
+    /// Builds the response of a handler that has run under a reservation. `outcome` is that of replacing the
+    /// reservation.
+    pub(crate) async fn after_reservation<E: Send + 'static>(
+        &self,
+        reply: Result<Reply, E>,
+        outcome: Result<Outcome<()>, Error>,
+        identity: &Identity,
+        delivery: Delivery,
+    ) -> Result<Response, EarlyExit<E>> {
+        match reply {
+            Ok(reply) if reply.answer.is_some() => {
+                meter::message(self.inbox.group(), outcome.as_ref());
+                self.log_if_not_stored(outcome, identity);
+                Ok(reply.response)
             }
-        };
+            // If we failed to release the reservation, it expires.
+            reply => self.failed_without_tx(reply, identity, delivery).await,
+        }
+    }
+
+    async fn failed_without_tx<E: Send + 'static>(
+        &self,
+        reply: Result<Reply, E>,
+        identity: &Identity,
+        delivery: Delivery,
+    ) -> Result<Response, EarlyExit<E>> {
         let error = self.inbox.handler_error(Undone::boxed(reply));
         meter::message::<()>(self.inbox.group(), Err(&error));
         self.failed_response(error, identity, delivery).await

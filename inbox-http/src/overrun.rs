@@ -1,24 +1,79 @@
-//! Finishes a request whose handler has not taken `Tx`, after its transaction has timed out or failed.
+//! Runs a handler that has not taken `Tx` under a [`Reservation`]: after its transaction has timed out or failed, or
+//! from the start for a `PUT` or `DELETE`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use axum::response::Response;
 use inbox_core::uuid::Uuid;
-use inbox_core::{BoxError, InFlight, Outcome, Result, Transactions, for_consumers};
+use inbox_core::{BoxError, Delivery, InFlight, Outcome, Result, Transactions, for_consumers};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
 use crate::call::Call;
+use crate::handler::{EarlyExit, Handler};
 use crate::identity::Identity;
 use crate::layer::IdempotencyLayer;
+use crate::options::is_error;
 use crate::problem;
 use crate::reply::Reply;
+use crate::request::BufferedRequest;
 use crate::reservation::{LIFETIME, Reservation};
+use crate::running::{RunGuard, Stage};
 
 /// How long a handler can run on after the timeout, unless the timeout itself is longer. A handler that hangs would
 /// otherwise hold its key until the process exits.
 const MAX_OVERRUN: Duration = Duration::from_secs(10 * 60);
 
 impl<S: Transactions> IdempotencyLayer<S> {
+    /// Handles a `PUT` or `DELETE` that has a key.
+    ///
+    /// Only [starting the handler](crate::on_demand) shows whether it takes `Tx`, and by then a handler without `Tx`
+    /// may have had its effects. We therefore commit a reservation first, which keeps retries out without a lock.
+    pub(crate) async fn under_reservation<H: Handler>(
+        self: &Arc<Self>,
+        request: &Arc<BufferedRequest<H>>,
+        delivery: Delivery,
+        run: &RunGuard,
+    ) -> Result<Response, EarlyExit<H::Failure>> {
+        let (identity, owner) = (&request.identity, Uuid::new_v4());
+        let reservation = Reservation::new(owner).encode(identity.content);
+        let outcome = self.store_answer(identity, delivery, &reservation).await;
+        if !matches!(outcome, Ok(Outcome::Processed(()))) {
+            return match self.resolve_outcome(outcome, identity).await? {
+                Outcome::InFlight(in_flight) => Err(EarlyExit::InFlight(in_flight)),
+                _ => self.stored_response(identity).await,
+            };
+        }
+        run.set_stage(Stage::Handling);
+        let probe = async {
+            Some(match request.probe().await.transpose() {
+                Some(response) => self.read_reply(response, identity.content, false).await,
+                // A slow upload would keep the transaction open.
+                None if request.is_large && !self.options.passes_large_bodies => Ok(Reply::unstored(
+                    problem::request_too_large(self.options.max_request_body),
+                )),
+                None => return None,
+            })
+        };
+        let reply = self.keep_reserved(identity, owner, async { Some(Ok(())) }, probe).await;
+        if let Some(reply) = reply.unwrap_or_else(|| Some(Ok(self.canceled(identity)))) {
+            let (reply, outcome) = self.end_reservation(identity, owner, reply).await;
+            return self.after_reservation(reply, outcome, identity, delivery).await;
+        }
+        // The handler's transaction replaces the reservation with the response.
+        let response = match self.replacement(identity, owner).await {
+            Ok(successor) => self.in_transaction(request, successor, run).await,
+            Err(error) => Err(error.into()),
+        };
+        if !response.as_ref().is_ok_and(|response| !is_error(response.status())) {
+            // This changes nothing if the error response was stored. If we fail to release the reservation, it expires.
+            let released = Reservation::released(owner).encode(identity.content);
+            let _ = self.replace_answer(identity, owner, &released).await;
+        }
+        response
+    }
+
     /// Lets the handler finish under a [`Reservation`]. Returns its result, and the outcome of replacing the
     /// reservation: with the response if that should be stored, and otherwise with a released reservation.
     ///
@@ -30,17 +85,35 @@ impl<S: Transactions> IdempotencyLayer<S> {
         tx: Option<S::Tx>,
         identity: &Identity,
     ) -> (Result<Reply, E>, Result<Outcome<()>>) {
-        let (owner, finished) = (Uuid::new_v4(), Notify::new());
+        let owner = Uuid::new_v4();
+        let reserve = async {
+            let reservation = Reservation::new(owner).encode(identity.content);
+            Some(self.commit_answer(tx?, identity, &reservation).await)
+        };
+        let reply = self.keep_reserved(identity, owner, reserve, call.finish()).await;
+        let reply = reply.unwrap_or_else(|| Ok(self.canceled(identity)));
+        self.end_reservation(identity, owner, reply).await
+    }
+
+    /// Runs `handler`, and meanwhile renews the reservation that `reserve` has tried to store, if any. Returns `None`
+    /// if the handler was canceled.
+    async fn keep_reserved<T>(
+        &self,
+        identity: &Identity,
+        owner: Uuid,
+        reserve: impl Future<Output = Option<Result<()>>>,
+        handler: impl Future<Output = T>,
+    ) -> Option<T> {
+        let finished = Notify::new();
         let handle = async {
-            let reply = timeout(MAX_OVERRUN.max(self.options.time_limit), call.finish()).await;
+            let output = timeout(MAX_OVERRUN.max(self.options.time_limit), handler).await;
             finished.notify_one();
-            reply.unwrap_or_else(|_| Ok(self.canceled(identity)))
+            output.ok()
         };
         // Never cancel a renewal, because its commit could then race with the response's.
-        let reserve = async {
+        let renew = async {
             let reservation = || Reservation::new(owner).encode(identity.content);
-            let Some(tx) = tx else { return };
-            let mut reserved = self.commit_answer(tx, identity, &reservation()).await;
+            let Some(mut reserved) = reserve.await else { return };
             loop {
                 let delay = match &reserved {
                     Ok(()) => LIFETIME / 3,
@@ -55,7 +128,16 @@ impl<S: Transactions> IdempotencyLayer<S> {
                 reserved = self.replace_answer(identity, owner, &reservation()).await.map(drop);
             }
         };
-        let (mut reply, ()) = tokio::join!(handle, reserve);
+        tokio::join!(handle, renew).0
+    }
+
+    /// Replaces the reservation with the response if that should be stored, and otherwise releases it.
+    async fn end_reservation<E>(
+        &self,
+        identity: &Identity,
+        owner: Uuid,
+        mut reply: Result<Reply, E>,
+    ) -> (Result<Reply, E>, Result<Outcome<()>>) {
         let answer = match &mut reply {
             Ok(Reply {
                 answer: Some(answer), ..
@@ -88,24 +170,32 @@ impl<S: Transactions> IdempotencyLayer<S> {
 
     /// Stores `answer` for the request. Returns [`Outcome::InFlight`] instead if another run has taken the key over.
     async fn replace_answer(&self, identity: &Identity, owner: Uuid, answer: &[u8]) -> Result<Outcome<()>> {
-        let id = identity.id();
-        let stored = self.inbox.find_answer(id).await?;
-        let reservation = stored.as_deref().and_then(Reservation::decode);
-        let delivery = match reservation {
-            Some(reservation) if reservation.owner == owner || reservation.has_expired() => reservation.successor()?,
-            _ => identity.delivery,
-        };
-        let store = async |tx: &mut S::Tx| Ok::<_, BoxError>(self.inbox.write_answer(tx, id, answer).await?);
-        let is_stored = match self.inbox.process_uncounted(delivery, store).await? {
-            Outcome::Processed(()) => true,
-            // The duplicate can be our own commit, if the connection broke before the store confirmed it.
-            Outcome::Duplicate(_) => self.inbox.find_answer(id).await?.as_deref() == Some(answer),
-            Outcome::InFlight(_) => false,
-        };
-        Ok(if is_stored {
-            Outcome::Processed(())
-        } else {
-            Outcome::InFlight(InFlight::new())
+        let delivery = self.replacement(identity, owner).await?;
+        Ok(match self.store_answer(identity, delivery, answer).await? {
+            Outcome::Processed(()) => Outcome::Processed(()),
+            Outcome::Duplicate(_) | Outcome::InFlight(_) => Outcome::InFlight(InFlight::new()),
         })
+    }
+
+    /// Returns the delivery that `owner` must claim in order to store an answer. The claim is a duplicate if another
+    /// run has taken the key over.
+    async fn replacement(&self, identity: &Identity, owner: Uuid) -> Result<Delivery> {
+        let stored = self.inbox.find_answer(identity.id()).await?;
+        match stored.as_deref().and_then(Reservation::decode) {
+            Some(reservation) if reservation.owner == owner || reservation.has_expired() => reservation.successor(),
+            _ => Ok(identity.delivery),
+        }
+    }
+
+    /// Claims `delivery`, and stores `answer` for the request in the same transaction.
+    async fn store_answer(&self, identity: &Identity, delivery: Delivery, answer: &[u8]) -> Result<Outcome<()>> {
+        let id = identity.id();
+        let store = async |tx: &mut S::Tx| Ok::<_, BoxError>(self.inbox.write_answer(tx, id, answer).await?);
+        let outcome = self.inbox.process_uncounted(delivery, store).await?;
+        // The duplicate can be our own commit, if the connection broke before the store confirmed it.
+        if matches!(outcome, Outcome::Duplicate(_)) && self.inbox.find_answer(id).await?.as_deref() == Some(answer) {
+            return Ok(Outcome::Processed(()));
+        }
+        Ok(outcome)
     }
 }

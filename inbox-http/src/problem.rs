@@ -144,7 +144,9 @@ pub(crate) fn body_was_read(request: &Parts) -> Response {
         "middleware read the request body before the handler's database transaction (`Tx`) could start; returning \
          status 500 without running the handler"
     );
-    internal()
+    let mut response = internal();
+    response.extensions_mut().insert(Temporary);
+    response
 }
 
 pub(crate) fn two_layers() -> Response {

@@ -8,6 +8,7 @@ use axum::response::Response;
 use crate::body::{self, ReadOutcome};
 use crate::handler::Handler;
 use crate::identity::Identity;
+use crate::on_demand::{self, ProbeOutcome};
 use crate::options::Options;
 use crate::problem;
 use crate::shared::TakeCell;
@@ -22,17 +23,23 @@ pub(crate) struct BufferedRequest<H> {
     /// The full body as a stream if it exceeds `max_request_body`. A stream can be sent to the handler only once.
     large_body: TakeCell<Body>,
     pub(crate) is_large: bool,
+    /// Whether this is a `PUT` or `DELETE` that the layer handles only because it has a key.
+    pub(crate) has_optional_key: bool,
 }
 
 impl<H: Handler> BufferedRequest<H> {
     /// Buffers the body and computes the request's identity. Returns an error response if the body is too large or
     /// unreadable, the caller is unknown, or the key is missing or invalid.
-    pub(crate) async fn read(request: Request, handler: H, options: &Options) -> Result<Self, Response> {
+    pub(crate) async fn read(
+        request: Request,
+        has_optional_key: bool,
+        handler: H,
+        options: &Options,
+    ) -> Result<Self, Response> {
         let (parts, body) = request.into_parts();
         let limit = options.max_request_body;
-        // Under a lease, a `PUT` without a key has no size limit, so adding a key must not get it rejected.
-        let is_optional = options.lease.is_some() && !options.methods.contains(&parts.method);
-        let passes_large_body = options.passes_large_bodies || is_optional;
+        // A `PUT` without a key has no size limit, so adding a key must not get it rejected.
+        let passes_large_body = options.passes_large_bodies || has_optional_key;
         let (prefix, large_body) = match body::read(body, limit, None).await {
             ReadOutcome::Complete(body) => (body, None),
             ReadOutcome::Partial { prefix, full_body } if passes_large_body => (prefix, Some(full_body)),
@@ -45,6 +52,7 @@ impl<H: Handler> BufferedRequest<H> {
             identity: Identity::of(&buffered, large_body.is_some(), options)?,
             buffered,
             is_large: large_body.is_some(),
+            has_optional_key,
             large_body: TakeCell::new(large_body),
         })
     }
@@ -55,13 +63,25 @@ impl<H: Handler> BufferedRequest<H> {
     where
         T: Clone + Send + Sync + 'static,
     {
-        let large_body = self.large_body.take();
-        let mut request = self
-            .buffered
-            .clone()
-            .map(|prefix| large_body.unwrap_or_else(|| prefix.into()));
+        let mut request = self.to_request();
         request.extensions_mut().insert(extension);
         self.handler.send(request).await
+    }
+
+    /// Sends a clone of the request to the handler without a transaction. Returns `None` if the handler asks for one,
+    /// in which case the request can be sent again.
+    pub(crate) async fn probe(&self) -> Result<Option<Response>, H::Failure> {
+        match on_demand::probe(self.to_request(), &self.handler).await? {
+            ProbeOutcome::Responded(response) => return Ok(Some(response)),
+            ProbeOutcome::WantsTransaction(request) if self.is_large => self.large_body.put(request.into_body()),
+            ProbeOutcome::WantsTransaction(_) => {}
+        }
+        Ok(None)
+    }
+
+    fn to_request(&self) -> Request {
+        let (request, large_body) = (self.buffered.clone(), self.large_body.take());
+        request.map(|prefix| large_body.unwrap_or_else(|| prefix.into()))
     }
 
     /// Returns whether an oversized body has already been streamed to the handler, so the request cannot be sent again.

@@ -1,4 +1,4 @@
-//! [`Reservation`], which keeps retries out while a handler without `Tx` runs past the timeout.
+//! [`Reservation`], which keeps retries out while a handler runs outside a transaction.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

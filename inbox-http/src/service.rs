@@ -41,17 +41,16 @@ where
         let Self { layer, service } = self.clone();
         let mut request = request.map(Body::new);
         Box::pin(async move {
+            let mut has_optional_key = false;
             if !layer.options.methods.contains(request.method()) {
                 if !matches!(*request.method(), Method::PUT | Method::DELETE) {
                     return service.send(request).await;
                 }
-                if layer.options.lease.is_some() {
-                    let has_key;
-                    (request, has_key) = Box::pin(on_demand::look_for_key(request, &layer.options)).await;
-                    if !has_key {
+                (request, has_optional_key) = Box::pin(on_demand::look_for_key(request, &layer.options)).await;
+                if !has_optional_key {
+                    if layer.options.lease.is_some() {
                         return service.send(request).await;
                     }
-                } else {
                     request = match Box::pin(on_demand::probe(request, &service)).await? {
                         ProbeOutcome::Responded(response) => return Ok(response),
                         ProbeOutcome::WantsTransaction(request) => request,
@@ -61,7 +60,7 @@ where
             let path = path(request.extensions(), request.uri());
             // The span attaches the method and path to every log event for this request.
             let span = tracing::error_span!("request", method = %request.method(), path);
-            match layer.respond(request, service).instrument(span).await {
+            match layer.respond(request, has_optional_key, service).instrument(span).await {
                 Ok(response) | Err(EarlyExit::Respond(response)) => Ok(response),
                 Err(EarlyExit::InFlight(in_flight)) => Ok(problem::in_progress(in_flight)),
                 Err(EarlyExit::Abandoned(_)) => Ok(problem::in_progress(InFlight::new())),

@@ -4,14 +4,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
-use axum::http::Method;
+use axum::http::{Method, StatusCode};
 use axum::middleware::map_request;
 use axum::routing::put;
+use inbox_core::{Inbox, Transactions, Upkeep};
 use inbox_http::IdempotencyLayer;
+use inbox_test_support::eventually;
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
 
-use crate::{Tx, app, changes, header, inbox, send, with_header};
+use crate::{Store, Tx, app, changes, header, inbox, send, with_header};
 
 fn without_key(method: &str) -> Request {
     Request::builder()
@@ -23,6 +28,12 @@ fn without_key(method: &str) -> Request {
 
 fn with_key(method: &str) -> Request {
     with_header(without_key(method), "idempotency-key", "a")
+}
+
+/// Returns layers with and without a lease, which find the key in the header and with a function.
+fn layers(new: impl Fn() -> IdempotencyLayer<Store>) -> [IdempotencyLayer<Store>; 4] {
+    let (leased, key) = (|| new().leased(Duration::from_secs(30)), || header("idempotency-key"));
+    [new(), new().key(key()), leased(), leased().key(key())]
 }
 
 async fn write(mut tx: Tx, body: String) {
@@ -44,13 +55,13 @@ async fn put_and_delete_get_a_transaction_with_or_without_a_key() {
 }
 
 #[tokio::test]
-async fn handler_without_a_transaction_is_left_alone() {
+async fn request_without_a_key_or_a_transaction_is_left_alone() {
     let app = app(
         IdempotencyLayer::single_caller(inbox()).max_request_body(1),
         put(async |body: String| body),
     );
     for _ in 0..2 {
-        let reply = send(&app, with_key("PUT")).await;
+        let reply = send(&app, without_key("PUT")).await;
         assert!(reply.body == "body" && !reply.is_replayed(), "{reply:?}");
     }
 }
@@ -71,10 +82,9 @@ async fn method_must_be_named_if_an_inner_layer_reads_the_body() {
 }
 
 #[tokio::test]
-async fn lease_honors_the_key_of_put_and_delete() {
-    let leased = || IdempotencyLayer::single_caller(inbox()).leased(Duration::from_secs(30));
+async fn key_of_put_and_delete_is_honored_without_tx() {
     for method in ["PUT", "DELETE"] {
-        for layer in [leased(), leased().key(header("idempotency-key"))] {
+        for layer in layers(|| IdempotencyLayer::single_caller(inbox())) {
             let refunds = Arc::new(AtomicU32::new(0));
             let refund = async move |body: String| format!("{body} {}", refunds.fetch_add(1, Ordering::Relaxed) + 1);
             let app = app(layer, put(refund.clone()).delete(refund));
@@ -89,20 +99,17 @@ async fn lease_honors_the_key_of_put_and_delete() {
 }
 
 #[tokio::test]
-async fn lease_rejects_no_put_without_a_key() {
-    let layer = IdempotencyLayer::per_caller(inbox(), |_| None);
-    let layer = layer.leased(Duration::from_secs(30)).max_request_body(1);
-    for layer in [layer.clone(), layer.key(header("idempotency-key"))] {
+async fn no_put_without_a_key_is_rejected() {
+    for layer in layers(|| IdempotencyLayer::per_caller(inbox(), |_| None).max_request_body(1)) {
         let app = app(layer, put(async |body: String| body));
         assert_eq!(send(&app, without_key("PUT")).await.body, "body");
     }
 }
 
 #[tokio::test]
-async fn lease_runs_a_large_put_with_a_key_once() {
+async fn large_put_with_a_key_runs_once() {
     const SIZE: usize = 1_500_000;
-    let leased = || IdempotencyLayer::single_caller(inbox()).leased(Duration::from_secs(30));
-    for layer in [leased(), leased().key(header("idempotency-key"))] {
+    for layer in layers(|| IdempotencyLayer::single_caller(inbox())) {
         let upload = async |body: String| body.len().to_string();
         let app = app(layer, put(upload).post(upload));
         let large = |method| with_key(method).map(|_| Body::from("a".repeat(SIZE)));
@@ -112,4 +119,98 @@ async fn lease_runs_a_large_put_with_a_key_once() {
         }
         assert_eq!(send(&app, large("POST")).await.status, 413);
     }
+}
+
+#[tokio::test]
+async fn large_put_gets_a_transaction_only_if_large_bodies_pass() {
+    let inbox = inbox();
+    let layer = IdempotencyLayer::single_caller(inbox.clone()).max_request_body(1);
+    for (layer, status) in [(layer.clone(), 413), (layer.pass_large_bodies(), 200)] {
+        assert_eq!(send(&app(layer, put(write)), with_key("PUT")).await.status, status);
+    }
+    assert_eq!(changes(&inbox), ["body"]);
+}
+
+#[tokio::test]
+async fn put_runs_again_only_after_a_retryable_error() {
+    let statuses = || {
+        let runs = Arc::new(AtomicU32::new(0));
+        move || match runs.fetch_add(1, Ordering::Relaxed) {
+            0 => StatusCode::BAD_GATEWAY,
+            1 => StatusCode::NOT_FOUND,
+            _ => StatusCode::OK,
+        }
+    };
+    let (first, second) = (statuses(), statuses());
+    let with_tx = async move |tx: Tx| {
+        write(tx, "half an order".into()).await;
+        first()
+    };
+    for handler in [put(with_tx), put(async move || second())] {
+        let inbox = inbox();
+        let app = app(IdempotencyLayer::single_caller(inbox.clone()), handler);
+        for expected in [(502, false), (404, false), (404, true)] {
+            let reply = send(&app, with_key("PUT")).await;
+            assert_eq!((reply.status, reply.is_replayed()), expected);
+        }
+        assert!(changes(&inbox).is_empty());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn put_gets_its_transaction_after_slow_middleware() {
+    let slow = async |request: Request| {
+        static DELAY: AtomicU32 = AtomicU32::new(50);
+        sleep(Duration::from_secs(DELAY.swap(0, Ordering::Relaxed).into())).await;
+        request
+    };
+    let inbox = inbox();
+    let layer = IdempotencyLayer::single_caller(inbox.clone());
+    let app = app(layer, put(write).layer(map_request(slow)));
+    for is_replayed in [false, true] {
+        let reply = send(&app, with_key("PUT")).await;
+        assert_eq!((reply.status, reply.is_replayed()), (200, is_replayed));
+    }
+    assert_eq!(changes(&inbox), ["body"]);
+}
+
+/// Sends a `DELETE` whose handler opens its own transaction, and a `PUT` whose handler takes `Tx`, to two instances.
+pub(crate) async fn assert_put_and_delete_run_once<S: Transactions + Upkeep>(store: S) {
+    let inbox = Inbox::new(store, "api").unwrap();
+    inbox.setup().await.unwrap();
+    let (refunds, may_end) = (Arc::new(AtomicU32::new(0)), Arc::new(Semaphore::new(0)));
+    let refund = {
+        let (inbox, refunds, may_end) = (inbox.clone(), Arc::clone(&refunds), Arc::clone(&may_end));
+        async move || {
+            let tx = inbox.store().begin().await.unwrap();
+            inbox.store().commit(tx).await.unwrap();
+            refunds.fetch_add(1, Ordering::Relaxed);
+            drop(may_end.acquire().await);
+            "refunded"
+        }
+    };
+    let instances = [(); 2].map(|()| {
+        // A handler that had to wait for the layer's transaction would outlast the test's timeout.
+        let layer = IdempotencyLayer::single_caller(inbox.clone()).time_limit(Duration::from_secs(3_600));
+        let handlers = put(async |_: inbox_http::Tx<S>| "replaced").delete(refund.clone());
+        Router::new().route("/orders", handlers).layer(layer)
+    });
+
+    let first = instances[0].clone();
+    let client = tokio::spawn(async move { send(&first, with_key("DELETE")).await });
+    eventually("the refund", async || refunds.load(Ordering::Relaxed) == 1).await;
+    for app in &instances {
+        let retry = send(app, with_key("DELETE")).await;
+        assert_eq!((retry.status, retry.header("retry-after")), (409, Some("1")));
+    }
+    may_end.add_permits(1);
+    assert_eq!(client.await.unwrap().body, "refunded");
+    for (app, is_replayed) in instances.iter().zip([false, true]) {
+        assert_eq!(send(app, with_key("DELETE")).await.body, "refunded");
+        let changed = with_key("DELETE").map(|_| "changed".into());
+        assert_eq!(send(app, changed).await.status, 422);
+        let reply = send(app, with_key("PUT")).await;
+        assert_eq!((reply.body.as_str(), reply.is_replayed()), ("replaced", is_replayed));
+    }
+    assert_eq!(refunds.load(Ordering::Relaxed), 1);
 }

@@ -18,6 +18,7 @@ use inbox_test_servers::{mysql_url, postgres_url, redis_url, unique_name};
 use sqlx::mysql::MySqlPoolOptions;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 
+use crate::methods::assert_put_and_delete_run_once;
 use crate::overrun::assert_slow_handlers_finish;
 use crate::{Reply, request, send};
 
@@ -245,4 +246,30 @@ async fn slow_handler_without_tx_finishes_on_mysql() {
 async fn slow_handler_without_tx_finishes_on_redis() {
     let store = RedisInbox::builder().prefix(unique_name()).connect(redis_url());
     assert_slow_handlers_finish(store.await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn put_and_delete_run_once_on_sqlite() {
+    let folder = tempfile::tempdir().unwrap();
+    assert_put_and_delete_run_once(SqliteInbox::open(folder.path().join("test.db")).await.unwrap()).await;
+}
+
+#[tokio::test]
+async fn put_and_delete_run_once_on_postgres() {
+    let pool = PgPoolOptions::new().max_connections(1);
+    let store = PostgresInbox::builder(pool.connect(&postgres_url()).await.unwrap()).schema(unique_name());
+    assert_put_and_delete_run_once(store.build().unwrap()).await;
+}
+
+#[tokio::test]
+async fn put_and_delete_run_once_on_mysql() {
+    let pool = MySqlPoolOptions::new().max_connections(1);
+    let store = MySqlInbox::builder(pool.connect(&mysql_url()).await.unwrap()).table(unique_name());
+    assert_put_and_delete_run_once(store.build().unwrap()).await;
+}
+
+#[tokio::test]
+async fn put_and_delete_run_once_on_redis() {
+    let store = RedisInbox::builder().prefix(unique_name()).connect(redis_url());
+    assert_put_and_delete_run_once(store.await.unwrap()).await;
 }
