@@ -11,10 +11,15 @@ use std::sync::LazyLock;
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Event, Metadata, Subscriber, dispatcher, span};
 
-/// Returns whether sqlx's warnings go directly to a `log` logger, where [`hidden`] cannot intercept them. `tracing`
-/// sends its events there as long as the process has never had a subscriber.
+/// Returns whether [`hidden`] works. As long as the process has never had a subscriber, `tracing` sends its events
+/// directly to a `log` logger, where we cannot intercept them.
+pub(crate) fn can_hide() -> bool {
+    dispatcher::has_been_set()
+}
+
+/// Returns whether sqlx's warnings reach a `log` logger despite [`hidden`].
 pub(crate) fn bypasses_tracing() -> bool {
-    !dispatcher::has_been_set() && log::log_enabled!(target: "sqlx::query", log::Level::Warn)
+    !can_hide() && log::log_enabled!(target: "sqlx::query", log::Level::Warn)
 }
 
 /// Runs `statements`, and discards the `tracing` events that they emit.
@@ -37,7 +42,7 @@ pub(crate) async fn hidden<F: Future>(statements: F) -> F::Output {
 fn silently<T>(work: impl FnOnce() -> T) -> T {
     static SILENT: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(Silent));
     // Setting the process's first subscriber, even briefly, would permanently stop `tracing` from forwarding to `log`.
-    if dispatcher::has_been_set() {
+    if can_hide() {
         dispatcher::with_default(&SILENT, work)
     } else {
         work()

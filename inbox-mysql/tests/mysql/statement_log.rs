@@ -68,12 +68,12 @@ async fn no_call_logs_the_content_of_a_message() {
     assert_has_no_secret(&logs.take_text());
 }
 
-/// Collects the warnings of a process that uses `log` without `tracing`.
-struct Warnings(Mutex<String>);
+/// Collects the log of a process that uses `log` without `tracing`.
+struct Logger(Mutex<String>);
 
-impl log::Log for Warnings {
+impl log::Log for Logger {
     fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
-        metadata.level() <= log::Level::Warn
+        metadata.level() <= log::max_level()
     }
 
     fn log(&self, record: &log::Record<'_>) {
@@ -83,23 +83,51 @@ impl log::Log for Warnings {
     fn flush(&self) {}
 }
 
-/// Runs again in its own process, because the other tests set `tracing` subscribers.
-#[tokio::test]
-async fn slow_insert_logs_no_content_without_a_tracing_subscriber() {
+static LOGGER: Logger = Logger(Mutex::new(String::new()));
+
+/// Runs a test again in its own process, because the other tests set `tracing` subscribers. In that process, installs
+/// the logger and returns the server's URL.
+fn in_own_process(test: &str, level: log::LevelFilter) -> Option<String> {
     const URL: &str = "INBOX_TEST_LOG_ONLY_URL";
-    static WARNINGS: Warnings = Warnings(Mutex::new(String::new()));
     let Ok(url) = std::env::var(URL) else {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args([
-            "--exact",
-            "statement_log::slow_insert_logs_no_content_without_a_tracing_subscriber",
-        ]);
+        command.args(["--exact", &format!("statement_log::{test}")]);
         let output = command.env(URL, inbox_test_servers::mysql_url()).output().unwrap();
         let report = String::from_utf8_lossy(&output.stdout);
-        return assert!(report.contains("1 passed"), "{report}");
+        assert!(report.contains("1 passed"), "{report}");
+        return None;
     };
-    log::set_logger(&WARNINGS).unwrap();
-    log::set_max_level(log::LevelFilter::Warn);
+    log::set_logger(&LOGGER).unwrap();
+    log::set_max_level(level);
+    Some(url)
+}
+
+#[tokio::test]
+async fn own_pool_logs_no_content_without_a_tracing_subscriber() {
+    let test = "own_pool_logs_no_content_without_a_tracing_subscriber";
+    let Some(url) = in_own_process(test, log::LevelFilter::Debug) else {
+        return;
+    };
+    let database = Database::on(&url, 1).await;
+    let (server, _) = url.rsplit_once('/').unwrap();
+    let store = Store::connect(&format!("{server}/{}", database.name)).await.unwrap();
+    let inbox = Inbox::new(store, "billing").unwrap();
+    inbox.setup().await.unwrap();
+    let mut tx = inbox.store().pool().begin().await.unwrap();
+    inbox.enqueue(&mut tx, message("a")).await.unwrap();
+    tx.commit().await.unwrap();
+
+    database.run("DO \"the application's own\"").await;
+    assert_has_no_secret(&LOGGER.0.lock());
+    assert!(inbox.find_pending(id("a")).await.unwrap().is_some());
+}
+
+#[tokio::test]
+async fn slow_insert_logs_no_content_without_a_tracing_subscriber() {
+    let test = "slow_insert_logs_no_content_without_a_tracing_subscriber";
+    let Some(url) = in_own_process(test, log::LevelFilter::Warn) else {
+        return;
+    };
     let database = Database::on(&url, 1).await;
     database.inbox().await;
     let slow = "CREATE TRIGGER slow BEFORE INSERT ON inbox_pending FOR EACH ROW SET @slept = SLEEP(2)";
@@ -117,7 +145,7 @@ async fn slow_insert_logs_no_content_without_a_tracing_subscriber() {
         .unwrap();
     tx.commit().await.unwrap();
 
-    assert_has_no_secret(&WARNINGS.0.lock());
+    assert_has_no_secret(&LOGGER.0.lock());
     for name in ["a", "b"] {
         let stored = inbox.find_pending(id(name)).await.unwrap().unwrap().message;
         let sent = message(name).message;
