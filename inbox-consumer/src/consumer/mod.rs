@@ -255,7 +255,8 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// If a message fails, later messages with its key wait in the store until it succeeds. They also wait behind a
     /// [dead letter](Self::dead_letters_release_keys), until an operator retries or discards it. Messages with other
     /// keys continue. If `key` panics, the message becomes a dead letter. So does a [tombstone](Message::is_tombstone)
-    /// for which `key` returns an empty key or a placeholder such as "null", because it needs the payload.
+    /// for which `key` returns an empty key or a placeholder such as "null", because it needs the payload, unless the
+    /// routes [ignore](Routes::ignore) that tombstone.
     ///
     /// Different keys run concurrently on all [workers](Self::concurrency). If the broker [preserves
     /// order](Broker::keep_order), ordering also survives crashes and lost deliveries, and several processes can share

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use inbox_core::{ConsumerGroup, Message};
 
+use crate::broker::KeyScope;
 use crate::engine::options::tombstones::TombstoneKeys;
 use crate::engine::options::{Options, Policies, Selector, StepMode};
 use crate::timers::schedule::Schedule;
@@ -47,9 +48,9 @@ impl GroupName {
 #[derive(Clone)]
 pub(crate) enum Order {
     Inherit,
-    /// Like `Inherit`, for a message that is ignored, matches no route or has an unreadable key. Such a message says
-    /// nothing about the key that a tombstone needs.
-    Fallback,
+    /// Like `Inherit`, but a default key lacks its scope, because other messages with this subject may get their keys
+    /// from payloads. See [`TombstoneKeys`].
+    InheritUnscoped,
     None,
     Key(String),
     /// The key would be in the payload, which a tombstone lacks. See [`TombstoneKeys`].
@@ -73,23 +74,22 @@ impl Plan {
         };
         let inherited = options.ordering_key.take();
         let own_key = inherited.clone().filter(|_| options.key_scope.is_none());
-        let is_ordered_by = |is_wanted: fn(Order) -> bool| {
-            let routes = order.clone();
-            Selector(Arc::new(move |message| is_wanted(routes.0(message))))
+        let unscoped = match options.key_scope {
+            Some(_) => Some(Selector(Arc::new(|message| {
+                KeyScope::Subscription.ordering_key(message)
+            }))),
+            None => inherited.clone(),
         };
+        let routes = order.clone();
         let tombstones = Arc::new(TombstoneKeys::new(
             own_key.unwrap_or_else(|| Selector(Arc::new(Message::ordering_key))),
-            is_ordered_by(|order| matches!(order, Order::Tombstone)),
-            is_ordered_by(|order| matches!(order, Order::Inherit)),
-            options.key_scope.filter(|_| self.has_keys),
+            Selector(Arc::new(move |message| matches!(routes.0(message), Order::Tombstone))),
+            options.key_scope,
         ));
         options.tombstone_keys = self.has_keys.then(|| Arc::clone(&tombstones));
         let key = move |message: &Message| match order.0(message) {
-            Order::Inherit => {
-                tombstones.record_inherited(message);
-                inherited.as_ref()?.0(message)
-            }
-            Order::Fallback => inherited.as_ref()?.0(message),
+            Order::Inherit => inherited.as_ref()?.0(message),
+            Order::InheritUnscoped => unscoped.as_ref()?.0(message),
             Order::None => None,
             Order::Key(key) => {
                 tombstones.compare(message, &key);

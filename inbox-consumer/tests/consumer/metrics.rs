@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, ConsumerCounts, MemoryBroker, Outbox};
 use inbox_core::{BoxError, Enqueued, Error, Message, MessageId, NewMessage, Transactions};
-use inbox_test_support::warnings;
+use inbox_test_support::{all_events, has_code};
 use metrics_exporter_prometheus::PrometheusBuilder;
+use tracing::Level;
 
 use crate::outbox::{event, outbox_with};
 use crate::store::{Setup, Tx, handle};
@@ -245,8 +246,8 @@ fn privilege_that_only_retries_need_is_an_outage_until_the_repair() {
 }
 
 #[test]
-fn follow_up_that_differs_from_that_of_another_group_is_counted_and_logged_once() {
-    let (warned, text) = record(async {
+fn follow_up_that_differs_from_that_of_another_group_is_counted_and_identified_with_one_warning() {
+    let (events, text) = record(async {
         let inbox = billing().for_group("shared-events").unwrap();
         let outbox = Outbox::new(&inbox).unwrap();
         let order = Message::new(MessageId::new("order-17").unwrap(), "");
@@ -262,10 +263,16 @@ fn follow_up_that_differs_from_that_of_another_group_is_counted_and_logged_once(
                 assert!(outcome.await.unwrap().may_acknowledge());
             }
         };
-        warnings("code=follow_up_differs", Box::pin(send_all)).await
+        all_events(Box::pin(send_all)).await
     });
     let text = text.replace("shared-events-outbox", "billing");
-    assert_eq!((sum(&text, "inbox_id_conflicts_total", ""), warned.len()), (2, 1));
+    assert_eq!(sum(&text, "inbox_id_conflicts_total", ""), 2);
+    let levels: Vec<Level> = events
+        .iter()
+        .filter(|(_, fields)| has_code(fields, "code=follow_up_differs") && fields.contains_key("message_id"))
+        .map(|(level, _)| *level)
+        .collect();
+    assert_eq!(levels, [Level::WARN, Level::INFO]);
 }
 
 #[test]

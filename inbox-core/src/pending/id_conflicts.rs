@@ -130,8 +130,15 @@ impl Enqueuing {
                 %group, message_id = %message.id, origin = message.origin,
                 help = "No action is needed if its cause was only processed again. If consumer groups share this \
                         outbox and use the same name, the event is lost: give it its own name, and send it again. \
-                        Logged once per outbox; the metric `inbox.id_conflicts` counts each message.",
+                        Logged once per outbox; each later message gets an `info` line with this code.",
                 "skipped a follow-up message because another handler run has sent a different one with its name"
+            );
+        } else {
+            // Nothing else identifies the message, and an operator may have to resend it.
+            tracing::info!(
+                code = "follow_up_differs",
+                %group, message_id = %message.id, origin = message.origin,
+                "skipped another follow-up message that differs from an earlier one with its name"
             );
         }
     }

@@ -1,7 +1,7 @@
 //! Tombstones in a consumer that reads ids and ordering keys from payloads.
 
 use inbox_consumer::{Consumer, ConsumerCounts, IdSource, Route, Routes};
-use inbox_core::{BoxError, Inbox, MemoryInbox, Message};
+use inbox_core::{BoxError, Inbox, MemoryInbox, Message, MessageId};
 use inbox_kafka::Kafka;
 
 use crate::mock;
@@ -125,15 +125,40 @@ async fn deletion_waits_for_an_update_that_has_the_default_key() {
 }
 
 #[tokio::test]
-async fn deletion_is_a_dead_letter_if_its_topic_has_both_kinds_of_keys() {
+async fn deletion_waits_for_both_kinds_of_keys_in_its_topic() {
     let ((_cluster, topic), inbox) = (mock(1), billing());
     let order = br#"{"event":"order-7","type":"order","customer":"7"}"#;
     topic.produce(Some(b"7"), &[], Some(order)).await;
     update(&topic, "7", "7").await;
     delete(&topic, "7").await;
-    let consumer = until(&topic, &inbox, |counts| counts.dead + counts.processed > 0);
-    assert_eq!(consumer.run_parallel(orders_and_updates()).await.unwrap().dead, 1);
-    assert_eq!(effects(&inbox), [""; 0]);
+    let consumer = consumer(broker(&topic), &inbox, 3);
+    assert_eq!(consumer.run_parallel(orders_and_updates()).await.unwrap().dead, 0);
+    assert_eq!(effects(&inbox), ["7 updated", "7 updated", "7 deleted"]);
+}
+
+#[tokio::test]
+async fn deletion_can_be_the_first_message_after_a_start() {
+    let ((_cluster, topic), inbox) = (mock(1), billing());
+    delete(&topic, "7").await;
+    update(&topic, "7", "7").await;
+    let consumer = consumer(broker(&topic), &inbox, 2);
+    assert_eq!(consumer.run_parallel(orders_and_updates()).await.unwrap().dead, 0);
+    assert_eq!(effects(&inbox), ["7 deleted", "7 updated"]);
+}
+
+#[tokio::test]
+async fn topic_that_reaches_no_key_function_keeps_its_own_keys() {
+    let ((_cluster, topic), inbox) = (mock(1), billing());
+    update(&topic, "7", "7").await;
+    let routes = Routes::new(()).on(topic.name.as_str(), apply);
+    let routes = routes.on(
+        Route::subject(">").in_order_of(|payload: String| customer_in(&payload)),
+        apply,
+    );
+    let consumer = until(&topic, &inbox, |counts| counts.failed > 0);
+    consumer.run_parallel(routes).await.unwrap();
+    let stored = inbox.find_pending(MessageId::new("update-7").unwrap()).await.unwrap();
+    assert_eq!(stored.unwrap().ordering_key, Some(format!("{}/7", topic.name)));
 }
 
 #[tokio::test]
@@ -174,6 +199,18 @@ async fn ignored_deletion_may_have_a_placeholder_key() {
 }
 
 #[tokio::test]
+async fn ignored_deletion_may_have_an_empty_key() {
+    let ((_cluster, topic), inbox) = (mock(1), billing());
+    delete(&topic, "7").await;
+    let deletions = Route::header(Message::TOMBSTONE_HEADER, "true");
+    let routes = Routes::new(()).ignore(deletions).on(">", apply);
+    let consumer = until(&topic, &inbox, |counts| counts.dead + counts.processed > 0);
+    let consumer = consumer.in_order_of(|message| customer_in(&String::from_utf8_lossy(&message.payload)));
+    let counts = consumer.run_parallel(routes).await.unwrap();
+    assert_eq!((counts.processed, counts.dead, effects(&inbox).len()), (1, 0, 0));
+}
+
+#[tokio::test]
 async fn key_function_of_the_consumer_can_return_a_constant_or_the_kafka_key() {
     let keys: [fn(&Message) -> String; 2] = [|_| "all".into(), |message| message.ordering_key().unwrap()];
     for key in keys {
@@ -193,9 +230,27 @@ async fn key_function_of_the_consumer_can_return_a_constant_or_the_kafka_key() {
 async fn deletion_does_not_overtake_an_update_that_another_process_has_stored() {
     let payload_keys = || all_routes().into_iter().next().unwrap();
     delete_after_a_restart(payload_keys, |consumer| consumer).await;
-    delete_after_a_restart(orders_and_updates, |consumer| consumer).await;
     let no_keys = || Routes::new(()).on(">", apply);
     delete_after_a_restart(no_keys, |consumer| consumer.in_order_of(customer_or_null)).await;
+}
+
+#[tokio::test]
+async fn deletion_waits_for_an_update_with_the_default_key_that_another_process_has_stored() {
+    let ((_old, old), (cluster, mut new), inbox) = (mock(1), mock(1), billing());
+    new.name.clone_from(&old.name);
+    cluster.create_topic(&new.name, 1, 1).unwrap();
+    new.config.set("group.id", "other");
+    update(&old, "7", "customer-7").await;
+    let first = until(&old, &inbox, |counts| counts.failed > 0);
+    first.run_parallel(orders_and_updates()).await.unwrap();
+
+    delete(&new, "7").await;
+    // Only the other customer's deletion can run.
+    delete(&new, "8").await;
+    let second = until(&new, &inbox, |counts| counts.processed > 0).concurrency(1);
+    assert_eq!(second.run_parallel(orders_and_updates()).await.unwrap().dead, 0);
+    assert_eq!(effects(&inbox), ["8 deleted"]);
+    assert_eq!(inbox.count_pending().await.unwrap().waiting, 2);
 }
 
 async fn delete_after_a_restart(

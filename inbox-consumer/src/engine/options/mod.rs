@@ -227,6 +227,12 @@ impl Options {
         if has_step { self.step } else { StepMode::None }
     }
 
+    /// Returns whether the routes run neither a handler nor a step for a message, so that its order does not matter.
+    pub(crate) fn ignores(&self, message: &Message) -> bool {
+        let lacks_handler = (self.has_handler.as_ref()).is_some_and(|has_handler| !has_handler.0(message));
+        lacks_handler && self.step_for(self.policy_for(message).as_deref()) == StepMode::None
+    }
+
     /// Returns the longest timeout of any step or handler.
     pub(crate) fn max_timeout(&self) -> Duration {
         self.handler_timeout.max(self.policies.max_timeout.unwrap_or_default())

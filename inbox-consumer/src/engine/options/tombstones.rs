@@ -4,10 +4,10 @@
 //! the same key in both places, so we compare the two keys of every other message. If they have differed in a subject,
 //! its tombstones become dead letters, because a deletion that overtakes an update brings the deleted data back.
 //!
-//! A subject's messages may instead reach routes that inherit the default key, `SUBJECT/KEY`. Its tombstones then get
-//! that key too. If a subject has both kinds of messages, a tombstone cannot wait for both, and becomes a dead letter.
+//! A subject may also have messages that reach a route without a key function. They get the broker's key without its
+//! scope too, instead of the default `SUBJECT/KEY`, so that a tombstone waits for both kinds of messages.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 
 use inbox_core::{Error, Message, stored_ordering_key};
 use parking_lot::Mutex;
@@ -19,25 +19,14 @@ use crate::panics::{Callback, catch_panic};
 /// Bounds the memory if subjects contain ids. Beyond this many subjects with differing keys, all count as differing.
 pub(super) const MAX_SUBJECTS: usize = 1_000;
 
-/// Where the messages of a subject get their ordering keys from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum KeyKind {
-    Payload,
-    Default,
-}
-
 #[derive(Debug)]
 pub(crate) struct TombstoneKeys {
     /// The consumer's own key function, or else the broker's key without its scope.
     assumed_key: Selector<Option<String>>,
     /// Returns whether the routes leave a tombstone's key to `assumed_key`.
     is_assumed: Selector<bool>,
-    /// Returns whether a message's route inherits the consumer's key.
-    inherits: Selector<bool>,
     /// Set if the consumer's key is the broker's default, and that default differs from `assumed_key`.
     scope: Option<KeyScope>,
-    /// The kind of each subject's first message. Stays empty without `scope`.
-    kinds: Mutex<HashMap<String, KeyKind>>,
     differing_subjects: Mutex<HashSet<String>>,
 }
 
@@ -45,34 +34,24 @@ impl TombstoneKeys {
     pub(crate) fn new(
         assumed_key: Selector<Option<String>>,
         is_assumed: Selector<bool>,
-        inherits: Selector<bool>,
         scope: Option<KeyScope>,
     ) -> Self {
         Self {
             assumed_key,
             is_assumed,
-            inherits,
             scope: scope.filter(|scope| *scope == KeyScope::Subject),
-            kinds: Mutex::default(),
             differing_subjects: Mutex::default(),
         }
     }
 
-    /// Returns the key that a tombstone needs, judging by the messages so far.
-    pub(crate) fn key_of(&self, tombstone: &Message) -> Option<String> {
-        if self.has_default_keys(&tombstone.subject) {
-            self.default_key(tombstone)
-        } else {
-            self.assumed_key.0(tombstone)
-        }
+    /// Returns the key that `message` would get if it were a tombstone.
+    pub(crate) fn key_of(&self, message: &Message) -> Option<String> {
+        self.assumed_key.0(message)
     }
 
     /// Returns whether [`key_of`](Self::key_of) gave a tombstone no key, or one that other messages contradict.
     pub(crate) fn is_wrong(&self, tombstone: &Message, key: Option<&str>) -> bool {
-        let is_default = self.default_key(tombstone).as_deref() == key;
-        key.is_none()
-            || self.have_differed(&tombstone.subject)
-            || is_default != self.has_default_keys(&tombstone.subject)
+        key.is_none() || self.have_differed(&tombstone.subject)
     }
 
     pub(crate) fn has_assumed_key(&self, message: &Message) -> bool {
@@ -85,49 +64,17 @@ impl TombstoneKeys {
             return;
         }
         let assumed = catch_panic(Callback::OrderingKey, || self.assumed_key.0(message));
-        if matches!(assumed, Ok(Some(assumed)) if stored_ordering_key(&assumed) == stored_ordering_key(key)) {
-            self.record_kind(message, KeyKind::Payload);
-        } else {
+        if !matches!(assumed, Ok(Some(assumed)) if stored_ordering_key(&assumed) == stored_ordering_key(key)) {
             self.record_difference(&message.subject);
         }
     }
 
-    /// Records that the route of `message` inherits the consumer's key.
-    pub(crate) fn record_inherited(&self, message: &Message) {
-        if !is_tombstone(message) {
-            self.record_kind(message, KeyKind::Default);
-        }
-    }
-
-    /// Records a message that was stored under `key`.
+    /// Records a message that was stored under `key`. A default key proves nothing, because no route has read it.
     pub(crate) fn compare_stored(&self, message: &Message, key: &str) {
-        let is_default = |default: String| stored_ordering_key(&default) == stored_ordering_key(key);
-        if !self.default_key(message).is_some_and(is_default) {
+        let default = self.scope.and_then(|scope| scope.ordering_key(message));
+        if default.is_none_or(|default| stored_ordering_key(&default) != stored_ordering_key(key)) {
             self.compare(message, key);
-        } else if catch_panic(Callback::OrderingKey, || self.inherits.0(message)).unwrap_or(false) {
-            self.record_inherited(message);
         }
-    }
-
-    fn default_key(&self, message: &Message) -> Option<String> {
-        self.scope?.ordering_key(message)
-    }
-
-    fn record_kind(&self, message: &Message, kind: KeyKind) {
-        if self.scope.is_none() || message.key().is_none_or(<[u8]>::is_empty) {
-            return;
-        }
-        let mut kinds = self.kinds.lock();
-        if kinds.len() < MAX_SUBJECTS && !kinds.contains_key(&message.subject) {
-            kinds.insert(message.subject.clone(), kind);
-        }
-        if kind != *kinds.get(&message.subject).unwrap_or(&KeyKind::Payload) {
-            self.record_difference(&message.subject);
-        }
-    }
-
-    fn has_default_keys(&self, subject: &str) -> bool {
-        self.kinds.lock().get(subject) == Some(&KeyKind::Default)
     }
 
     fn record_difference(&self, subject: &str) {

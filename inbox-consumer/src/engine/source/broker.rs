@@ -307,7 +307,9 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
         .map(|key| catch_panic(Callback::OrderingKey, || key.0(&message)))
         .transpose()
         .and_then(|key| match key.flatten() {
-            Some(key) if key.is_empty() && is_tombstone(&message) => Err(unknown_key_error()),
+            Some(key) if key.is_empty() && is_tombstone(&message) => {
+                options.ignores(&message).then_some(None).ok_or_else(unknown_key_error)
+            }
             key => Ok(key),
         });
     let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);

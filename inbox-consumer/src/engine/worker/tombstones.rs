@@ -5,8 +5,8 @@ use inbox_core::{PendingState, Result, ScanPage, Transactions};
 
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::job::{Job, Origin, ParkReason, Task};
+use crate::engine::options::Options;
 use crate::engine::options::tombstones::{is_tombstone, unknown_key_error};
-use crate::engine::options::{Options, StepMode};
 use crate::engine::parts::Shard;
 use crate::engine::store::with_store_timeout;
 use crate::panics::{Callback, catch_panic};
@@ -28,7 +28,7 @@ pub(super) async fn check(options: &Options, shard: &Shard, jobs: &mut [Job]) ->
         options
             .own_key
             .as_ref()
-            .filter(|_| job.key().is_some() && !is_ignored(options, job))
+            .filter(|_| job.key().is_some() && !options.ignores(job.message()))
     };
     let needs_check = |job: &&mut Job| {
         job.origin != Origin::Store
@@ -57,15 +57,6 @@ pub(super) async fn check(options: &Options, shard: &Shard, jobs: &mut [Job]) ->
         }
     }
     Ok(())
-}
-
-/// Returns whether the routes run neither a handler nor a step for the job, so that its order does not matter.
-fn is_ignored(options: &Options, job: &Job) -> bool {
-    let lacks_handler = options
-        .has_handler
-        .as_ref()
-        .is_some_and(|has_handler| !has_handler.0(job.message()));
-    lacks_handler && job.delivery_step == StepMode::None
 }
 
 /// Compares the keys of the messages that were stored since the last call. The message that a tombstone must wait for

@@ -44,14 +44,21 @@ impl Keys {
         let is_dropped = || self.drops.as_ref().is_some_and(|drops| drops.0(message));
         let is_ignored = found.map_or_else(is_dropped, |(_, is_ignored)| *is_ignored);
         let route = found.map(|(route, _)| route);
+        let is_keyed_subject = self.may_reach_keyed_route(&candidate);
+        let inherit = if is_keyed_subject && self.shared.is_none() {
+            Order::InheritUnscoped
+        } else {
+            Order::Inherit
+        };
         let route_key = match route.map(|route| (route, &route.ordering)) {
             Some((_, Ordering::None)) => return Order::None,
             Some((route, Ordering::By(key))) => route
                 .read(&candidate, &self.group)
                 .ok()
                 .and_then(|message| key.0(&message)),
-            _ if is_ignored => return Order::Fallback,
-            Some(_) if self.shared.is_none() && !self.deletes_keyed_messages(&candidate) => return Order::Inherit,
+            _ if is_ignored => return inherit,
+            // A tombstone often has a route of its own, because it cannot match on a payload's field.
+            Some(_) if self.shared.is_none() && !(is_keyed_subject && is_tombstone(message)) => return inherit,
             _ => None,
         };
         if let Some(key) = route_key.or_else(|| self.shared_key(&candidate)) {
@@ -63,7 +70,7 @@ impl Keys {
         // The routes found no key for this message, which we warn about below. A nonzero `token` means that the message
         // was dequeued from the store, so we already warned when the broker first delivered it.
         if message.token != 0 {
-            return Order::Fallback;
+            return inherit;
         }
         let group = self.group.get();
         let message_id = &*cut_text(&message.original_id);
@@ -94,15 +101,11 @@ impl Keys {
                  overtake it"
             );
         }
-        Order::Fallback
+        inherit
     }
 
-    /// Returns whether the message is a tombstone, and the other messages with its subject may reach a route that has a
-    /// key function. A tombstone often has a route of its own, because it cannot match on a payload's field.
-    fn deletes_keyed_messages(&self, candidate: &Candidate<'_>) -> bool {
-        if !is_tombstone(candidate.message) {
-            return false;
-        }
+    /// Returns whether messages with this subject may reach a route that has a key function.
+    fn may_reach_keyed_route(&self, candidate: &Candidate<'_>) -> bool {
         for (route, _) in &self.routes {
             let is_keyed = matches!(route.ordering, Ordering::By(_));
             match route.subject_pattern() {

@@ -156,6 +156,9 @@ impl Route {
     ///
     /// This overrides the [shared key function](super::Routes::in_order_of) and the consumer's. Messages with equal
     /// keys are ordered together, even across routes. Enqueued messages keep the key that they were enqueued with.
+    ///
+    /// On Kafka, if a topic's messages can reach this route, those that reach a route without a key function are
+    /// ordered by their Kafka key without the topic. A [tombstone](Message::is_tombstone) then waits for both kinds.
     pub fn in_order_of<P: Payload, K: ToString>(mut self, key: impl Fn(P) -> K + Send + Sync + 'static) -> Self {
         self.ordering = Ordering::By(key_fn(key));
         self

@@ -43,7 +43,8 @@ fn new_key(options: &Options, job: &Job) -> Option<String> {
     };
     // Keys that contain NUL cannot be compared, because each store replaces NUL differently.
     let key = derive().filter(|key| !key.contains('\0'))?;
-    if job.key().map(stored_ordering_key) == Some(stored_ordering_key(&key)) {
+    let needs_no_key = key.is_empty() && options.ignores(job.message());
+    if needs_no_key || job.key().map(stored_ordering_key) == Some(stored_ordering_key(&key)) {
         return None;
     }
     // Derive the key twice and ignore it if it changes. An application may give random keys to messages that need no
