@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Checkpointing, Consumer, ConsumerCounts, IdSource};
+use inbox_core::for_consumers::CheckpointTable;
 use inbox_core::{
     Error, Inbox, MemoryInbox, MemoryTx, Message, MessageId, PendingChange, PendingFilter, PendingState, Purge, Result,
     Timer, Upkeep,
@@ -236,15 +237,16 @@ pub(crate) async fn subscription_shared_with_another_database<F: Fixture>() {
     }
 }
 
-/// A consumer without checkpoints leaves what a crash before the next checkpoint does, without a race.
-#[allow(
-    dead_code,
-    reason = "Kafka shows that a consumer without checkpoints has acked the messages"
-)]
+/// Putting the earlier checkpoint back leaves what a crash before the next checkpoint does, without a race.
 pub(crate) async fn crash_and_other_ids_for_one_type<F: Fixture>() {
     for decision in DECISIONS {
         let mut service = Service::<F>::started().await;
-        service.process_in(&service.inbox.clone(), Checkpointing::Off, 40).await;
+        let inbox = service.inbox.clone();
+        let mut earlier = inbox.checkpoints().await.unwrap().remove(0);
+        earlier.is_open = true;
+        service.process_in(&inbox, Checkpointing::On, 40).await;
+        let mut table = CheckpointTable::read(inbox.store(), inbox.group()).await.unwrap();
+        assert!(table.write(&earlier).await.unwrap());
         let consumer = Consumer::new(service.fixture.connect(ids("new-")).await, service.inbox.clone());
         let odd: Vec<u64> = (11..51).step_by(2).collect();
         service.expect_doubts(consumer, &odd, decision).await;
@@ -418,9 +420,9 @@ pub(crate) async fn reminders_during_a_repair<F: Fixture>() {
 
 /// Declares a test for each history.
 macro_rules! tests {
-    ($fixture:ty $(, $extra:ident)*) => {
-        $crate::doubts::tests!(@ $fixture: $($extra)* rollback_to_a_version_without_an_inbox rollback_of_a_renamed_group
-            subscription_shared_with_another_database rebuild_after_a_wipe
+    ($fixture:ty) => {
+        $crate::doubts::tests!(@ $fixture: rollback_to_a_version_without_an_inbox rollback_of_a_renamed_group
+            subscription_shared_with_another_database crash_and_other_ids_for_one_type rebuild_after_a_wipe
             replay_of_messages_purged_before_the_first_checkpoint restore_with_a_step_that_has_one_attempt
             restore_while_stopped failover_under_three_instances reminders_during_a_repair);
     };

@@ -107,7 +107,8 @@ impl<'s> ShardPoll<'s> {
     /// The result is cached for this poll. Like every method of `ShardPoll`, this is cancel safe.
     pub(super) async fn kept_since(&self) -> Result<Option<SystemTime>> {
         let compute = async || {
-            let notes = notes::without_deleted_canaries(self.shard, self.notes.clone(), self.now).await?;
+            let mut notes = self.notes.clone();
+            notes::prune_canaries(self.shard, &mut notes, self.now).await?;
             Ok(notes::kept_since(self.shard, &notes, self.now))
         };
         self.kept_since.get_or_try_init(compute).await.copied()

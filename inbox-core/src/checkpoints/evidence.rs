@@ -1,4 +1,4 @@
-//! [`Evidence`]: the checkpoint fields that version 0.1.3 does not know, and drops when it rewrites the row.
+//! [`Evidence`]: the checkpoint fields that only consumers use. Rows in the oldest format lack them.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -5,7 +5,7 @@ use super::{Checkpoint, Rereadable};
 impl Checkpoint {
     /// Describes the first invariant that this checkpoint violates, if any.
     ///
-    /// A row written by version 0.1.3 of this library can violate the invariants that involve the `reached` field.
+    /// A row in the oldest format has no `reached` field, and can violate the invariants that involve that field.
     #[doc(hidden)]
     pub fn broken_invariant(&self) -> Option<&'static str> {
         let all = self

@@ -30,4 +30,4 @@ impl Fixture for Server {
     }
 }
 
-doubts::tests!(Server, crash_and_other_ids_for_one_type);
+doubts::tests!(Server);

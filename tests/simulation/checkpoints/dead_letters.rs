@@ -81,6 +81,23 @@ async fn consumer_stops_instead_of_keeping_too_many_dead_letters() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn consumer_stops_if_the_store_cannot_keep_dead_letters() {
+    let mut world = with_defaults(Kind::Shared);
+    world.database().quirks.lock().lacks_pending = true;
+    world.bill(10).await;
+    let backup = world.database().backup();
+    world.bill(10).await;
+    world.database().restore_dump(&backup);
+    let ended = timeout(3_600 * SECOND, world.start().task).await.unwrap();
+    let error = ended.unwrap().unwrap_err();
+    assert!(error.to_string().contains("cannot keep them"), "{error}");
+    assert_eq!(world.tally(), [10, 10, 0]);
+
+    world.checkpointing = Checkpointing::RunInDoubt;
+    assert_eq!((world.run().await.reread, world.tally()), (10, [0, 20, 0]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn empty_positions_do_not_count_toward_the_limit() {
     let mut world = with_defaults(Kind::Owned);
     world.publish(5);

@@ -47,6 +47,8 @@ pub struct Quirks {
     pub failing_swaps: u32,
     /// A record that a handler has committed too early.
     pub unfinished: Option<MessageId>,
+    /// The store cannot keep pending messages.
+    pub lacks_pending: bool,
 }
 
 impl Quirks {
@@ -275,7 +277,7 @@ impl Transactions for Database {
     }
 
     fn pending(&self) -> Option<&dyn Pending<Tx = Tx>> {
-        Some(self)
+        (!self.quirks.lock().lacks_pending).then_some(self)
     }
 }
 

@@ -183,15 +183,11 @@ impl PartitionTasks<'_, '_> {
         ctx.gate.partitions.lock().turn_off();
         shard.mark_checkpointer_stopped();
         ctx.signal_ready();
-        for (partition, _) in self
-            .mailboxes
-            .iter()
-            .filter(|(_, mailbox)| mailbox.has_pending_checks())
-        {
-            ctx.send_event(CheckpointerEvent::Decisions(
-                Arc::clone(partition),
-                ReplayDecisions::default(),
-            ));
+        for (partition, mailbox) in &self.mailboxes {
+            if mailbox.has_pending_checks() {
+                let decisions = ReplayDecisions::default();
+                ctx.send_event(CheckpointerEvent::Decisions(Arc::clone(partition), decisions));
+            }
         }
     }
 
@@ -225,37 +221,27 @@ struct Tick {
 async fn tick(ctx: &TaskContext<'_>, delay: Duration, mut failure_guard: FailureGuard) -> Result<Tick, Failure> {
     sleep(delay).await;
     let mut partitions = Vec::new();
-    if !ctx.is_active() {
+    let delay = if ctx.is_active() {
+        match ctx.poller.get_or_poll(ctx.poller.next_seq(), SealCheck::Skip).await {
+            Ok(poll) => {
+                partitions = poll.partitions().cloned().collect();
+                ctx.timer_guard.on_poll(ctx.shard, &poll);
+                failure_guard = FailureGuard::default();
+            }
+            Err(failure) => ctx.report_failure(failure, false, &mut failure_guard)?,
+        }
+        if partitions.is_empty() {
+            ctx.signal_ready();
+        }
+        let scaled = POLL_INTERVAL_PER_PARTITION.saturating_mul(partitions.len().try_into().unwrap_or(u32::MAX));
+        match ctx.shard.log {
+            Some(_) => scaled.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL),
+            None => notes::update_interval(None),
+        }
+    } else {
         ctx.poller.mark_idle().await;
-        let delay = STANDBY_POLL_INTERVAL;
-        return Ok(Tick {
-            partitions,
-            delay,
-            failure_guard,
-        });
-    }
-    match ctx.poller.get_or_poll(ctx.poller.next_seq(), SealCheck::Skip).await {
-        Ok(poll) => {
-            partitions = poll.partitions().cloned().collect();
-            ctx.timer_guard.on_poll(ctx.shard, &poll);
-            failure_guard = FailureGuard::default();
-        }
-        Err(failure) => ctx.report_failure(failure, false, &mut failure_guard)?,
-    }
-    if partitions.is_empty() {
-        ctx.signal_ready();
-    }
-    let delay = match ctx.shard.log {
-        Some(_) => POLL_INTERVAL_PER_PARTITION.saturating_mul(partitions.len().try_into().unwrap_or(u32::MAX)),
-        None => {
-            return Ok(Tick {
-                partitions,
-                delay: notes::update_interval(None),
-                failure_guard,
-            });
-        }
+        STANDBY_POLL_INTERVAL
     };
-    let delay = delay.clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL);
     Ok(Tick {
         partitions,
         delay,

@@ -10,7 +10,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use super::partition::{PartitionUpdater, UpdateOutcome, Urgency};
+use super::partition::{NextUpdate, PartitionUpdater, UpdateOutcome, Urgency};
 use super::poller::{PollSeq, SealCheck};
 use super::read_limiter::ReadKind;
 use super::start::{ArchivedCheckpoints, needs_first_anchor};
@@ -72,13 +72,6 @@ impl Mailbox {
     }
 }
 
-/// When a partition's next checkpoint update begins.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum NextUpdate {
-    Immediately,
-    OnNextPoll,
-}
-
 struct PartitionTask<'c, 's> {
     ctx: &'c TaskContext<'s>,
     log: &'s LogReader,
@@ -100,13 +93,14 @@ struct PartitionTask<'c, 's> {
 }
 
 /// Maintains a partition's checkpoint until `shutdown`, and then writes it one last time.
-pub(super) fn run<'c>(
-    ctx: &'c TaskContext<'_>,
+pub(super) async fn run(
+    ctx: &TaskContext<'_>,
     name: Arc<str>,
     mailbox: Arc<Mailbox>,
-    shutdown: &'c CancellationToken,
-) -> impl Future<Output = Result<(), Failure>> + Send + 'c {
-    let task = ctx.shard.log.as_ref().map(|log| PartitionTask {
+    shutdown: &CancellationToken,
+) -> Result<(), Failure> {
+    let Some(log) = &ctx.shard.log else { return Ok(()) };
+    let mut task = PartitionTask {
         ctx,
         log,
         updater: PartitionUpdater::new(ctx, log, Arc::clone(&name)),
@@ -119,16 +113,13 @@ pub(super) fn run<'c>(
         survey_due: Instant::now(),
         surveyed_at: Instant::now(),
         failure_guard: FailureGuard::default(),
-    });
-    async move {
-        let Some(mut task) = task else { return Ok(()) };
-        tokio::select! {
-            biased;
-            () = shutdown.cancelled() => {}
-            Err(failure) = task.run() => return Err(failure),
-        }
-        task.close().await
+    };
+    tokio::select! {
+        biased;
+        () = shutdown.cancelled() => {}
+        Err(failure) = task.run() => return Err(failure),
     }
+    task.close().await
 }
 
 impl<'s> PartitionTask<'_, 's> {

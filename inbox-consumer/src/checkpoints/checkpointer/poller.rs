@@ -55,8 +55,9 @@ pub(super) struct ShardPoller<'s> {
     last: Mutex<LastPoll<'s>>,
 }
 
+#[derive(Default)]
 struct PollerState {
-    notes_due: Instant,
+    notes_due: Option<Instant>,
     /// When this process's current period of uninterrupted consuming began. `None` if it has no partition, the group is
     /// paused, or the broker or database is not responding.
     ///
@@ -86,13 +87,6 @@ impl<'s> ShardPoller<'s> {
         seal: &'s Seal,
         outcomes: Arc<DeliveryOutcomes>,
     ) -> Self {
-        let state = PollerState {
-            notes_due: Instant::now(),
-            active_since: None,
-            broker_timeouts: 0,
-            database_name: None,
-            outcomes: Vec::new(),
-        };
         Self {
             shard,
             shards,
@@ -100,7 +94,7 @@ impl<'s> ShardPoller<'s> {
             outcomes,
             polls_started: AtomicU64::new(0),
             has_succeeded: AtomicBool::new(false),
-            state: tokio::sync::Mutex::new(state),
+            state: tokio::sync::Mutex::default(),
             last: Mutex::default(),
         }
     }
@@ -165,7 +159,7 @@ impl<'s> ShardPoller<'s> {
 
     async fn run_poll(&self, state: &mut PollerState, seal_check: SealCheck) -> Result<ShardPoll<'s>, Failure> {
         let shard = self.shard;
-        if Instant::now() >= state.notes_due {
+        if state.notes_due.is_none_or(|due| due <= Instant::now()) {
             self.update_notes(state).await?;
         }
         self.has_succeeded.store(true, Ordering::Relaxed);
@@ -241,7 +235,7 @@ impl<'s> ShardPoller<'s> {
         // only if a canary rules out a purge.
         let interval = notes::update_interval(shard.retention);
         let delay = (NOTES_DELAY_FACTOR * started_at.elapsed()).clamp(interval, 2 * interval);
-        state.notes_due = Instant::now() + delay.min(GroupNotes::INTERVAL);
+        state.notes_due = Some(Instant::now() + delay.min(GroupNotes::INTERVAL));
         Ok(())
     }
 

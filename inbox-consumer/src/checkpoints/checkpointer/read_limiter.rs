@@ -7,30 +7,21 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 /// permit. Checking hundreds of partitions one at a time would take minutes.
 const MAX_PERMITS: u32 = 64;
 
-/// The size of a planned log read, which determines how many permits it takes.
+/// The size of a planned log read. The value is the number of permits that the read takes.
 #[derive(Clone, Copy)]
+#[repr(u32)]
 pub(super) enum ReadKind {
     /// Rereads the [anchors](inbox_core::operators::Anchor), to check that the log is still the one that the checkpoint
     /// describes.
-    Anchors,
+    Anchors = 1,
     /// Reads a [gap](crate::checkpoints::ledger::Ledger::gap). That is usually about one second's worth of messages,
     /// and at most one full batch.
-    Gap,
+    Gap = MAX_PERMITS / 16,
     /// Reads full batches for a [survey](crate::checkpoints::scan::Survey).
-    Survey,
+    Survey = MAX_PERMITS / 2 + 1,
 }
 
 pub(super) struct ReadLimiter(Semaphore);
-
-impl ReadKind {
-    const fn permits(self) -> u32 {
-        match self {
-            Self::Anchors => 1,
-            Self::Gap => MAX_PERMITS / 16,
-            Self::Survey => MAX_PERMITS / 2 + 1,
-        }
-    }
-}
 
 impl ReadLimiter {
     pub(super) const fn new() -> Self {
@@ -40,10 +31,10 @@ impl ReadLimiter {
     /// Waits for the permits that a read of this kind needs. Always returns `Some`, because the semaphore is never
     /// closed. Cancel safe.
     pub(super) async fn acquire(&self, kind: ReadKind) -> Option<SemaphorePermit<'_>> {
-        self.0.acquire_many(kind.permits()).await.ok()
+        self.0.acquire_many(kind as u32).await.ok()
     }
 
     pub(super) fn try_acquire(&self, kind: ReadKind) -> Option<SemaphorePermit<'_>> {
-        self.0.try_acquire_many(kind.permits()).ok()
+        self.0.try_acquire_many(kind as u32).ok()
     }
 }

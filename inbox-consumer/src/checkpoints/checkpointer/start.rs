@@ -32,7 +32,7 @@ pub(super) async fn first_checkpoint(
         poll.reset_at(partition).await,
         own_acks.zip(poll.database_name.as_ref()),
     ) {
-        (Some(_), _) if has_had_checkpoint => AbsenceReason::ResetWhileRunning,
+        (Some(_), _) if has_had_checkpoint => AbsenceReason::Reset(u64::MAX),
         (Some(position), _) => AbsenceReason::Reset(position),
         // The broker says that consumers of this database have acked messages. A consumer normally writes a checkpoint
         // before it processes its first delivery, so we assume that one existed and a restore has lost it.
@@ -50,7 +50,7 @@ pub(super) async fn first_checkpoint(
             }
         }
         (None, _) => {
-            shards.check_missing_checkpoint(shard, partition).await?;
+            shards.resharding.check_missing_checkpoint(shard, partition).await?;
             AbsenceReason::Unknown
         }
     };

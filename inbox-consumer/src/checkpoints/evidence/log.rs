@@ -44,13 +44,6 @@ impl ProbeResult {
     const fn contradicts(self) -> bool {
         matches!(self, Self::OtherId(_) | Self::OtherMessage)
     }
-
-    const fn anchor_with_other_id(self) -> Option<Anchor> {
-        match self {
-            Self::OtherId(anchor) => Some(anchor),
-            Self::Same | Self::OtherMessage | Self::Missing => None,
-        }
-    }
 }
 
 /// Returns whether this process derives message ids differently from the one that wrote the checkpoint. Rereads the
@@ -121,11 +114,10 @@ pub(crate) async fn verify_anchors(
         if is_contradicted
             || (log_end <= last_mismatch && !subscription_has_passed(log, checkpoint, last_mismatch).await?)
         {
-            let with_other_id = probes
-                .results
-                .values()
-                .rev()
-                .find_map(|(_, found)| found.anchor_with_other_id());
+            let with_other_id = probes.results.values().rev().find_map(|(_, found)| match found {
+                ProbeResult::OtherId(anchor) => Some(*anchor),
+                _ => None,
+            });
             return Ok(LogMatch::Diverged {
                 confirmed,
                 log_end,

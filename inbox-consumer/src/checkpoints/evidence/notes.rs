@@ -50,7 +50,7 @@ pub(crate) async fn update(
         notes.sources.insert(source, now);
     }
     if shard.log.is_some() {
-        prune_deleted_canaries(shard, &mut notes, now).await?;
+        prune_canaries(shard, &mut notes, now).await?;
         let age = |canary: &Canary| now.duration_since(canary.at).unwrap_or_default();
         // We rerun a lost message only if a canary rules out a purge, and that canary may have to be half a retention
         // older than the message. Purges delete canaries after a full retention, so widely spaced ones could leave none
@@ -123,7 +123,7 @@ async fn find_missing(shard: &ShardContext, ids: impl Iterator<Item = MessageId>
 ///
 /// If Tuesday's [canary](Canary) is gone, Monday's no longer proves that all newer records exist, even if Monday's is
 /// still there.
-async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
+pub(crate) async fn prune_canaries(shard: &ShardContext, notes: &mut GroupNotes, now: SystemTime) -> Result<()> {
     let missing = find_missing(shard, notes.canaries.iter().map(Canary::id)).await?;
     let is_deleted = |canary: &Canary| missing.contains(&Delivery::new(canary.id()));
     if let Some(last) = notes.canaries.iter().rposition(is_deleted) {
@@ -139,11 +139,11 @@ async fn prune_deleted_canaries(shard: &ShardContext, notes: &mut GroupNotes, no
 /// must be older by a margin.
 pub(crate) async fn rules_out_purge(
     shard: &ShardContext,
-    notes: GroupNotes,
+    mut notes: GroupNotes,
     now: SystemTime,
     since: SystemTime,
 ) -> Result<bool> {
-    let notes = without_deleted_canaries(shard, notes, now).await?;
+    prune_canaries(shard, &mut notes, now).await?;
     let Some(margin) = kept_since(shard, &notes, now).and_then(|kept| since.duration_since(kept).ok()) else {
         return Ok(false);
     };
@@ -153,17 +153,6 @@ pub(crate) async fn rules_out_purge(
     let elapsed = now.duration_since(since).unwrap_or_default();
     let needed = shard.retention.map_or(elapsed, |retention| elapsed.min(retention / 2));
     Ok(notes.canary_died_at.is_none_or(|died| died <= since) || margin >= needed)
-}
-
-/// Checks which [canaries](Canary) still exist in the store. Returns `notes` without the deleted canaries and any older
-/// ones.
-pub(crate) async fn without_deleted_canaries(
-    shard: &ShardContext,
-    mut notes: GroupNotes,
-    now: SystemTime,
-) -> Result<GroupNotes> {
-    prune_deleted_canaries(shard, &mut notes, now).await?;
-    Ok(notes)
 }
 
 /// Returns a time such that no record written after it has been purged or has expired.

@@ -103,7 +103,9 @@ impl ReplayGate {
     fn receive(&mut self, shard: usize, event: CheckpointerEvent) -> Result<GateEvent> {
         match event {
             CheckpointerEvent::Ready => {
-                self.set_ready(shard);
+                if let Some(shard) = &mut self.shards[shard] {
+                    shard.is_ready = true;
+                }
                 Ok(GateEvent::Ready)
             }
             CheckpointerEvent::Decisions(partition, decisions) => {
@@ -120,12 +122,6 @@ impl ReplayGate {
             }
             CheckpointerEvent::LostMessages(messages) => Ok(GateEvent::Lost(messages)),
             CheckpointerEvent::Fatal(error) => Err(error),
-        }
-    }
-
-    fn set_ready(&mut self, shard: usize) {
-        if let Some(shard) = &mut self.shards[shard] {
-            shard.is_ready = true;
         }
     }
 

@@ -153,22 +153,17 @@ impl PartitionGates {
         };
         let may_admit = matches!(gate.state, GateState::Open) && gate.row.as_ref().is_some_and(is_new);
         if may_admit {
-            gate.record_admitted(*position);
+            gate.admitted_until = gate.admitted_until.max(position + 1);
         }
         may_admit
     }
 
     pub(super) fn record_admitted(&mut self, partition: &Arc<str>, position: u64) {
-        self.gate(partition).record_admitted(position);
+        let gate = self.gate(partition);
+        gate.admitted_until = gate.admitted_until.max(position + 1);
     }
 
     fn gate(&mut self, partition: &Arc<str>) -> &mut PartitionGate {
         self.partitions.entry(Arc::clone(partition)).or_default()
-    }
-}
-
-impl PartitionGate {
-    fn record_admitted(&mut self, position: u64) {
-        self.admitted_until = self.admitted_until.max(position + 1);
     }
 }

@@ -14,7 +14,7 @@ use crate::checkpoints::shards::{Confirmation, Shards, disagreement_error};
 
 #[derive(Default)]
 pub(crate) struct ReplayTracker {
-    /// Whether the current batch of deliveries has already [forced a resharding](Shards::assume_move). We force one
+    /// Whether the current batch of deliveries has already forced a resharding. We force one
     /// when a message that used to belong to another shard arrives here unannounced. The batch is then retried, and
     /// this flag keeps the retry from forcing another.
     has_assumed_move: bool,
@@ -116,7 +116,9 @@ impl ReplayTracker {
         let has_moved = |delivery: &ReplayedDelivery<'_>| foreign.around(delivery.check.position()).is_some();
         self.has_assumed_move = !self.has_assumed_move && missing.iter().any(has_moved);
         if self.has_assumed_move {
-            held.shards.assume_move(held.partition, held.checkpoint.sharding);
+            held.shards
+                .resharding
+                .assume_move(held.partition, held.checkpoint.sharding);
         }
         self.has_assumed_move
     }

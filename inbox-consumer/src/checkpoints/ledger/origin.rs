@@ -47,9 +47,6 @@ pub(crate) enum AbsenceReason {
     /// An operator deleted the checkpoints with a reset command. The group had reached at most this position by then.
     /// The new checkpoint ignores earlier messages, instead of scanning them to find out which were processed.
     Reset(u64),
-    /// An operator deleted the checkpoints with a reset command while this process was using one. The new checkpoint
-    /// ignores all messages below the [floor](crate::broker::LogProgress::floor).
-    ResetWhileRunning,
     /// A checkpoint existed, but a database restore has lost it.
     ///
     /// Consumers tag their acks with their [database name](inbox_core::for_consumers::DatabaseName), and never ack
@@ -60,9 +57,6 @@ pub(crate) enum AbsenceReason {
 
 /// Returns the subscription name under which we store an [archive](Ledger::to_archive), such as
 /// `billing (former log 1)`.
-///
-/// Storing the archive as an ordinary checkpoint row keeps version 0.1.3 of this library compatible. That version takes
-/// the archive for another subscription's checkpoint, and deletes it too when an operator resets the checkpoints.
 fn archive_name(subscription: &str, number: usize, reason: ArchiveReason) -> String {
     format!("{subscription}{ARCHIVE_MARKER}{number}{}", reason.suffix())
 }
@@ -122,7 +116,6 @@ impl Ledger {
             row.filter.clone_from(&progress.filter);
             let start = match absence {
                 AbsenceReason::Reset(position) => position.min(progress.floor),
-                AbsenceReason::ResetWhileRunning => progress.floor,
                 AbsenceReason::Unknown | AbsenceReason::Lost { .. } => 0,
             };
             row.passed = start..progress.floor;

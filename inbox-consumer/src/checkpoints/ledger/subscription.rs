@@ -247,7 +247,7 @@ impl Ledger {
     /// Advances the checkpoint to the [floor](crate::broker::LogProgress::floor) in the normal case, in which there is
     /// no [gap](Ledger::gap).
     ///
-    /// Messages from [`watched_from`](ObservationWindow::watched_from()) on need no check for lost commits. Does
+    /// Messages from [`watched_from`](ObservationWindow::watched_from) on need no check for lost commits. Does
     /// nothing if the checkpoint has yet to pass older acks.
     fn advance_over_watched(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let floor = observation.progress.floor;

@@ -39,8 +39,12 @@ pub(crate) struct ObservationWindow {
     next: u64,
     /// Messages at or above this position first reached a worker after the window started.
     pub(super) start_position: u64,
-    /// See [`Self::watched_from()`].
-    pub(super) watched_from: u64,
+    /// The position from which messages need no check for lost commits. Ever since those messages were delivered, some
+    /// consumer has been polling the database, and has seen no restore or failover.
+    ///
+    /// For example, we start at position 300, so the value is 300. If another running process has been polling since
+    /// position 100, we adopt 100, and need not check 100..300.
+    pub(crate) watched_from: u64,
     /// A pair such as `(500, 12:00)`, which means that no message from position 500 on had reached a worker by 12:00.
     ///
     /// Once the checkpoint has advanced to 500, we set its `complete_at` to 12:00. Purges count the retention back from
@@ -50,7 +54,7 @@ pub(crate) struct ObservationWindow {
     pub(super) started_at: SystemTime,
     /// Whether the checkpoint was [released](Checkpoint::is_released) when the window started. If so, records that it
     /// needs may be gone.
-    pub(super) was_released: bool,
+    pub(crate) was_released: bool,
     baseline: ProgressSample,
     /// The broker's progress at recent polls, oldest first. A poll that shows no change adds no sample.
     samples: VecDeque<ProgressSample>,
@@ -60,7 +64,7 @@ pub(crate) struct ObservationWindow {
 }
 
 /// The broker's progress in one partition at one poll.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 struct ProgressSample {
     polled_at: Instant,
     floor: u64,
@@ -82,26 +86,14 @@ impl ProgressSample {
 
     /// Returns whether two samples are equal apart from when they were taken.
     fn has_same_progress(&self, other: &Self) -> bool {
-        let state = |sample: &Self| {
-            (
-                sample.floor,
-                sample.delivered_until,
-                sample.kind,
-                sample.broker_timeouts,
-            )
-        };
-        state(self) == state(other)
+        let polled_at = other.polled_at;
+        Self { polled_at, ..*self } == *other
     }
 
     /// Returns the [delivery numbers](PartitionKind::Shared) that the broker used between an `earlier` sample and this
     /// one, or `None` if it does not number deliveries.
-    const fn numbers_since(&self, earlier: &Self) -> Option<Range<u64>> {
-        match (earlier.kind, self.kind) {
-            (PartitionKind::Shared { last_number: first }, PartitionKind::Shared { last_number: last }) => {
-                Some(first + 1..last + 1)
-            }
-            _ => None,
-        }
+    fn numbers_since(&self, earlier: &Self) -> Option<Range<u64>> {
+        Some(earlier.kind.last_number()? + 1..self.kind.last_number()? + 1)
     }
 }
 
@@ -253,19 +245,6 @@ impl ObservationWindow {
     /// read an [anchor](Anchor) from the log, because this process did not see the last acked message.
     pub(crate) fn seen_until(&self) -> u64 {
         self.unwritten.anchors.last().map_or(0, |last| last.position + 1)
-    }
-
-    /// Returns the position from which messages need no check for lost commits. Ever since those messages were
-    /// delivered, some consumer has been polling the database, and has seen no restore or failover.
-    ///
-    /// For example, we start at position 300, so the value is 300. If another running process has been polling since
-    /// position 100, we adopt 100, and need not check 100..300.
-    pub(crate) const fn watched_from(&self) -> u64 {
-        self.watched_from
-    }
-
-    pub(crate) const fn was_released(&self) -> bool {
-        self.was_released
     }
 
     /// Returns the position at which the [survey](crate::checkpoints::scan::Survey) should stop for now.

@@ -29,12 +29,17 @@ const UNREADABLE_LOG_TIMEOUT: Duration = Duration::from_secs(30);
 /// partitions, and an unreadable one must not hold up this partition.
 const ID_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How many positions before a gap we check for a change of the [id source](crate::IdSource).
+const ID_CHECK_POSITIONS: u64 = 500;
+
 /// What we remember between the batches of a [gap](Ledger::gap). Reset when the [window](ObservationWindow) ends.
 #[derive(Default)]
 pub(crate) struct GapScanState {
     /// Whether we have already compared the broker's total number of deliveries with the number of acked messages, and
     /// found no sign that an offset reset skipped messages. Later batches do not repeat the comparison.
     has_enough_deliveries: bool,
+    /// Whether the messages before the gap have shown no change of ids. Later batches do not check again.
+    has_same_ids: bool,
     /// When we first found that the broker has deleted messages that we need to check for lost commits. If other
     /// processes share the partition, we wait briefly before reporting that. They may yet confirm in the checkpoint
     /// that they processed those messages, which makes the check unnecessary.
@@ -61,6 +66,8 @@ pub(crate) struct LostMessages {
     pub(crate) messages: Vec<Fetched<u64>>,
     pub(crate) end: u64,
     pub(crate) seen: Vec<Anchor>,
+    /// Whether the rest of the gap is in doubt, because some messages seem to have records under other ids.
+    pub(crate) has_other_ids: bool,
 }
 
 pub(crate) struct GapScan<'g, 's> {
@@ -93,8 +100,8 @@ impl GapScan<'_, '_> {
             ..acked_from
                 .filter(|from| start < *from)
                 .map_or(end, |from| end.min(from));
-        let excerpt = match self.log.read(&row.partition, unknown).await {
-            Err(Failure::Log(_)) if self.window.was_released() => {
+        let mut excerpt = match self.log.read(&row.partition, unknown).await {
+            Err(Failure::Log(_)) if self.window.was_released => {
                 self.ledger.defer_gap_to_survey(end, Some((start, Reason::Released)));
                 return Ok(GapCheck::Advanced);
             }
@@ -125,6 +132,7 @@ impl GapScan<'_, '_> {
         if !row.filter.is_empty() && seen.last().is_none_or(|seen| seen.position < tail) {
             seen.extend(self.log.anchor_at(&row.partition, tail).await?);
         }
+        (excerpt.messages).retain(|fetched| !is_finished(row, &*self.log.inner, fetched));
         let (lost, foreign) = self.find_missing(excerpt.messages).await?;
         let unchecked = match lost.first() {
             first if was_moved => first.map(|first| (first.receipt, Reason::Moved)),
@@ -171,7 +179,9 @@ impl GapScan<'_, '_> {
                 .await
             {
                 Ok(true) if has_lost => {
+                    self.state.has_same_ids = self.state.has_same_ids || !self.earlier_messages_lack_records().await?;
                     return Ok(GapCheck::Lost(LostMessages {
+                        has_other_ids: !self.state.has_same_ids,
                         messages: lost,
                         end: excerpt.end,
                         seen,
@@ -189,13 +199,11 @@ impl GapScan<'_, '_> {
         Ok(GapCheck::Advanced)
     }
 
-    /// Returns two lists: this shard's messages that have no record, and the messages that route to other shards. Both
-    /// omit messages that the checkpoint already lists as finished.
+    /// Returns two lists: this shard's messages that have no record, and the messages that route to other shards.
     async fn find_missing(
         &self,
-        mut messages: Vec<Fetched<u64>>,
+        messages: Vec<Fetched<u64>>,
     ) -> Result<(Vec<Fetched<u64>>, Vec<RoutedMessage>), Failure> {
-        messages.retain(|fetched| !is_finished(self.ledger.row(), &*self.log.inner, fetched));
         let routed = self.shards.route_messages(self.shard, messages).into_iter();
         let (own, foreign) = routed.partition(|message| message.shard == self.shard.index);
         let mut missing = self.shards.look_up_records(own).await?.missing;
@@ -282,6 +290,25 @@ impl GapScan<'_, '_> {
             false
         };
         timeout(ID_CHECK_TIMEOUT, any_has_other_id).await == Ok(true)
+    }
+
+    /// Returns whether messages that were finished just before the gap have no record, although no purge explains that.
+    /// A restore keeps their records, so the ids of some message types must have changed, which the anchor can miss.
+    async fn earlier_messages_lack_records(&self) -> Result<bool, Failure> {
+        let row = self.ledger.row();
+        let Some(finished) = row.next.checked_sub(1).and_then(|last| row.finished.around(last)) else {
+            return Ok(false);
+        };
+        let start = finished.start.max(row.next.saturating_sub(ID_CHECK_POSITIONS));
+        // A corrupt message before the gap must not block the repair.
+        let Ok(mut excerpt) = self.log.read(&row.partition, start..row.next).await else {
+            return Ok(false);
+        };
+        if self.poll.notes.canary_died_at.is_some() {
+            let kept_since = self.poll.kept_since().await?;
+            (excerpt.messages).retain(|fetched| kept_since.is_some() && kept_since < fetched.message.published_at);
+        }
+        Ok(!self.find_missing(excerpt.messages).await?.0.is_empty())
     }
 
     /// Returns whether `first`, an acked message without a record, may only look lost because of a replay and a purge:

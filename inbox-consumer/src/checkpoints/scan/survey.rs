@@ -3,6 +3,7 @@
 //! A survey also looks up messages that belong to other shards, because a resharding may route them to this shard in a
 //! later replay.
 
+use std::mem;
 use std::ops::Range;
 use std::time::SystemTime;
 
@@ -206,10 +207,7 @@ impl Survey {
     }
 
     pub(crate) fn on_written(&mut self) {
-        self.findings = SurveyFindings {
-            positions: self.findings.positions.clone(),
-            ..SurveyFindings::default()
-        };
+        self.findings.positions = mem::take(&mut self.findings).positions;
     }
 }
 

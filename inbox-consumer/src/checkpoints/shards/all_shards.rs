@@ -26,10 +26,7 @@ pub(super) async fn verified_checkpoint(
     match verify_anchors(log, checkpoint, &[], checkpoint.next..checkpoint.next).await? {
         LogMatch::Same => {}
         LogMatch::Diverged { confirmed: None, .. } => return Ok(None),
-        LogMatch::AnchorsDeleted { confirmed, .. } | LogMatch::Diverged { confirmed, .. } => {
-            ledger.truncate_to_anchor(confirmed);
-        }
-        LogMatch::Empty => ledger.truncate_to_anchor(None),
+        partial => ledger.truncate_to_anchor(partial.confirmed_anchor(checkpoint)),
     }
     Ok(Some(ledger.into_row()))
 }

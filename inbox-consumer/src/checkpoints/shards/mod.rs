@@ -54,7 +54,7 @@ enum ShardingMode {
 pub(super) struct Shards {
     mode: ShardingMode,
     shard_set: Arc<ShardSet>,
-    resharding: Resharding,
+    pub(super) resharding: Resharding,
 }
 
 impl Shards {
@@ -73,7 +73,7 @@ impl Shards {
     }
 
     /// Returns the shard configuration to use for a partition. Returns `None` if its `stored` checkpoints are from an
-    /// older configuration and must be [migrated](Self::migrate_checkpoints) first. `previous` is the configuration
+    /// older configuration and must be [migrated](Resharding::migrate_checkpoints) first. `previous` is the configuration
     /// that this process last used for the partition.
     pub(super) fn ready_sharding(
         &self,
@@ -97,34 +97,15 @@ impl Shards {
         self.resharding.ready_sharding(shard, stored, partition)
     }
 
-    /// Migrates a partition's checkpoints in all shards to this consumer's number of shards and `shard_version`, so
-    /// that [`ready_sharding`](Self::ready_sharding) accepts them. Also tries to migrate the partitions in `others`.
-    /// Cancel safe.
-    pub(super) async fn migrate_checkpoints(
-        &self,
-        shard: &ShardContext,
-        log: &LogReader,
-        partition: &Arc<str>,
-        others: &[Arc<str>],
-    ) -> Result<(), Failure> {
-        self.resharding.migrate_checkpoints(shard, log, partition, others).await
-    }
-
-    /// Logs an error if the partition has been resharded, but `shard` has no checkpoint for it. A resharding gives
-    /// every shard a checkpoint, so this shard was probably restored from an older backup. Cancel safe.
-    pub(super) async fn check_missing_checkpoint(&self, shard: &ShardContext, partition: &str) -> Result<(), Failure> {
-        self.resharding.check_missing_checkpoint(shard, partition).await
-    }
-
     /// Returns whether the partition has only ever been consumed into this one database, so that no acked message can
     /// have been processed in another shard.
     pub(super) fn has_never_been_sharded(&self, sharding: Sharding) -> bool {
         self.mode == ShardingMode::Single && sharding.epoch == 0
     }
 
-    /// Returns whether we must consult the other shards before trusting this shard's checkpoint. We must if the shards
-    /// are [unversioned], because any shard may have processed a message that routes here now.
-    pub(super) fn needs_peer_check(&self) -> bool {
+    /// Returns whether the shards are [unversioned]. We must then consult the other shards before trusting this shard's
+    /// checkpoint, because any shard may have processed a message that routes here now.
+    pub(super) fn is_unversioned(&self) -> bool {
         self.mode == ShardingMode::Unversioned
     }
 
@@ -150,16 +131,9 @@ impl Shards {
         messages.into_iter().map(route).collect()
     }
 
-    /// Looks up each message's record in the shard that the message routes to.
-    ///
-    /// Pass only messages that no worker is processing. The lookup tries to insert each record and then rolls back, so
-    /// it would conflict with the worker's insert.
+    /// See [`ShardSet::look_up_records`].
     pub(super) async fn look_up_records(&self, messages: Vec<RoutedMessage>) -> Result<RecordLookup> {
         self.shard_set.look_up_records(messages).await
-    }
-
-    pub(super) fn is_unversioned(&self) -> bool {
-        self.mode == ShardingMode::Unversioned
     }
 
     /// Creates the handle through which a [survey](crate::checkpoints::scan::Survey) reads and corrects the other
@@ -174,7 +148,7 @@ impl Shards {
     /// updates.
     pub(super) fn peer_check<'s>(&'s self, shard: &'s ShardContext) -> PeerCheck<'s> {
         PeerCheck(
-            self.needs_peer_check()
+            self.is_unversioned()
                 .then(|| Mutex::new(PeerCheckpoints::new(&self.shard_set, shard))),
         )
     }
@@ -190,7 +164,7 @@ impl Shards {
         log: &LogReader,
         partition: &Arc<str>,
     ) -> Result<Option<Confirmation>, Failure> {
-        if !self.needs_peer_check() {
+        if !self.is_unversioned() {
             return Ok(Some(Confirmation::NotNeeded));
         }
         let (checkpoints, shards) = (
@@ -198,12 +172,6 @@ impl Shards {
             self.shard_set.count(),
         );
         Ok(checkpoints.map(|checkpoints| Confirmation::Required { checkpoints, shards }))
-    }
-
-    /// Forces a resharding of the partition, as if the application had raised `shard_version`. Call this on finding
-    /// that a message has moved between shards. `last` is the shard configuration stored in the partition's checkpoint.
-    pub(super) fn assume_move(&self, partition: &Arc<str>, last: Sharding) {
-        self.resharding.assume_move(partition, last);
     }
 }
 

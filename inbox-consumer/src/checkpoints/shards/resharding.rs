@@ -31,7 +31,7 @@ const MAX_ATTEMPTS: usize = 20;
 
 /// Tracks which shard configuration each partition's checkpoints use, and migrates them when it changes. The
 /// checkpointer tasks of all shards share one instance.
-pub(super) struct Resharding {
+pub(crate) struct Resharding {
     shards: Arc<ShardSet>,
     /// The shard configuration that this process uses for each partition. We keep an entry even if another process
     /// later migrates the checkpoints to different shard settings. If we started over, the two processes would keep
@@ -111,7 +111,7 @@ impl Resharding {
     /// every shard a checkpoint, so this shard was probably restored from an older backup.
     ///
     /// Call this only after [`ready_sharding`](Self::ready_sharding) has returned `Some`. Cancel safe.
-    pub(super) async fn check_missing_checkpoint(&self, shard: &ShardContext, partition: &str) -> Result<(), Failure> {
+    pub(crate) async fn check_missing_checkpoint(&self, shard: &ShardContext, partition: &str) -> Result<(), Failure> {
         let has_moved = self.moved.lock().contains(partition);
         // Read the table again before reporting. Another shard's task may have created this shard's checkpoint since
         // the caller found it missing.
@@ -131,7 +131,7 @@ impl Resharding {
 
     /// Forces a resharding of the partition, as if the application had raised `shard_version`. Its checkpoints must
     /// then be migrated before they are used again. `last` is the shard configuration that they currently store.
-    pub(super) fn assume_move(&self, partition: &Arc<str>, last: Sharding) {
+    pub(crate) fn assume_move(&self, partition: &Arc<str>, last: Sharding) {
         let mut next = self.shards.sharding_after(last);
         next.epoch = last.epoch.saturating_add(1);
         self.require_sharding(partition, next);
@@ -183,7 +183,7 @@ impl Resharding {
     /// checkpoints, so call `ready_sharding` again afterward. Cancel safe.
     ///
     /// Each attempt has to read all shards anyway, so we also migrate the partitions in `others` where possible.
-    pub(super) async fn migrate_checkpoints(
+    pub(crate) async fn migrate_checkpoints(
         &self,
         shard: &ShardContext,
         log: &LogReader,

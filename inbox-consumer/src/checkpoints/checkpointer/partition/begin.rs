@@ -10,7 +10,7 @@ use tokio::time::{Instant, timeout};
 
 use super::update::{ReadPermit, UpdateContext};
 use super::window_state::WindowState;
-use super::{GapResume, PartitionUpdater, UpdateOutcome};
+use super::{NextUpdate, PartitionUpdater, UpdateOutcome};
 use crate::checkpoints::checkpointer::read_limiter::ReadKind;
 use crate::checkpoints::checkpointer::start::{ArchivedCheckpoints, first_anchor, first_checkpoint};
 use crate::checkpoints::evidence::{has_other_id, verify_anchors};
@@ -51,7 +51,7 @@ impl<'s> PartitionUpdater<'_, 's> {
             update.anchor_first_delivery(log, &mut fast_path).await;
             let window = fast_path.start_window(observation, start);
             if fast_path.has_nothing_to_check(observation)
-                && !window.was_released()
+                && !window.was_released
                 && !update.has_replays(log, fast_path.row())
             {
                 return self.open_checkpoint(update, fast_path, window, None).await;
@@ -155,6 +155,6 @@ impl<'s> PartitionUpdater<'_, 's> {
             gap_scan: GapScanState::default(),
             survey: None,
         });
-        Ok(self.finish_update(update, ledger, GapResume::Immediately))
+        Ok(self.finish_update(update, ledger, NextUpdate::Immediately))
     }
 }

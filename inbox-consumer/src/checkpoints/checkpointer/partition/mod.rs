@@ -7,7 +7,7 @@ mod update;
 mod window_state;
 
 use std::mem;
-use std::ops::ControlFlow;
+use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
@@ -90,9 +90,9 @@ pub(super) struct PartitionUpdater<'c, 's> {
     unprocessed_warnings: LogThrottle,
 }
 
-/// When to continue checking a [gap](Ledger::gap).
+/// When a partition's next checkpoint update begins.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum GapResume {
+pub(super) enum NextUpdate {
     Immediately,
     OnNextPoll,
 }
@@ -136,7 +136,7 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         shards
             .ready_sharding(shard, stored, &self.name, self.sharding)
             .is_some()
-            && (self.window_state.is_some() || !shards.needs_peer_check())
+            && (self.window_state.is_some() || !shards.is_unversioned())
     }
 
     /// Updates the partition's checkpoint from `poll`.
@@ -247,6 +247,7 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
             None => {
                 let others: Vec<_> = poll.partitions().cloned().collect();
                 ctx.shards
+                    .resharding
                     .migrate_checkpoints(ctx.shard, self.log, &self.name, &others)
                     .await?;
                 Ok(UpdateOutcome::MoreWork)
@@ -314,9 +315,9 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         if ledger.row().finished.is_empty() {
             update.anchor_first_delivery(self.log, &mut ledger).await;
         }
-        let mut resume = GapResume::Immediately;
-        if ledger.gap(observation, &state.window).is_some() {
-            resume = match self.continue_gap(update, &mut ledger, &verified, permit).await? {
+        let mut resume = NextUpdate::Immediately;
+        if let Some(gap) = ledger.gap(observation, &state.window) {
+            resume = match self.continue_gap(update, &mut ledger, &verified, gap, permit).await? {
                 ControlFlow::Continue(resume) => resume,
                 ControlFlow::Break(outcome) => return Ok(outcome),
             };
@@ -342,12 +343,12 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         update: &UpdateContext<'_, 's>,
         ledger: &mut Ledger,
         before: &Checkpoint,
+        gap: Range<u64>,
         permit: ReadPermit<'_>,
-    ) -> Result<ControlFlow<UpdateOutcome, GapResume>, Failure> {
+    ) -> Result<ControlFlow<UpdateOutcome, NextUpdate>, Failure> {
         let UpdateContext { poll, observation, .. } = update;
-        let with_gap = |state: &WindowState| ledger.gap(observation, &state.window);
-        let (Some(gap), Some(state)) = (self.window_state.as_ref().and_then(with_gap), &mut self.window_state) else {
-            return Ok(ControlFlow::Continue(GapResume::Immediately));
+        let Some(state) = &mut self.window_state else {
+            return Ok(ControlFlow::Continue(NextUpdate::Immediately));
         };
         let scan = GapScan {
             shard: self.ctx.shard,
@@ -362,12 +363,12 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         let gap_check = scan.check_next(gap.clone()).await?;
         drop(permit);
         let resume = match gap_check {
-            GapCheck::Advanced => GapResume::Immediately,
+            GapCheck::Advanced => NextUpdate::Immediately,
             GapCheck::Undecided if !observation.progress.is_over => {
                 self.ctx.gate.partitions.lock().close(&self.name);
                 return Ok(ControlFlow::Break(UpdateOutcome::Yielded));
             }
-            GapCheck::RetryLater | GapCheck::Undecided => GapResume::OnNextPoll,
+            GapCheck::RetryLater | GapCheck::Undecided => NextUpdate::OnNextPoll,
             GapCheck::Lost(lost) => match self.reprocess(update, ledger, before, lost, gap.end).await? {
                 Some(resume) => resume,
                 None => return Ok(ControlFlow::Break(UpdateOutcome::WriteConflict(None))),
@@ -458,14 +459,14 @@ impl<'c, 's> PartitionUpdater<'c, 's> {
         &mut self,
         UpdateContext { observation, .. }: &UpdateContext<'_, 's>,
         ledger: Ledger,
-        resume: GapResume,
+        resume: NextUpdate,
     ) -> UpdateOutcome {
         self.plan_survey(observation, ledger.row());
         let Some(state) = &mut self.window_state else {
             return UpdateOutcome::MoreWork;
         };
         state.has_had_anchor = ledger.row().anchor.is_some();
-        if resume == GapResume::Immediately && ledger.gap(observation, &state.window).is_some() {
+        if resume == NextUpdate::Immediately && ledger.gap(observation, &state.window).is_some() {
             return UpdateOutcome::MoreWork;
         }
         if observation.progress.is_over {

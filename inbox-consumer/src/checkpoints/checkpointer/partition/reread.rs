@@ -7,7 +7,7 @@ use inbox_core::{Checkpoint, Error, ErrorKind};
 use tokio::sync::oneshot;
 
 use super::update::UpdateContext;
-use super::{GapResume, PartitionUpdater};
+use super::{NextUpdate, PartitionUpdater};
 use crate::checkpoints::doubt::UNPROVEN_ACK;
 use crate::checkpoints::gate::CheckpointerEvent;
 use crate::checkpoints::ledger::Ledger;
@@ -32,7 +32,7 @@ impl<'s> PartitionUpdater<'_, 's> {
         before: &Checkpoint,
         lost: LostMessages,
         end: u64,
-    ) -> Result<Option<GapResume>, Failure> {
+    ) -> Result<Option<NextUpdate>, Failure> {
         let (ctx, observation, partition) = (self.ctx, &update.observation, Arc::clone(&self.name));
         let (group, next) = (ctx.shard.store.group(), ledger.row().next);
         let since = humantime::format_rfc3339_seconds(ledger.row().complete_at).to_string();
@@ -53,15 +53,15 @@ impl<'s> PartitionUpdater<'_, 's> {
         }
         // Leave the messages to the partition's next consumer.
         if observation.progress.is_over {
-            return Ok(Some(GapResume::OnNextPoll));
+            return Ok(Some(NextUpdate::OnNextPoll));
         }
         let (mut rereads, mut proven, mut doubted_until) = (Vec::new(), 0, 0);
         for position in lost.messages.iter().map(|fetched| fetched.receipt) {
-            rereads.push(if ledger.is_own_ack(observation, position) {
+            rereads.push(if !lost.has_other_ids && ledger.is_own_ack(observation, position) {
                 proven += 1;
                 Reread::Run
             } else {
-                doubted_until = position + 1;
+                doubted_until = if lost.has_other_ids { end } else { position + 1 };
                 let servers = (ctx.shard, ctx.shards, self.log);
                 (ctx.doubts
                     .decide(servers, ledger.row(), position..end, None, UNPROVEN_ACK))
@@ -106,9 +106,9 @@ impl<'s> PartitionUpdater<'_, 's> {
             finished.await
         };
         if acks.iter().any(Result::is_err) {
-            return Ok(Some(GapResume::OnNextPoll));
+            return Ok(Some(NextUpdate::OnNextPoll));
         }
         ledger.on_gap_finished(lost.end, &lost.seen);
-        Ok(Some(GapResume::Immediately))
+        Ok(Some(NextUpdate::Immediately))
     }
 }

@@ -153,7 +153,10 @@ impl WindowState {
         let (UpdateContext { poll, observation, .. }, row) = (update, ledger.row());
         // An acked message without a record from `watched_from` on went to another database. But after a change of the
         // id source, messages below `reread_from` may have records under their old ids.
-        let watched_from = (self.window.watched_from()).max(update.id_change.map_or(0, |_| row.reread_from));
+        let watched_from = self
+            .window
+            .watched_from
+            .max(update.id_change.map_or(0, |_| row.reread_from));
         self.survey.take_if(|survey| survey.is_stale(row));
         let no_findings = SurveyFindings::default();
         let findings = self.survey.as_mut().map_or(&no_findings, Survey::findings);
