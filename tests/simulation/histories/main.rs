@@ -98,6 +98,13 @@ fn lost_deliveries_after_a_clean_stop_cause_no_dead_letter() {
     assert!(verdict.violation.is_none() && verdict.no_help.is_none(), "{verdict}");
 }
 
+/// Two shards, a long downtime and a purge. One shard's checkpoint is still behind when a rebalance follows the start.
+#[test]
+fn rebalance_before_a_shard_has_caught_up_causes_no_dead_letter() {
+    let verdict = run(137_012_273);
+    assert!(verdict.violation.is_none() && verdict.no_help.is_none(), "{verdict}");
+}
+
 #[test]
 fn no_history_repeats_or_loses_a_timer_or_a_run() {
     for seed in seeds().take(number("INBOX_TEST_SEEDS").map_or(12, |_| usize::MAX)) {

@@ -234,12 +234,13 @@ impl Ledger {
         });
     }
 
-    /// Notes how far deliveries may be [in doubt](super::ReplayStatus::InDoubt), or that none can be.
+    /// Notes how far deliveries may be [in doubt](super::ReplayStatus::InDoubt), or that none can be. During a
+    /// [gap](Ledger::gap), `complete_at` is outdated, so the next window still needs `new_since`.
     fn track_doubt(&mut self, floor: u64) {
         let (until, evidence) = (in_doubt_until(&self.row), &mut self.row.evidence);
         if floor < until {
             evidence.doubted_until = evidence.doubted_until.max(until);
-        } else {
+        } else if floor <= self.row.next {
             evidence.new_since = None;
         }
     }
