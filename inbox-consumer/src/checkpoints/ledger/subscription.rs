@@ -234,12 +234,13 @@ impl Ledger {
         });
     }
 
-    /// Notes how far deliveries may be [in doubt](super::ReplayStatus::InDoubt), or that none can be.
+    /// Notes how far deliveries may be [in doubt](super::ReplayStatus::InDoubt), or that none can be. During a
+    /// [gap](Ledger::gap), `complete_at` is outdated, so the next window still needs `new_since`.
     fn track_doubt(&mut self, floor: u64) {
         let (until, evidence) = (in_doubt_until(&self.row), &mut self.row.evidence);
         if floor < until {
             evidence.doubted_until = evidence.doubted_until.max(until);
-        } else {
+        } else if floor <= self.row.next {
             evidence.new_since = None;
         }
     }
@@ -247,7 +248,7 @@ impl Ledger {
     /// Advances the checkpoint to the [floor](crate::broker::LogProgress::floor) in the normal case, in which there is
     /// no [gap](Ledger::gap).
     ///
-    /// Messages from [`watched_from`](ObservationWindow::watched_from()) on need no check for lost commits. Does
+    /// Messages from [`watched_from`](ObservationWindow::watched_from) on need no check for lost commits. Does
     /// nothing if the checkpoint has yet to pass older acks.
     fn advance_over_watched(&mut self, observation: &PartitionObservation<'_>, window: &ObservationWindow) {
         let floor = observation.progress.floor;
