@@ -64,8 +64,9 @@ impl Correction {
             live: false,
         };
         // Reject invalid UTF-8 first, because `serde_urlencoded` would silently replace it.
-        let bytes: Vec<u8> = percent_decode(form).collect();
-        input::decode("the form", &bytes).map_err(|error| rejected(StatusCode::BAD_REQUEST, error.to_string()))?;
+        percent_decode(form)
+            .decode_utf8()
+            .map_err(|error| rejected(StatusCode::BAD_REQUEST, format!("the form is not UTF-8 text: {error}")))?;
         serde_urlencoded::from_bytes(form)
             .map_err(|error| rejected(StatusCode::UNPROCESSABLE_ENTITY, error.to_string()))
     }

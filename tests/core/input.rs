@@ -103,7 +103,7 @@ fn limits_are_exact() {
 }
 
 #[test]
-fn other_encodings_are_converted_or_named() {
+fn other_encodings_are_converted_or_rejected() {
     let json = "{\n\"name\": \"Müller\"}";
     let marked = format!("\u{feff}{json}");
     let utf_16 = |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
@@ -123,12 +123,16 @@ fn other_encodings_are_converted_or_named() {
         for (file, problem) in [
             (
                 b"{\n\"name\": \"M\xfcller\"}".to_vec(),
-                "line 2 of the payload seems to be in Windows-1252",
+                "the payload is not UTF-8 text: invalid utf-8 sequence of 1 bytes from index 12",
             ),
-            (utf_16(json, u16::to_le_bytes), "UTF-16"),
-            (utf_16(json, u16::to_be_bytes), "UTF-16"),
-            (utf_32(&marked), "UTF-32"),
-            (utf_32(json), "UTF-32"),
+            (utf_16(json, u16::to_le_bytes), "not UTF-8 text"),
+            (utf_16(json, u16::to_be_bytes), "not UTF-8 text"),
+            (utf_32(&marked), "not UTF-8 text"),
+            (utf_32(json), "not UTF-8 text"),
+            // These are valid UTF-8.
+            (utf_16("[1]", u16::to_le_bytes), "NUL bytes"),
+            (utf_16("[1]", u16::to_be_bytes), "NUL bytes"),
+            (utf_32("[1]"), "NUL bytes"),
         ] {
             let error = payload(file, previous).unwrap_err().to_string();
             assert!(error.contains(problem), "{error}");
@@ -139,6 +143,7 @@ fn other_encodings_are_converted_or_named() {
         (&b"\xff\xfeb\0"[..], &b"\xff\xfea\0"[..]),
         (b"[\"\xfc\"]", b"[\"\xe4\"]"),
         (b"\x08\xff\x01", b"text"),
+        (b"\x08\0", b"text"),
     ] {
         assert_eq!(payload(file.into(), previous).unwrap(), file);
     }

@@ -20,7 +20,7 @@ fn payload_is_converted_or_refused() {
         fs::write(store.path("new"), file).unwrap();
         store.shell("pending repair a --payload new --no-wait")
     };
-    repair(b"[\"M\xfcller\"]".into()).fails(2, "Windows-1252");
+    repair(b"[\"M\xfcller\"]".into()).fails(2, "the payload is not UTF-8 text");
     for (file, stored) in [(as_windows_writes("[\"ü\"]"), "[\"ü\"]"), ("\u{feff}[1]".into(), "[1]")] {
         repair(file).success();
         assert_eq!(store.shell("show a --payload").success(), stored);
@@ -32,7 +32,7 @@ fn password_is_converted_or_refused() {
     let (store, file) = (Store::sqlite(), "password");
     let serve = |file| store.shell(&format!("ui --listen 127.0.0.1:0 --password-file {file}"));
     for (content, problem) in [
-        (&b"s\xe9cret"[..], "Windows-1252"),
+        (&b"s\xe9cret"[..], "the password is not UTF-8 text"),
         (b"a\nb", "one line"),
         (&[b'a'; 5_000], "too long"),
     ] {

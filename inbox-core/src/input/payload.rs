@@ -5,7 +5,7 @@ use serde::de::IgnoredAny;
 use super::encoding::{decode, require_utf_8};
 use super::text::{check_size, invalid};
 use crate::error::Result;
-use crate::reading::encoding::{UTF_8_MARK, has_byte_order_mark, is_narrow_text, wide_encoding};
+use crate::reading::encoding::{UTF_8_MARK, has_byte_order_mark, is_narrow_text, is_wide_text};
 
 /// The maximum size of a corrected payload, in bytes.
 pub const MAX_PAYLOAD: usize = 4 * 1024 * 1024;
@@ -56,7 +56,7 @@ pub fn check_payload(new: &[u8], previous: &[u8]) -> Result<()> {
     let check_json = |bytes| serde_json::from_slice::<IgnoredAny>(bytes).map(drop);
     let was_json = matches!(previous.trim_ascii_start(), [b'{' | b'[', ..]) && check_json(previous).is_ok();
     let was_utf_8 = is_narrow_text(previous) && std::str::from_utf8(previous).is_ok();
-    if was_utf_8 && (was_json || is_narrow_text(new) || wide_encoding(new).is_some()) {
+    if was_utf_8 && (was_json || is_narrow_text(new) || is_wide_text(new)) {
         require_utf_8(NAME, new)?;
     }
     if !was_json {

@@ -1,4 +1,4 @@
-//! Detects text encodings from raw bytes.
+//! Reads byte order marks, and tells text from binary data.
 
 /// The UTF-8 byte order mark.
 pub const UTF_8_MARK: &[u8] = b"\xef\xbb\xbf";
@@ -30,18 +30,17 @@ pub(crate) fn is_narrow_text(bytes: &[u8]) -> bool {
     bytes.iter().all(|byte| *byte >= b' ' || byte.is_ascii_whitespace())
 }
 
-/// Detects UTF-16 or UTF-32 from a byte order mark, or from the NUL bytes in the first two characters. Returns the
-/// encoding's name.
-pub(crate) fn wide_encoding(bytes: &[u8]) -> Option<&'static str> {
-    match bytes {
-        [0xff, 0xfe, 0, 0, ..]
-        | [0, 0, 0xfe, 0xff, ..]
-        | [b' '..=b'~', 0, 0, 0, b'\t'..=b'~', 0, 0, 0, ..]
-        | [0, 0, 0, b' '..=b'~', 0, 0, 0, b'\t'..=b'~', ..] => Some("UTF-32"),
+/// Returns whether the bytes start like UTF-16 or UTF-32 text: with a byte order mark, or with two ASCII characters.
+/// Such text must be rejected, although it can pass for UTF-8 or for a binary payload.
+pub(crate) fn is_wide_text(bytes: &[u8]) -> bool {
+    matches!(
+        bytes,
         [0xff, 0xfe, ..]
-        | [0xfe, 0xff, ..]
-        | [b' '..=b'~', 0, b'\t'..=b'~', 0, ..]
-        | [0, b' '..=b'~', 0, b'\t'..=b'~', ..] => Some("UTF-16"),
-        _ => None,
-    }
+            | [0xfe, 0xff, ..]
+            | [0, 0, 0xfe, 0xff, ..]
+            | [b' '..=b'~', 0, b'\t'..=b'~', 0, ..]
+            | [0, b' '..=b'~', 0, b'\t'..=b'~', ..]
+            | [b' '..=b'~', 0, 0, 0, b'\t'..=b'~', 0, 0, 0, ..]
+            | [0, 0, 0, b' '..=b'~', 0, 0, 0, b'\t'..=b'~', ..]
+    )
 }

@@ -102,7 +102,7 @@ async fn correction_in_another_encoding_is_refused() {
     for payload in ["base64=false&payload=%5B%22%FC%22%5D", "base64=true&payload=WyL8Il0%3D"] {
         post(&router, path, &format!("shown={shown}&{payload}"))
             .await
-            .assert_shows("Windows-1252");
+            .assert_shows("is not UTF-8 text: invalid utf-8 sequence");
     }
     press(&router, &form, "Retry with this payload", &[("payload", "[\"ü\"]")])
         .await
