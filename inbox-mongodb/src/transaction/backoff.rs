@@ -1,23 +1,13 @@
-//! [`Backoff`] for retrying after a write conflict. MongoDB aborts a conflicting transaction instead of blocking it.
+//! Backoff for retrying after a write conflict. MongoDB aborts a conflicting transaction instead of blocking it.
 
 use std::time::Duration;
 
-/// Exponential backoff with jitter.
-pub(crate) struct Backoff {
-    next: Duration,
-    max: Duration,
-}
+use backon::{BackoffBuilder, ExponentialBackoff, ExponentialBuilder};
 
-impl Backoff {
-    pub(crate) const fn new(initial: Duration, max: Duration) -> Self {
-        Self { next: initial, max }
-    }
-
-    /// Sleeps for 50% to 100% of the current delay, then doubles the delay up to `max`. The jitter keeps transactions
-    /// that aborted each other from retrying in lockstep.
-    pub(crate) async fn wait(&mut self) {
-        let random = u32::from(uuid::Uuid::new_v4().as_bytes()[0]);
-        tokio::time::sleep(self.next / 2 + self.next * random / 512).await;
-        self.next = self.max.min(self.next * 2);
-    }
+/// Returns endless delays, each 50% to 100% of a limit that doubles from `initial` up to `max`. The jitter keeps
+/// transactions that aborted each other from retrying in lockstep.
+pub(crate) fn delays(initial: Duration, max: Duration) -> ExponentialBackoff {
+    // The jitter of `backon` adds up to 100%.
+    let builder = ExponentialBuilder::new().with_jitter().without_max_times();
+    builder.with_min_delay(initial / 2).with_max_delay(max / 2).build()
 }

@@ -18,7 +18,7 @@ use inbox_core::{Error, ErrorKind, Result};
 use mongodb::ClientSession;
 use mongodb::options::TransactionOptions;
 
-pub(crate) use self::backoff::Backoff;
+pub(crate) use self::backoff::delays;
 pub use self::collection::TxCollection;
 use self::commit::Session;
 use self::early_end::{ended_by_handler, is_in_transaction};
@@ -157,7 +157,7 @@ impl MongoTx {
     pub(crate) async fn run<'a, T>(&mut self, conn: &Connection, operation: impl Operation<'a, T>) -> Result<T> {
         let is_first = self.usage == Usage::Unused;
         let deadline = Instant::now() + conn.longest_wait;
-        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+        let mut backoff = delays(INITIAL_BACKOFF, MAX_BACKOFF);
         loop {
             let conflict = match self.run_once(conn, &operation).await {
                 Err(error) if is_first && error.kind() == ErrorKind::Conflict => error,
@@ -167,7 +167,7 @@ impl MongoTx {
                 return Err(self.failure.insert(busy(conn.longest_wait, conflict)).clone());
             }
             self.session.abort().await?;
-            backoff.wait().await;
+            tokio::time::sleep(backoff.next().unwrap_or(MAX_BACKOFF)).await;
             self.start().await?;
             self.usage = Usage::Unused;
             self.failure = None;

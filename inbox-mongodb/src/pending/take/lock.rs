@@ -12,7 +12,7 @@ use std::future::pending;
 use std::pin::pin;
 use std::time::{Duration, Instant};
 
-use futures_util::future::{Either, join, select};
+use futures_util::future::{Either, select};
 use inbox_core::{ConsumerGroup, ErrorKind, Result};
 use mongodb::bson::{DateTime, doc};
 use mongodb::options::{ReadConcern, WriteConcern};
@@ -22,7 +22,7 @@ use super::candidates::now_if_due;
 use crate::connection::Connection;
 use crate::error::During;
 use crate::schema::time::later;
-use crate::transaction::{Backoff, MongoTx};
+use crate::transaction::{MongoTx, delays};
 
 const SLOT_MILLIS: i64 = 2_000;
 const SLOT: Duration = Duration::from_millis(SLOT_MILLIS.unsigned_abs());
@@ -57,7 +57,7 @@ impl<'g> TakeLock<'g> {
     /// contended after `ACQUIRE_TIMEOUT`.
     pub(super) async fn acquire(conn: &Connection, group: &'g ConsumerGroup) -> Result<Option<Self>> {
         let deadline = Instant::now() + ACQUIRE_TIMEOUT;
-        let mut backoff = Backoff::new(INITIAL_BACKOFF, MAX_BACKOFF);
+        let mut backoff = delays(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut options = conn.transaction_options();
         options.read_concern = Some(ReadConcern::local());
         options.write_concern = Some(WriteConcern::nodes(1));
@@ -82,7 +82,7 @@ impl<'g> TakeLock<'g> {
                 break;
             }
             let min_delay = remaining.min(read_at.elapsed() * BACKOFF_LATENCY_FACTOR);
-            join(backoff.wait(), sleep(min_delay)).await;
+            sleep(backoff.next().unwrap_or(MAX_BACKOFF).max(min_delay)).await;
         }
         Ok(None)
     }
