@@ -180,7 +180,8 @@ impl Field {
         named.map(|index| self.first + index).or_else(|| text.parse().ok())
     }
 
-    /// Splits a wrap-around range such as `22-2` into two ranges, because `croner` does not support wrapping.
+    /// Splits a wrap-around range such as `22-2` into two ranges. `croner` wraps only weekdays, and only if they are
+    /// numbered as in Quartz.
     fn rewrite(&self, entry: &str) -> Result<String, String> {
         if entry.starts_with("L-") {
             return Err(format!(

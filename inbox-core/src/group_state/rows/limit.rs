@@ -1,12 +1,12 @@
 //! [`LimitRow`]: the state of a rate limit, shared by all processes of a group.
 
 use std::collections::BTreeMap;
-use std::fmt::Write;
 use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
 use super::table::{GroupState, LIMITS, Rows};
+use crate::checkpoints::json::to_json;
 use crate::error::Result;
 use crate::message::MessageId;
 use crate::store::from_ticks;
@@ -53,8 +53,8 @@ impl GroupState<'_> {
 
     /// Writes a rate limit's row, or deletes it if `new` is `None`.
     pub async fn set_limit(self, old: &Rows<LimitRow>, id: &str, new: Option<&LimitRow>) -> Result<bool> {
-        self.swap(&old.read, &row_name(id), new.map(LimitRow::to_json).as_deref())
-            .await
+        let text = new.map(to_json).transpose()?;
+        self.swap(&old.read, &row_name(id), text.as_deref()).await
     }
 
     /// Checks that we can read and write rate limit rows, without changing any.
@@ -95,19 +95,6 @@ impl LimitRow {
     /// processes, and must not be blank.
     pub fn id(scope: &str) -> Result<String> {
         Ok(MessageId::from_parts([scope])?.to_string())
-    }
-
-    /// Serializes the row as JSON with non-ASCII characters escaped, because stores accept only ASCII rows.
-    fn to_json(&self) -> String {
-        let json = serde_json::to_string(self).unwrap_or_else(|_| unreachable!("all its keys are text"));
-        let mut text = String::with_capacity(json.len());
-        for unit in json.encode_utf16() {
-            match u8::try_from(unit) {
-                Ok(byte) if byte.is_ascii() => text.push(byte.into()),
-                _ => drop(write!(text, "\\u{unit:04x}")),
-            }
-        }
-        text
     }
 
     /// If a handler has stopped this limit's messages with `Error::hold_back`, returns when they may resume. Returns
