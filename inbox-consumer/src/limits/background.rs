@@ -3,13 +3,14 @@
 //! - `sync_loop` rereads the state that all processes share.
 //! - `refill_loop` wakes throttled messages that wait in the store, when their limit has capacity.
 //! - `sweep_loop` cleans up after limits that the application no longer configures.
+//! - `release_legacy_backlog` wakes, once, the throttled messages whose stored reason names no limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::{join, join_all};
+use futures_util::future::{join_all, join4};
 use inbox_core::Result;
 use inbox_core::for_consumers::meter;
 use inbox_core::for_consumers::state::{GroupState, LimitRow};
@@ -79,9 +80,15 @@ async fn run(parts: Arc<Parts>, home: Arc<Home>, limits: Option<Arc<RateLimits>>
     let sweeping: Vec<_> = (0..home.shards.len())
         .map(|shard| sweep_loop(&parts.shards, shard, &declared, &is_available))
         .collect();
-    join(
+    let releasing: Vec<_> = (parts.shards.iter())
+        .filter(|_| !declared.is_empty())
+        .map(release_legacy_backlog)
+        .collect();
+    join4(
         sync_loop(home, &declared, is_working),
-        join(join_all(refilling), join_all(sweeping)),
+        join_all(refilling),
+        join_all(sweeping),
+        join_all(releasing),
     )
     .await;
 }
@@ -138,7 +145,7 @@ async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usi
 async fn refill_loop(shards: &[Shard], limit: &RateLimit, is_working: &(impl Fn(usize) -> bool + Sync)) {
     let mut backlogs = Vec::new();
     for (shard_index, shard) in shards.iter().enumerate() {
-        backlogs.extend([&limit.reason, LEGACY_WAIT_REASON].map(|reason| (shard_index, Backlog::new(shard, reason))));
+        backlogs.push((shard_index, Backlog::new(shard, &limit.reason)));
         backlogs.extend(Backlog::marked(shard, &limit.reason).map(|backlog| (shard_index, backlog)));
     }
     loop {
@@ -211,10 +218,26 @@ async fn release_backlog(shards: &[Shard], row: &LimitRow) -> Result<()> {
             .into_iter()
             .chain(Backlog::marked(shard, &reason))
         {
-            while backlog.search(PAGE_SIZE).await? == PAGE_SIZE {
-                sleep(MIN_TICK).await;
-            }
+            release(&mut backlog).await?;
         }
+    }
+    Ok(())
+}
+
+/// Makes the messages that wait with [`LEGACY_WAIT_REASON`] due, because [`refill_loop`] does not search for them. A
+/// message that is throttled again then gets its limit's own reason.
+///
+/// After a permanent error, the messages wait until their stored due time.
+async fn release_legacy_backlog(shard: &Shard) {
+    let mut backlog = Backlog::new(shard, LEGACY_WAIT_REASON);
+    while !shard.health.is_available() || release(&mut backlog).await.is_err_and(|error| error.is_retryable()) {
+        sleep(ERROR_RETRY_DELAY).await;
+    }
+}
+
+async fn release(backlog: &mut Backlog<'_>) -> Result<()> {
+    while backlog.search(PAGE_SIZE).await? == PAGE_SIZE {
+        sleep(MIN_TICK).await;
     }
     Ok(())
 }

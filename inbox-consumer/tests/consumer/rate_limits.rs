@@ -6,7 +6,10 @@ use std::time::Duration;
 use inbox_consumer::{Consumer, MemoryBroker, Route, Routes};
 use inbox_core::for_consumers::state::GroupState;
 use inbox_core::store::internal::{Call, Hook, Hooked};
-use inbox_core::{BoxError, Error, ErrorKind, Headers, Inbox, MemoryInbox, Message, Result};
+use inbox_core::{
+    BoxError, Error, ErrorKind, Headers, Inbox, MemoryInbox, Message, MessageId, Pending, PendingMessage, PendingState,
+    Result, Transactions,
+};
 use inbox_test_support::warnings;
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -188,6 +191,25 @@ async fn backlog_follows_a_higher_rate_and_the_removal_of_its_limit() {
         let fast = Group::deploy(slow.inbox, scope, SECOND / 100);
         assert_eq!(fast.calls_in(time).await, 99);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_version_0_1_4_runs_at_the_current_rate() {
+    let inbox = billing();
+    let mut tx = inbox.store().begin().await.unwrap();
+    for number in 0..600 {
+        let mut message = Message::new(MessageId::new(number.to_string()).unwrap(), number.to_string());
+        message.subject = "limited".into();
+        let mut waiting = PendingMessage::new(inbox.group().clone(), message, PendingState::Waiting);
+        waiting.error = "it waits for the rate limit of its route".into();
+        assert!(inbox.store().park(&mut tx, &waiting, 60 * MINUTE).await.unwrap());
+    }
+    inbox.store().commit(tx).await.unwrap();
+
+    let group = Group::deploy(inbox, Scope::Route, SECOND / 100);
+    let at_first = group.calls_in(2 * SECOND).await;
+    assert!(at_first <= 231, "{at_first}");
+    assert_eq!(at_first + group.calls_in(10 * SECOND).await, 600);
 }
 
 #[tokio::test(start_paused = true)]
