@@ -1,7 +1,7 @@
 //! Pins the marker phrases that are spelled out away from their constants.
 //!
-//! These phrases are stored in a message's error text. Released versions search for them to decide whether a retry is
-//! safe, so rewording one would break a rollback or a rolling deployment.
+//! These phrases are stored in a message's error text. We search for them to decide whether a retry is safe, and
+//! their writers do not always add another marker, so rewording one could let an operator repeat an effect.
 
 #![cfg(test)]
 
@@ -9,11 +9,10 @@ use inbox_test_support::source::{library_files, quoted};
 
 const MARKERS: &str = "inbox-core/src/error/markers.rs";
 const STORED_TEXTS: &str = "inbox-consumer/src/stored_texts/";
-const IDS: &str = "inbox-consumer/src/broker/ids/";
 const LATER_DELIVERY: &str = "do not retry, because a later delivery was processed";
 
 /// The code that writes a phrase, the code that searches for it, and the phrase.
-const PHRASES: [(&str, &str, &str); 11] = [
+const PHRASES: [(&str, &str, &str); 6] = [
     (
         "inbox-mysql/src/",
         MARKERS,
@@ -36,23 +35,10 @@ const PHRASES: [(&str, &str, &str); 11] = [
         STORED_TEXTS,
         "nothing links this message to a copy",
     ),
-    (IDS, STORED_TEXTS, "; configure the producer to set it to a unique id"),
-    (IDS, STORED_TEXTS, "; configure the producer to set only one"),
-    (
-        IDS,
-        STORED_TEXTS,
-        "the message has no timestamp, so its position may repeat",
-    ),
-    (
-        IDS,
-        STORED_TEXTS,
-        "the message is not a CloudEvent: it has no header such as ce_id",
-    ),
-    (IDS, STORED_TEXTS, "cannot derive the id of the message"),
 ];
 
 #[test]
-fn stored_errors_keep_the_phrases_that_released_versions_search_for() {
+fn stored_errors_keep_the_phrases_that_classify_them() {
     let files = library_files();
     for (writer, reader, phrase) in PHRASES {
         for folder in [writer, reader] {

@@ -12,8 +12,8 @@ use crate::{content, key, problem};
 /// A request's message id, and two fingerprints (hashes) of its content. A request that has the id of an earlier
 /// request is a retry if either fingerprint matches:
 ///
-/// - The fingerprint in `delivery` is compared first. If it covers the body, it must hash the raw bytes. Older versions
-///   of the layer compute it that way, and may run alongside this version.
+/// - The fingerprint in `delivery` is compared first. If it covers the body, it must hash the raw bytes, because the
+///   fingerprints in stored records do.
 /// - The fingerprint in `content` is the fallback. It also matches if the client serialized the retry differently.
 pub(crate) struct Identity {
     /// The message id and the request hash that are stored in the deduplication record. The id is derived from the

@@ -2,9 +2,6 @@
 //!
 //! The status line ends with a fingerprint (a hash) of the request's normalized query and body:
 //! `HTTP/1.1 201 Created; request=0f3a..`. The fingerprint lets us check that a retry has the same content.
-//!
-//! We do not store the fingerprint as a header, because older versions of the layer would replay that header to the
-//! client. They ignore the end of the status line.
 
 use std::io::Write as _;
 

@@ -7,9 +7,8 @@
 //! has really expired, a dequeue also looks for the message's id in [`Index::Renewed`].
 //!
 //! That index does not say which lease was renewed, so an old renewal would seem to extend the message's next lease
-//! too. Any operation that marks a message as running therefore deletes the old renewal. A race or an older version of
-//! this crate can still leave one behind. At worst, a message whose consumer crashed is then not retried until the old
-//! renewal expires.
+//! too. Any operation that marks a message as running therefore deletes the old renewal. A race can still leave one
+//! behind. At worst, a message whose consumer crashed is then not retried until the old renewal expires.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

@@ -59,8 +59,8 @@ impl Names {
         };
         Ok(match stored.map(SchemaVersion::new) {
             Some(newer) if newer > SchemaVersion::CURRENT => Some(newer),
-            // Check for version 1's dead letter table even if a version is stored. An old release recreates the table
-            // if it starts after the migration.
+            // Check for version 1's dead letter table even if a version is stored. The data can have dead letters
+            // that were written after an earlier migration.
             _ if exists(connection, &self.dead_letters)? => Some(SchemaVersion::V1),
             None if exists(connection, &self.table)? => Some(SchemaVersion::V2),
             stored => stored,

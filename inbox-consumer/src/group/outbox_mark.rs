@@ -23,8 +23,8 @@ pub(crate) const SUFFIX: &str = "-outbox";
 
 /// The header that marks a stored message as belonging to an outbox. Its value is the outbox's group name.
 ///
-/// Older versions do not remove the header before publishing, so a receiver may store a message that still has it. The
-/// group name tells that receiver that the header is not about its own group.
+/// A relay removes the header before publishing, but old messages in a broker or in a receiver's store can still have
+/// it. The group name tells the receiver that the header is not about its own group.
 const HEADER: &str = "Inbox-Outbox";
 
 /// How many of the oldest pending messages a consumer inspects at startup, to detect that its group is an outbox.

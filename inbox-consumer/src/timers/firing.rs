@@ -21,8 +21,8 @@ pub(super) const MAX_RECHECK_DELAY: Duration = Duration::from_secs(5 * 60);
 /// timer then needs the row to find it.
 const DEAD_RECHECK_DELAY: Duration = Duration::from_secs(60 * 60);
 
-/// A timer that is dequeued more than this long before its due time is rescheduled instead of fired. Timers can be
-/// dequeued early because, in older versions, an operator's "retry all" command also made every timer due.
+/// A timer that is dequeued more than this long before its due time is rescheduled instead of fired. In old data,
+/// a timer's row can be due too early, because an operator's "retry all" command also applied to timers.
 const EARLY_TOLERANCE: Duration = Duration::from_secs(1);
 
 /// The changes to commit atomically for one timer.

@@ -8,7 +8,8 @@ pub(crate) const POISON: &str = "the message can never be processed";
 pub(crate) const CHECK_EFFECTS: &str = "effects of this message may be stored, so check them before you retry it";
 
 /// All strings that mark a stored error as "effects may have been committed": [`CHECK_EFFECTS`], plus the wordings that
-/// earlier versions stored instead. New errors use `CHECK_EFFECTS`, so this list does not need to grow.
+/// old data, migrations and some of the stores' errors have instead. New errors use `CHECK_EFFECTS`, so this list does
+/// not need to grow.
 pub(crate) const EFFECT_MARKERS: [&str; 6] = [
     CHECK_EFFECTS,
     "do not retry, because a later delivery was processed",

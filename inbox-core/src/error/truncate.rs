@@ -27,7 +27,7 @@ pub fn cut_text(text: &str) -> Cow<'_, str> {
 }
 
 /// Truncates an error like [`cut_text`], but keeps the fixed phrases by which we classify stored errors, such as "the
-/// message can never be processed". That includes the phrases that earlier versions search for.
+/// message can never be processed".
 pub fn cut_error(text: &str) -> Cow<'_, str> {
     if text.len() <= MAX_BYTES {
         return text.into();

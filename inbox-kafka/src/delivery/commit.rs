@@ -20,9 +20,9 @@ pub(crate) struct Commit {
 impl Commit {
     /// Parses the metadata string that Kafka stores with the committed `offset`.
     ///
-    /// We write the range of acked offsets there, such as `inbox-since:0..296`. External tools and older versions of
-    /// this library do not. Without a valid range, we cannot tell whether earlier messages were acked or skipped, so
-    /// the result has an empty range.
+    /// We write the range of acked offsets there, such as `inbox-since:0..296`. Old commits and those of external
+    /// tools have none. Without a valid range, we cannot tell whether earlier messages were acked or skipped, so the
+    /// result has an empty range.
     pub(crate) fn parse(offset: i64, metadata: &str) -> Self {
         let since = |word: &str| {
             let (since, end) = word.strip_prefix(SINCE_PREFIX)?.split_once("..")?;
@@ -41,9 +41,6 @@ impl Commit {
     }
 
     /// Formats the string that Kafka stores with the committed offset, as space-separated fields.
-    ///
-    /// The format is safe for older versions of this library, which ignore the whole string or the fields that they do
-    /// not know.
     pub(crate) fn metadata(&self) -> String {
         let marker = self.marker.map(|marker| format!(" {marker}")).unwrap_or_default();
         let tag = self.tag.map(|word| format!(" {word}")).unwrap_or_default();

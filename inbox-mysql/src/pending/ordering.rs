@@ -23,7 +23,7 @@
 //! - Rule 2 must see the latest commits, which the store's transactions do at READ COMMITTED. Only `replace` also
 //!   applies the rule in an application's transaction. It reads the next message on a second connection, which cannot
 //!   see that transaction's own messages. A periodic [sweep](super::sweep) clears the mark that this leaves behind.
-//! - Older versions of this library do not follow the rules. The sweep clears their stale marks too.
+//! - Old data can break the rules. The sweep clears its stale marks too.
 //! - An enqueue in an application's transaction only inserts, and marks a message only if it also inserted the
 //!   predecessor. It therefore does not matter what its snapshot shows or when it commits, and it holds no lock that a
 //!   dequeue needs.

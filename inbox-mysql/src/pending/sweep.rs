@@ -3,8 +3,7 @@
 //! The mark says that a message is queued behind another with the same ordering key, so dequeues skip it. If the first
 //! message of a key has the mark, the key stalls. Stale marks have these sources:
 //!
-//! - Library versions for schema version 2 do not know the column, so they never clear it.
-//! - Some later versions set the mark without locking the message ahead.
+//! - Old data, whose writers did not all follow the [rules](super::ordering) for marks.
 //! - `replace` removes a message, but its lookup on a second connection misses the next one, which keeps its mark.
 //!
 //! Each sweep reads a bounded number of rows, and resumes where the previous sweep stopped.

@@ -19,8 +19,7 @@ pub(crate) type MySqlQuery = Query<'static, MySql, MySqlArguments>;
 
 pub(crate) const NOW: &str = "UTC_TIMESTAMP(6)";
 
-/// The timestamp for a new record. Its microsecond digits must be zero, because some older versions of this library use
-/// those digits as a tag to recognize their own records.
+/// The timestamp for a new record. Its microsecond digits are zero. In old records, those digits can hold a tag.
 pub(crate) const TIME: &str = "UTC_TIMESTAMP(3)";
 
 pub(crate) const EPOCH: &str = "TIMESTAMP'1970-01-01 00:00:00'";

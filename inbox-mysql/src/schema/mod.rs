@@ -12,8 +12,8 @@ use self::fragments::{is_message, literal};
 pub(crate) const VERSION_COMMENT: &str = "inbox schema version ";
 
 // The column and index added in schema version 3. `is_behind` lets the search for due messages skip those that are
-// queued behind another with the same ordering key. Older versions of this library keep working, because the column has
-// a default and ordering does not depend on it.
+// queued behind another with the same ordering key. The default suits migrated rows, because ordering does not depend
+// on the column.
 const IS_BEHIND: &str = "is_behind      BOOLEAN NOT NULL DEFAULT FALSE";
 const BY_TURN: &str = "KEY by_turn (consumer_group, state, is_behind, available_at, position)";
 

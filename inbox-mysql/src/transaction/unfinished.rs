@@ -7,7 +7,7 @@
 //!   processing the message later changes the timestamp.
 //! - The message is not stored in the pending table, for example as a dead letter. A `leased` row does not count.
 //!
-//! A witness's list therefore never needs updating, even if an older version of this library handles the message.
+//! A witness's list therefore never needs updating.
 
 use std::collections::{BTreeSet, HashSet};
 

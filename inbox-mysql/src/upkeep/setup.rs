@@ -68,10 +68,6 @@ impl MySqlInbox {
             created.map_err(|error| error::of_setup(error, &self.setup_sql()))
         })
         .await?;
-        // An older version of this library may have created the tables concurrently, with schema version 2.
-        if self.schema_version().await? == Some(SchemaVersion::V2) {
-            self.migrate(progress).await?;
-        }
         self.probe_tables().await
     }
 

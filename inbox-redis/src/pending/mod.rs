@@ -27,8 +27,7 @@
 //! and only the first of them can be due. The others have negated scores in `inbox:waiting` and `inbox:running`, so a
 //! search for due messages does not find them.
 //!
-//! A dead letter can block its key, which it does simply by staying in the queue. There is no separate flag, so older
-//! library versions also keep the key blocked.
+//! A dead letter can block its key, which it does simply by staying in the queue. There is no separate flag.
 
 pub(crate) mod confirm;
 mod enqueue;

@@ -96,8 +96,8 @@ impl Setup {
     /// migration can be rerun or run by several processes.
     pub(crate) async fn migrate(&self, db: &Database, progress: &(dyn Fn(SetupProgress) + Send + Sync)) -> Result<()> {
         let stored = accepted_version(db).await?;
-        // Search even if a version is stored, because an old release may have written version 1 keys since the
-        // migration.
+        // Search even if a version is stored, because the data can have version 1 keys that were written after an
+        // earlier migration.
         let search = self.search_old_keys(db, SAMPLED_KEYS).await?;
         if search.is_denied || (stored.is_some() && !search.has_old_keys) {
             return Ok(());

@@ -6,8 +6,8 @@ use crate::schema::{NOW, Names};
 /// An `available_at` value in the year 9999, which means that the message is never due.
 ///
 /// It marks a dead letter that must hold back later messages with the same ordering key. Such a row is stored as
-/// waiting or running, so that it stays in the key's queue (see [`Blocker`](inbox_core::store::Blocker)). We cannot use
-/// NULL instead, because older releases fail on a queued row without a due time.
+/// waiting or running, so that it stays in the key's queue (see [`Blocker`](inbox_core::store::Blocker)). The value is
+/// part of the stored format.
 pub(crate) const NEVER: i64 = 253_370_764_800_000;
 
 /// Matches a message by id (`?1`) and group (`?2`), but only if `?3` is the fencing token of its current lease.

@@ -62,8 +62,7 @@ CREATE INDEX IF NOT EXISTS {by_key} ON {pending} (consumer_group, ordering_key, 
 /// A head is a waiting or running message that is not queued behind an earlier message with the same ordering key.
 /// Dequeuing reads only heads to find due messages, so it never scans long queues.
 ///
-/// Triggers maintain the table. It therefore stays correct even when an older release (for schema version 2), which
-/// does not know the table, writes to the database.
+/// Triggers maintain the table, so it stays correct whichever statement changes a pending row.
 fn heads(names: &Names) -> String {
     let Names { pending, heads, .. } = names;
     let due = names.of_pending("heads_due");

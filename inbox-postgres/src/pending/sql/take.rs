@@ -36,8 +36,7 @@
 //! A handover also raises B's due time to at least that of the first message in the dequeue. While B waits behind A,
 //! the scan [`Bounds`] can therefore advance past B's old due time without losing B.
 //!
-//! Older versions of this library and manual `DELETE`s can break the invariant. `sweep` clears the stale flags that
-//! they leave.
+//! Old data and manual `DELETE`s can break the invariant. `sweep` clears the stale flags.
 //!
 //! # Application and handler transactions
 //!
