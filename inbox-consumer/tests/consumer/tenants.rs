@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Routes};
 use inbox_core::{BoxError, Message, NewMessage};
+use inbox_test_support::Wait;
 use tokio::time::sleep;
 
 use crate::route_policies::{enqueue, message};
@@ -18,6 +19,11 @@ async fn work(tx: &mut Tx, message: Message) -> Result<(), BoxError> {
         return Err("500".into());
     }
     handle(tx, &message).await
+}
+
+async fn step(message: Message) -> Result<Message, BoxError> {
+    sleep(WORK / 10).await;
+    Ok(message)
 }
 
 fn key(tenant: &str, number: usize, keys: usize) -> String {
@@ -107,10 +113,6 @@ async fn second_group_runs_urgent_work_beside_a_backlog() {
 
 #[tokio::test(start_paused = true)]
 async fn keys_of_a_flood_take_turns_although_they_have_a_step() {
-    async fn step(message: Message) -> Result<Message, BoxError> {
-        sleep(WORK / 10).await;
-        Ok(message)
-    }
     for keys in [3, 4, 6] {
         let inbox = billing();
         let large = |number| {
@@ -130,4 +132,41 @@ async fn keys_of_a_flood_take_turns_although_they_have_a_step() {
                 .is_sorted()
         );
     }
+}
+
+/// Enqueues a small tenant's message behind `flood`, and returns how many messages finish before it on a route with a
+/// step.
+async fn overtakers_with_a_step(flood: impl Iterator<Item = NewMessage>, workers: usize) -> usize {
+    let inbox = billing();
+    enqueue(&inbox, flood.chain([message("work", "small").ordering_key("small/0")])).await;
+    let watched = inbox.clone();
+    let small_is_done = async move {
+        let is_done = || effects(&watched).iter().any(|effect| effect == "small");
+        let wait = Wait::seconds(60).every_millis(500);
+        wait.until("the small tenant's message is done", is_done).await;
+    };
+    let run = Consumer::from_store(inbox.clone())
+        .concurrency(workers)
+        .until(small_is_done);
+    let routes = Routes::new(()).on_prepared("work", step, work);
+    run.run_parallel(routes).await.unwrap();
+    overtakers(&inbox)
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_flooding_keys_take_turns_with_another_tenant() {
+    const KEYS: usize = 66;
+    let large = |number| message("work", &format!("large {number}")).ordering_key(key("large", number, KEYS));
+    let overtakers = overtakers_with_a_step((0..45 * KEYS).map(large), 16).await;
+    assert!(overtakers <= 33 * KEYS, "{overtakers}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn flooding_keys_take_turns_among_messages_without_a_key() {
+    let large = |number| match message("work", &format!("large {number}")) {
+        keyless if number % 25 == 0 => keyless,
+        keyed => keyed.ordering_key(key("large", number, 6)),
+    };
+    let overtakers = overtakers_with_a_step((0..600).map(large), 4).await;
+    assert!(overtakers <= 33 * 6 + 600 / 25, "{overtakers}");
 }

@@ -1,46 +1,48 @@
-//! [`KeyFairness`]: keeps a few busy ordering keys from occupying all workers indefinitely.
+//! [`KeyFairness`]: keeps busy ordering keys from occupying all workers indefinitely.
 //!
 //! If routes have steps (hooks that run before the transaction), the consumer dequeues only as many messages as it can
-//! start. A store may return its oldest messages first. A few keys with many old messages could then fill every
-//! dequeue, and the other keys would starve.
+//! start. A store may return its oldest messages first. Keys with many old messages could then fill every dequeue, and
+//! the other keys would starve.
 //!
 //! To prevent that, we now and then return a busy key's next message to the store instead of running it. That moves the
 //! key behind the other keys in the store.
 
 use std::collections::HashMap;
+use std::hash::BuildHasher;
+
+use foldhash::quality::FixedState;
 
 /// Once per this many messages with the same ordering key, we return a message to the store so that other keys get a
 /// turn. Doing so costs two extra requests, an overhead of a few percent.
 const MAX_STREAK: u32 = 32;
 
-/// If we have seen more than this many distinct ordering keys per worker, no small set of keys is monopolizing the
-/// workers. We then start counting from scratch.
-const KEYS_PER_WORKER: usize = 4;
+/// We count at most this many ordering keys, which takes about 2 MB, and then start from scratch. If more keys than
+/// this take turns, no count reaches [`MAX_STREAK`] and no key yields, so the limit must be far above the number of
+/// workers.
+const MAX_KEYS: usize = 65_536;
 
+#[derive(Default)]
 pub(super) struct KeyFairness {
-    streaks: HashMap<String, u32>,
-    max_keys: usize,
+    /// The counts by the hash of the ordering key, because a key can be many kilobytes long. A collision only changes
+    /// when the two keys yield.
+    streaks: HashMap<u64, u32>,
 }
 
 impl KeyFairness {
-    pub(super) fn new(workers: usize) -> Self {
-        Self {
-            streaks: HashMap::new(),
-            max_keys: workers.saturating_mul(KEYS_PER_WORKER),
-        }
-    }
-
     /// Counts a dequeued message against its ordering key. Returns `true` if the key has had many turns, and the
     /// message should go back to the store so that other keys can run.
     ///
     /// Call this only if the dequeue returned as many messages as requested. A smaller result left no other keys
     /// waiting.
     pub(super) fn should_yield(&mut self, key: Option<&str>) -> bool {
-        let Some(key) = key.filter(|_| self.streaks.len() <= self.max_keys) else {
+        // A message without a key must not reset the counts. A few such messages within a flood would keep every key
+        // from yielding.
+        let Some(key) = key else { return false };
+        let hash = FixedState::default().hash_one(key);
+        if self.streaks.len() >= MAX_KEYS && !self.streaks.contains_key(&hash) {
             self.streaks.clear();
-            return false;
-        };
-        let streak = self.streaks.entry(key.into()).or_default();
+        }
+        let streak = self.streaks.entry(hash).or_default();
         *streak = (*streak + 1) % MAX_STREAK;
         *streak == 0
     }

@@ -130,7 +130,7 @@ impl<'p> StoreSource<'p> {
             postponements: PostponeBatcher::new(parts.shards.len()),
             read_ahead: ReadAhead::new(parts),
             oversized_take_deadline: None,
-            key_fairness: KeyFairness::new(parts.options.concurrency),
+            key_fairness: KeyFairness::default(),
             releasing: vec![0; parts.shards.len()],
             suspect: None,
             requests: FuturesUnordered::new(),
