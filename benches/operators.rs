@@ -23,6 +23,7 @@ use inbox::{
     Transactions, Upkeep,
 };
 use inbox_test_servers::{mysql_url, postgres_url, redis_url, unique_name};
+use inbox_test_support::OneMessage;
 
 type Result<T = ()> = std::result::Result<T, BoxError>;
 
@@ -184,7 +185,7 @@ async fn retry_one_by_one<S: Pending>(inbox: &Inbox<S>, sample: u32) -> Result<(
     }
     let (listing, start) = (start.elapsed(), Instant::now());
     for &id in &ids[..(LARGE / sample) as usize] {
-        assert!(Pending::retry(inbox.store(), &inbox.key(id)).await?);
+        assert!(inbox.store().retry(&inbox.key(id)).await?);
     }
     let retrying = start.elapsed() * sample;
     let waiting = inbox.select(&PendingFilter::new().state(PendingState::Waiting)).await?;

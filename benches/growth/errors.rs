@@ -3,12 +3,10 @@
 use std::time::{Duration, Instant};
 
 use inbox::redis::RedisInbox;
-use inbox::{
-    Consumer, Inbox, MemoryBroker, NewMessage, Pending, PendingFilter, PendingMessage, PendingState, Transactions,
-};
+use inbox::{Consumer, Inbox, MemoryBroker, NewMessage, PendingFilter, PendingMessage, PendingState, Transactions};
 use inbox_benches::ledgers::Result;
 use inbox_test_servers::Redis;
-use inbox_test_support::Logs;
+use inbox_test_support::{Logs, OneMessage};
 
 use crate::{MB, WAIT, figure};
 

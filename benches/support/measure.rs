@@ -133,8 +133,8 @@ async fn park_dead_letters<S: Transactions + Pending>(inbox: &Inbox<S>, count: u
             let message = Message::new(last, [0; 1_000]);
             let mut message = PendingMessage::new(inbox.group().clone(), message, PendingState::Dead);
             message.error = format!("order {last} not found");
-            let parked = inbox.store().park(&mut tx, &message, Duration::ZERO).await;
-            assert!(parked.expect("park"));
+            let parked = inbox.store().park_batch(&mut tx, &[(&message, Duration::ZERO)]).await;
+            assert_eq!(parked.expect("park"), [true]);
         }
         inbox.store().commit(tx).await.expect("commit");
     }

@@ -46,8 +46,6 @@ pub(crate) fn is_promised(law: Law, cx: &Context) -> bool {
             | Law::Durations
             | Law::Sizes
             | Law::Backlogs
-            | Law::Replace
-            | Law::Timers
             | Law::KeyValue
             | Law::Upgrade
             | Law::EarlyEnd

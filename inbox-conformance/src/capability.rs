@@ -52,19 +52,13 @@ capabilities! {
     PendingMessages "pending messages" [
         Park, Take, Settle, DeadLetters, OrderingKeys, Leases, Retention, TakeBatch, PendingBatches, Scan, Changes,
         Enqueue, BusyKeys, LongPurge, RandomTakes, EnqueueBatch, Replace, Timers, Limits, Races, Model, Tokens,
-        Durations, Sizes, Backlogs
+        Durations, Sizes, Backlogs, Blocking, Postpone, Restore
     ]
         "the broker redelivers failed messages forever, and there are no dead letters, leases, ordering keys or outbox";
     /// An enqueue writes both a deduplication record and the message. If the enqueue fails and the caller commits
     /// anyway, the record is never stored without the message.
     WholeEnqueues "whole enqueues" [EnqueueFailed]
         "a caller that ignores a failed enqueue and commits can lose that message";
-    /// A dead letter can block later messages that have the same ordering key.
-    BlockingKeys "blocking keys" [Blocking]
-        "dead letters cannot block their ordering key";
-    /// A message can be postponed without counting as an attempt.
-    Postponing "postponing" [Postpone]
-        "postponing a message uses an attempt";
     /// The store implements [`Checkpoints`](inbox_core::Checkpoints).
     Checkpoints "checkpoints" [Checkpoints]
         "lost commits go unnoticed, records must outlive every replay, and operators cannot pause a group";
@@ -80,10 +74,7 @@ capabilities! {
     /// Operators can replace the content of a pending message.
     Repair "repair" [Repair]
         "operators cannot correct the payload of a dead letter";
-    /// Operators can undo a discard.
-    Restore "restore" [Restore]
-        "operators can undo a discard only by retrying the message";
-    /// A dequeue (`take`) stops once the payloads reach the requested byte limit.
+    /// A dequeue (`take_batch`) stops once the payloads reach the requested byte limit.
     SmallTakes "small takes" [TakeBytes]
         "dequeuing large messages can use a lot of memory";
     /// After a crash, the interrupted messages can be dequeued in one batch if the caller allows it. Without this

@@ -76,8 +76,7 @@ pub trait Fixture: Send + Sync + 'static {
     /// the test is reported as not applicable.
     ///
     /// A test that needs [`fail_statement`](Self::fail_statement) or a similar method ignores this method, except for
-    /// [`Law::Clock`]; use the [strict check](crate#the-verdict) for those. The timer tests ignore it too. To have them
-    /// run, return `true` from [`can_replace`](inbox_core::Pending::can_replace).
+    /// [`Law::Clock`]; use the [strict check](crate#the-verdict) for those.
     fn promises(&self, law: Law) -> bool {
         let _ = law;
         false

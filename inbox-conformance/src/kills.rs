@@ -8,7 +8,7 @@ use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{MessageId, PendingState, Result};
+use inbox_core::{MessageId, PendingState, Result, Take};
 
 use crate::Fixture;
 use crate::applicability::is_embedded;
@@ -235,14 +235,11 @@ async fn run_enqueued(consumer: &Consumer) -> Result<bool> {
     let Some(pending) = consumer.store.pending() else {
         return Ok(false);
     };
-    let taken = pending.take(&consumer.group, 3, LEASE).await?;
+    let taken = pending.take_batch(&consumer.group, Take::new(3, LEASE)).await?;
     for message in &taken {
         let mut tx = consumer.store.begin().await?;
-        if pending
-            .settle(&mut tx, &message.key(), message.message.token)
-            .await?
-            .is_some()
-        {
+        let leases = [message.message.lease()];
+        if pending.settle_batch(&mut tx, &consumer.group, &leases).await? != [None] {
             consumer
                 .store
                 .fixture

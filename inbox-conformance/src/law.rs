@@ -35,13 +35,14 @@ macro_rules! __each_law {
             Statistics statistics "The store lists its consumer groups and counts their records correctly.";
             Answers answers "A handler's stored answer is committed and deleted together with the message's record.";
             Park park "A parked (persisted) message is committed together with its claim, and is read back unchanged.";
-            Take take "`take` leases each due message to one consumer at a time, and returns an interrupted message \
-                       on its own.";
+            Take take "`take_batch` leases each due message to one consumer at a time, and returns an interrupted \
+                       message on its own.";
             Settle settle "Only the lease holder can settle (complete) a message, and does so in the handler's \
                            transaction.";
             DeadLetters dead_letters "A failed message waits for its next attempt or becomes a dead letter. Operators \
                                       can retry or discard either.";
-            OrderingKeys ordering_keys "`take` returns only the first of the messages that share an ordering key.";
+            OrderingKeys ordering_keys "By default, `take_batch` returns only the first of the messages that share \
+                                        an ordering key.";
             Leases leases "`acquire` leases a message that is still at the broker to one consumer at a time.";
             Retention retention "`purge` and `forget` keep the record of a pending message, unless the message was \
                                  discarded.";
@@ -71,7 +72,7 @@ macro_rules! __each_law {
                                         overlapping batches work.";
             Blocking blocking "A dead letter that blocks its ordering key delays later messages until it is retried \
                                or discarded.";
-            Postpone postpone "A postponed message waits for its delay and blocks its ordering key. The run should \
+            Postpone postpone "A postponed message waits for its delay and blocks its ordering key. The run does \
                                not count as an attempt.";
             TakeBytes take_bytes "`take_batch` should stop at the byte limit, and must lease only the messages that \
                                   it returns.";

@@ -79,8 +79,8 @@ pub(crate) struct Stored {
     is_repaired: bool,
 }
 
-/// The operations that we do not compare with the reference model, because the store lacks them or implements them in a
-/// different but permitted way.
+/// The operations that we do not compare with the reference model, because the store lacks them or opts out of their
+/// tests.
 pub(crate) struct ExcludedOperations(Vec<Operation>);
 
 impl ExcludedOperations {
@@ -127,25 +127,12 @@ impl Consumer {
     pub(crate) async fn excluded_operations(&self) -> Check<ExcludedOperations> {
         let (probe, id) = (self.of_group("probe"), self.cx.new_id());
         let (store, message) = (probe.pending()?, probe.message(id, PendingState::Waiting));
-        probe.park(std::slice::from_ref(&message), Duration::ZERO).await?;
-        let lease = probe.take_only(id, LONG).await?;
-        probe.postpone_batch(&[lease], HOUR, &[true]).await?;
         let is_unsupported = |result: Result<bool>| result.is_err_and(|error| error.kind() == ErrorKind::Unsupported);
         let excluded = [
-            (Operation::Postpone(HOUR), probe.stored(id).await?.attempts > 0),
-            (Operation::Block, !store.can_block_keys()),
-            (Operation::Cancel, !store.can_replace()),
-            (
-                Operation::Set(HOUR),
-                !store.can_replace() || !can_test(Law::Replace, &self.cx),
-            ),
+            (Operation::Set(HOUR), !can_test(Law::Replace, &self.cx)),
             (Operation::Enqueue(HOUR), !can_test(Law::EnqueueBatch, &self.cx)),
             (Operation::Finish, !can_test(Law::PendingBatches, &self.cx)),
             (Operation::Repair, is_unsupported(store.repair(&message).await)),
-            (
-                Operation::Restore,
-                is_unsupported(change_one(store, &message.key(), PendingChange::Restore).await),
-            ),
             (Operation::Purge, self.cx.fixture().cannot(Law::Purge).is_some()),
         ];
         Ok(ExcludedOperations(
@@ -168,35 +155,33 @@ impl Consumer {
         })
     }
 
-    /// Returns two clones of this consumer. The first calls the store's single-message methods, and the second calls
-    /// the batch methods. If the batch tests are disabled for this store, both call the single-message methods.
+    /// Returns two clones of this consumer. The first claims and enqueues with the store's single-message methods, and
+    /// the second with the batch methods. If the batch tests are disabled for this store, both call the single-message
+    /// methods.
     pub(crate) fn with_both_pending_methods(&self) -> [Self; 2] {
-        let laws = [Law::Batches, Law::PendingBatches, Law::Changes];
         let mut forms = self.with_both_methods();
-        forms[1].in_batches = laws.into_iter().all(|law| can_test(law, &self.cx));
+        forms[1].in_batches = can_test(Law::Batches, &self.cx);
         forms
     }
 
     /// Returns the name of the store method that this consumer calls for `operation`.
     pub(crate) fn method_for(&self, operation: Operation) -> &'static str {
-        let either = |single, batch| if self.in_batches { batch } else { single };
         match operation {
             Operation::Process => self.method(),
-            Operation::Park(..) | Operation::Delay(_) => either("park", "park_batch"),
-            Operation::Enqueue(_) => either("enqueue", "enqueue_batch"),
+            Operation::Park(..) | Operation::Delay(_) => "park_batch",
+            Operation::Enqueue(_) if self.in_batches => "enqueue_batch",
+            Operation::Enqueue(_) => "enqueue",
             Operation::Set(_) | Operation::Cancel => "replace",
-            Operation::Take | Operation::TakeFor(_) => either("take", "take_batch"),
+            Operation::Take | Operation::TakeFor(_) => "take_batch",
             Operation::Acquire(_) => "acquire",
-            Operation::Settle => either("settle", "settle_batch"),
+            Operation::Settle => "settle_batch",
             Operation::Finish => "finish_batch",
-            Operation::Renew(_) => either("renew", "renew_batch"),
+            Operation::Renew(_) => "renew_batch",
             Operation::Fail(_) => "fail",
-            Operation::Release => either("release", "release_batch"),
+            Operation::Release => "release_batch",
             Operation::Postpone(_) => "postpone_batch",
             Operation::Block => "block",
-            Operation::Retry => either("retry", "change_batch"),
-            Operation::Discard => either("discard", "change_batch"),
-            Operation::Restore => "change_batch",
+            Operation::Retry | Operation::Discard | Operation::Restore => "change_batch",
             Operation::Repair => "repair",
             Operation::Forget => "forget",
             Operation::Purge => "purge",
@@ -269,21 +254,15 @@ impl Consumer {
                 !leases.is_empty()
             }
             Operation::Finish => self.store.finish_batch(&self.group, &[lease]).await.map(|()| false)?,
-            Operation::Renew(duration) if self.in_batches => {
-                store.renew_batch(&self.group, &[lease], duration).await? == [true]
-            }
-            Operation::Release if self.in_batches => store.release_batch(&self.group, &[lease]).await? == [true],
-            Operation::Retry if self.in_batches => change_one(store, &key, PendingChange::Retry).await?,
-            Operation::Discard if self.in_batches => change_one(store, &key, PendingChange::Discard).await?,
-            Operation::Renew(duration) => store.renew(&key, token, duration).await?,
+            Operation::Renew(duration) => store.renew_batch(&self.group, &[lease], duration).await? == [true],
+            Operation::Release => store.release_batch(&self.group, &[lease]).await? == [true],
+            Operation::Retry => change_one(store, &key, PendingChange::Retry).await?,
+            Operation::Discard => change_one(store, &key, PendingChange::Discard).await?,
             Operation::Fail(retry_after) => store.fail(&key, token, "it failed", retry_after).await?,
-            Operation::Release => store.release(&key, token).await?,
             Operation::Postpone(delay) => {
                 store.postpone_batch(&self.group, &[lease], "not yet", delay).await? == [true]
             }
             Operation::Block => store.block(&key, token, "it blocks").await?,
-            Operation::Retry => store.retry(&key).await?,
-            Operation::Discard => store.discard(&key).await?,
             Operation::Restore => change_one(store, &key, PendingChange::Restore).await?,
             Operation::Repair => match store.find_pending(&key).await? {
                 Some(mut seen) if PendingChange::Retry.applies_to(&seen) => {
@@ -324,17 +303,10 @@ impl Consumer {
                 store.replace(tx, &key, Some((&message, Due::After(delay)))).await?;
                 true
             }
-            Operation::Settle => {
-                let settled = if self.in_batches {
-                    store.settle_batch(tx, &self.group, &[lease]).await?.pop().flatten()
-                } else {
-                    store.settle(tx, &key, lease.token).await?
-                };
-                match settled {
-                    Some(PendingState::Leased) => self.is_new(tx, id).await?,
-                    settled => settled.is_some(),
-                }
-            }
+            Operation::Settle => match store.settle_batch(tx, &self.group, &[lease]).await?.pop().flatten() {
+                Some(PendingState::Leased) => self.is_new(tx, id).await?,
+                settled => settled.is_some(),
+            },
             Operation::Park(state, has_key) => {
                 let mut message = self.populated_message(id, state, has_key);
                 message.error = "it was parked".into();
@@ -391,21 +363,11 @@ impl Consumer {
 
     async fn claim_and_park(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
         let store = self.try_pending()?;
-        if !self.is_new(tx, message.message.id).await? {
-            Ok(false)
-        } else if self.in_batches {
-            Ok(store.park_batch(tx, &[(message, delay)]).await? == [true])
-        } else {
-            store.park(tx, message, delay).await
-        }
+        Ok(self.is_new(tx, message.message.id).await? && store.park_batch(tx, &[(message, delay)]).await? == [true])
     }
 
     async fn take_once(&self, store: &dyn Pending<Tx = Tx>, lease: Duration) -> Result<Vec<Lease>> {
-        let taken = if self.in_batches {
-            store.take_batch(&self.group, Take::new(10, lease)).await?
-        } else {
-            store.take(&self.group, 10, lease).await?
-        };
+        let taken = store.take_batch(&self.group, Take::new(10, lease)).await?;
         Ok(leases_of(&taken))
     }
 

@@ -3,7 +3,9 @@
 use std::fmt;
 use std::time::Duration;
 
-use inbox_core::{Acquired, Lease, Message, MessageId, Pending, PendingMessage, PendingState, Take};
+use inbox_core::store::change_one;
+use inbox_core::store::internal::only;
+use inbox_core::{Acquired, Lease, Message, MessageId, Pending, PendingChange, PendingMessage, PendingState, Take};
 
 use crate::consumer::Consumer;
 use crate::context::{Check, Problem, expect};
@@ -86,7 +88,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Claims messages and stores them as pending messages with `park_batch`, up to 300 per transaction.
+    /// Claims messages and stores them as pending messages, up to 300 per call and transaction.
     pub(crate) async fn park_all(&self, messages: &[(&PendingMessage, Duration)]) -> Check {
         for batch in messages.chunks(self.cx.clamp_batch(300)) {
             let mut tx = self.begin().await?;
@@ -96,7 +98,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Stores a pending message in `tx`, and checks that `park` returns `expected`.
+    /// Stores a pending message in `tx`, and checks that `park_batch` returns `expected`.
     pub(crate) async fn park_in(
         &self,
         tx: &mut Tx,
@@ -107,13 +109,16 @@ impl Consumer {
         let (id, state) = (message.message.id, message.state);
         self.cx
             .step(format!("parked message {id} as {state:?}, due after {delay:?}"));
-        let parked = self.pending()?.park(tx, message, delay).await?;
-        expect(parked == expected, format!("`park` to return {expected}"), parked)
+        let parked = self.pending()?.park_batch(tx, &[(message, delay)]).await?;
+        expect(
+            parked == [expected],
+            format!("`park_batch` to return [{expected}]"),
+            format!("{parked:?}"),
+        )
     }
 
     pub(crate) async fn take(&self, limit: u32, lease: Duration) -> Check<Vec<PendingMessage>> {
-        let store = self.pending()?;
-        self.cx.retry(|| store.take(&self.group, limit, lease)).await
+        self.take_batch(Take::new(limit, lease)).await
     }
 
     pub(crate) async fn take_batch(&self, take: Take) -> Check<Vec<PendingMessage>> {
@@ -218,14 +223,14 @@ impl Consumer {
         }
     }
 
-    /// Settles (completes) a message in `tx` and checks that `settle` returns `expected`.
+    /// Settles (completes) a message in `tx` and checks that `settle_batch` returns `expected`.
     pub(crate) async fn settle(&self, tx: &mut Tx, lease: Lease, expected: Option<PendingState>) -> Check {
         self.cx
             .step(format!("settled message {} under lease {}", lease.id, lease.token));
-        let settled = self.pending()?.settle(tx, &self.key(lease.id), lease.token).await?;
+        let settled = self.pending()?.settle_batch(tx, &self.group, &[lease]).await?;
         expect(
-            settled == expected,
-            format!("`settle` to return {expected:?}"),
+            settled == [expected],
+            format!("`settle_batch` to return [{expected:?}]"),
             format!("{settled:?}"),
         )
     }
@@ -236,12 +241,12 @@ impl Consumer {
         self.cx.step(change.to_string());
         let call = || async {
             match change {
-                Change::Renew(lease) => store.renew(&key(lease.id), lease.token, LONG).await,
+                Change::Renew(lease) => only(store.renew_batch(&self.group, &[lease], LONG).await?),
                 Change::Fail(lease, retry) => store.fail(&key(lease.id), lease.token, "it failed", retry).await,
-                Change::Release(lease) => store.release(&key(lease.id), lease.token).await,
+                Change::Release(lease) => only(store.release_batch(&self.group, &[lease]).await?),
                 Change::Block(lease) => store.block(&key(lease.id), lease.token, "it failed").await,
-                Change::Retry(id) => store.retry(&key(id)).await,
-                Change::Discard(id) => store.discard(&key(id)).await,
+                Change::Retry(id) => change_one(store, &key(id), PendingChange::Retry).await,
+                Change::Discard(id) => change_one(store, &key(id), PendingChange::Discard).await,
             }
         };
         let changed = self.cx.retry(call).await?;

@@ -89,7 +89,7 @@ pub struct Processed {
     /// crash. On Redis, whether a command of the commit failed. The handler's effects may be incomplete.
     ///
     /// A store that can detect this case reports `true` until one of two things happens: the message is [saved as a
-    /// pending message](crate::Pending::park), or its record is deleted with `forget`.
+    /// pending message](crate::Pending::park_batch), or its record is deleted with `forget`.
     ///
     /// Applications never see `true`. [`Inbox`](crate::Inbox) returns an error instead, which says that the message
     /// [may have effects](Error::may_have_effects).

@@ -4,10 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::{Dead, Leased, Running, Waiting};
 use inbox_core::store::Due;
-use inbox_core::store::internal::{only, with_single_forms};
+use inbox_core::store::internal::only;
 use inbox_core::{
     Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Message, MessageId, Pending, PendingChange, PendingCounts,
-    PendingMessage, PendingState, Result, Revision, Take,
+    PendingMessage, PendingState, Result, Revision, Take, async_trait,
 };
 
 use crate::format::{self, Keys, Part, Row, queue_of};
@@ -95,20 +95,6 @@ impl<K: KeyValue> KeyValueInbox<K> {
         for_each_chunked!(self, group, leases, |work, &(id, token)| work
             .end(id, token, end)
             .await?)
-    }
-
-    /// Ends leases without counting their attempts. If `reason` is `None`, the messages keep their last errors.
-    ///
-    /// Do not rename this method: the code that the `with_single_forms!` macro generates calls it.
-    async fn give_back(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: Option<&str>,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.end_all(group, &tokens(leases), LeaseEnd::Postpone(reason, delay))
-            .await
     }
 
     async fn end(&self, key: &Key, token: i64, end: LeaseEnd<'_>) -> Result<bool> {
@@ -233,128 +219,142 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
     }
 }
 
-with_single_forms!(
-    Self::Tx,
-    impl<K: KeyValue> Pending for KeyValueInbox<K> {
-        async fn park_batch(&self, tx: &mut Self::Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-            let Some((first, _)) = messages.first() else {
-                return Ok(Vec::new());
-            };
-            let (mut work, mut results) = (UnitOfWork::begin(self, tx, &first.group).await?, Vec::new());
-            for &(message, delay) in messages {
-                results.push(work.park(message, delay).await?);
-            }
-            work.finish().await.map(|_| results)
+#[async_trait]
+impl<K: KeyValue> Pending for KeyValueInbox<K> {
+    async fn park_batch(&self, tx: &mut Self::Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        let Some((first, _)) = messages.first() else {
+            return Ok(Vec::new());
+        };
+        let (mut work, mut results) = (UnitOfWork::begin(self, tx, &first.group).await?, Vec::new());
+        for &(message, delay) in messages {
+            results.push(work.park(message, delay).await?);
         }
-
-        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            self.take_due(group, take).await
-        }
-
-        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-            self.lease(key, lease).await
-        }
-
-        async fn settle_batch(
-            &self,
-            tx: &mut Self::Tx,
-            group: &ConsumerGroup,
-            leases: &[Lease],
-        ) -> Result<Vec<Option<PendingState>>> {
-            self.settle_all(tx, group, &tokens(leases)).await
-        }
-
-        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-            self.renew_all(group, &tokens(leases), duration).await
-        }
-
-        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-            let blocks_key = false;
-            let end = retry_after.map_or(LeaseEnd::DeadLetter { error, blocks_key }, |delay| {
-                LeaseEnd::Retry(error, delay)
-            });
-            self.end(key, token, end).await
-        }
-
-        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-            self.end(
-                key,
-                token,
-                LeaseEnd::DeadLetter {
-                    error,
-                    blocks_key: true,
-                },
-            )
-            .await
-        }
-
-        async fn blocked_keys(&self, tx: &mut Self::Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-            self.keys_with_a_queue(tx, group, keys).await
-        }
-
-        async fn replace(
-            &self,
-            tx: &mut Self::Tx,
-            key: &Key,
-            new: Option<(&PendingMessage, Due)>,
-        ) -> Result<Option<PendingMessage>> {
-            let mut work = UnitOfWork::begin(self, tx, key.group()).await?;
-            let previous = work.replace(key.id(), new).await?;
-            work.finish().await.map(|_| previous)
-        }
-
-        async fn change_batch(
-            &self,
-            group: &ConsumerGroup,
-            change: PendingChange,
-            messages: &[Revision],
-        ) -> Result<Vec<bool>> {
-            for_each_chunked!(self, group, messages, |work, &seen| work.change(seen, change).await?)
-        }
-
-        async fn bring_forward(
-            &self,
-            group: &ConsumerGroup,
-            reason: &str,
-            from: SystemTime,
-            limit: u32,
-        ) -> Result<Vec<SystemTime>> {
-            self.make_due(group, reason, from, limit).await
-        }
-
-        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            in_own_tx!(self, &repaired.group, |work| work.repair(repaired).await?)
-        }
-
-        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-            self.peek_pending(Keys(key.group()), key.id(), Part::Content).await
-        }
-
-        async fn list_pending(
-            &self,
-            group: &ConsumerGroup,
-            state: Option<PendingState>,
-            after: Option<&PendingMessage>,
-            limit: u32,
-        ) -> Result<Vec<PendingMessage>> {
-            self.list(Keys(group), state, after, limit as usize).await
-        }
-
-        async fn visit_pending(
-            &self,
-            group: &ConsumerGroup,
-            since: SystemTime,
-            visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send),
-        ) -> Result<()> {
-            self.visit_since(Keys(group), since, visit).await
-        }
-
-        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-            self.longest_queues(Keys(group), ordering_key, limit as usize).await
-        }
-
-        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-            self.pending_counts(Keys(group)).await
-        }
+        work.finish().await.map(|_| results)
     }
-);
+
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.take_due(group, take).await
+    }
+
+    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        self.lease(key, lease).await
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut Self::Tx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        self.settle_all(tx, group, &tokens(leases)).await
+    }
+
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        self.renew_all(group, &tokens(leases), duration).await
+    }
+
+    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        let blocks_key = false;
+        let end = retry_after.map_or(LeaseEnd::DeadLetter { error, blocks_key }, |delay| {
+            LeaseEnd::Retry(error, delay)
+        });
+        self.end(key, token, end).await
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.end(
+            key,
+            token,
+            LeaseEnd::DeadLetter {
+                error,
+                blocks_key: true,
+            },
+        )
+        .await
+    }
+
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        self.end_all(group, &tokens(leases), LeaseEnd::Postpone(None, Duration::ZERO))
+            .await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.end_all(group, &tokens(leases), LeaseEnd::Postpone(Some(reason), delay))
+            .await
+    }
+
+    async fn blocked_keys(&self, tx: &mut Self::Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+        self.keys_with_a_queue(tx, group, keys).await
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut Self::Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        let mut work = UnitOfWork::begin(self, tx, key.group()).await?;
+        let previous = work.replace(key.id(), new).await?;
+        work.finish().await.map(|_| previous)
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        for_each_chunked!(self, group, messages, |work, &seen| work.change(seen, change).await?)
+    }
+
+    async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
+        self.make_due(group, reason, from, limit).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        in_own_tx!(self, &repaired.group, |work| work.repair(repaired).await?)
+    }
+
+    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+        self.peek_pending(Keys(key.group()), key.id(), Part::Content).await
+    }
+
+    async fn list_pending(
+        &self,
+        group: &ConsumerGroup,
+        state: Option<PendingState>,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        self.list(Keys(group), state, after, limit as usize).await
+    }
+
+    async fn visit_pending(
+        &self,
+        group: &ConsumerGroup,
+        since: SystemTime,
+        visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send),
+    ) -> Result<()> {
+        self.visit_since(Keys(group), since, visit).await
+    }
+
+    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        self.longest_queues(Keys(group), ordering_key, limit as usize).await
+    }
+
+    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        self.pending_counts(Keys(group)).await
+    }
+}

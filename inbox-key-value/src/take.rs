@@ -1,4 +1,4 @@
-//! Dequeuing (`Pending::take`): selects due messages and leases them.
+//! Dequeuing (`Pending::take_batch`): selects due messages and leases them.
 //!
 //! Index scans only propose candidates. We check each candidate again under its row lock.
 //!

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use inbox_core::store::internal::AcceptedRisks;
-use inbox_core::store::internal::with_single_forms;
 use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, ErrorKind, Health,
@@ -72,16 +71,6 @@ impl RedisInbox {
     /// hash tag.
     pub fn tagged(&self, name: &str) -> String {
         self.db.keys.tagged(name)
-    }
-
-    pub(crate) async fn give_back(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: Option<&str>,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.pending.give_back(group, leases, reason, delay).await
     }
 }
 
@@ -208,109 +197,121 @@ impl Transactions for RedisInbox {
     }
 }
 
-with_single_forms!(
-    RedisTx,
-    impl Pending for RedisInbox {
-        async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-            self.pending.park(tx, messages).await
-        }
-
-        /// Dequeues at most 1,000 messages per call, because a larger batch would block the server.
-        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            self.pending.take(group, take).await
-        }
-
-        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-            self.pending.acquire(key, lease).await
-        }
-
-        async fn settle_batch(
-            &self,
-            tx: &mut RedisTx,
-            group: &ConsumerGroup,
-            leases: &[Lease],
-        ) -> Result<Vec<Option<PendingState>>> {
-            tx.processes(group);
-            self.pending.settle(tx, group, leases).await
-        }
-
-        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-            self.pending.renew(group, leases, duration).await
-        }
-
-        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-            self.pending.fail(key, token, error, retry_after).await
-        }
-
-        async fn replace(
-            &self,
-            tx: &mut RedisTx,
-            key: &Key,
-            new: Option<(&PendingMessage, Due)>,
-        ) -> Result<Option<PendingMessage>> {
-            self.pending.replace_at_commit(tx, key, new).await
-        }
-
-        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-            self.pending.block(key, token, error).await
-        }
-
-        /// Subscribes to the `PREFIX:due:GROUP` channel, on a connection shared by all of the store's groups. Returns
-        /// `Ok` without listening if the server does not allow the subscription.
-        async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
-            self.pending.listeners.listen(&self.db, group, wake).await
-        }
-
-        async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-            self.pending.blocked_keys(tx, group, keys).await
-        }
-
-        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-            self.pending.find(key).await
-        }
-
-        async fn list_pending(
-            &self,
-            group: &ConsumerGroup,
-            state: Option<PendingState>,
-            after: Option<&PendingMessage>,
-            limit: u32,
-        ) -> Result<Vec<PendingMessage>> {
-            operators::list(self, group, state, after, limit).await
-        }
-
-        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-            self.pending.count(group).await
-        }
-
-        async fn bring_forward(
-            &self,
-            group: &ConsumerGroup,
-            reason: &str,
-            from: SystemTime,
-            limit: u32,
-        ) -> Result<Vec<SystemTime>> {
-            self.pending.bring_forward(group, reason, from, limit as usize).await
-        }
-
-        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-            self.pending.scan(group, page).await
-        }
-
-        async fn change_batch(
-            &self,
-            group: &ConsumerGroup,
-            change: PendingChange,
-            messages: &[Revision],
-        ) -> Result<Vec<bool>> {
-            self.pending.change(group, change.result(), messages).await
-        }
-
-        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            self.pending.repair(repaired).await
-        }
+#[async_trait]
+impl Pending for RedisInbox {
+    async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        self.pending.park(tx, messages).await
     }
-);
+
+    /// Dequeues at most 1,000 messages per call, because a larger batch would block the server.
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.pending.take(group, take).await
+    }
+
+    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        self.pending.acquire(key, lease).await
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut RedisTx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        tx.processes(group);
+        self.pending.settle(tx, group, leases).await
+    }
+
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        self.pending.renew(group, leases, duration).await
+    }
+
+    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        self.pending.fail(key, token, error, retry_after).await
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut RedisTx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        self.pending.replace_at_commit(tx, key, new).await
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.pending.block(key, token, error).await
+    }
+
+    /// Subscribes to the `PREFIX:due:GROUP` channel, on a connection shared by all of the store's groups. Returns
+    /// `Ok` without listening if the server does not allow the subscription.
+    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        self.pending.listeners.listen(&self.db, group, wake).await
+    }
+
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        self.pending.give_back(group, leases, None, Duration::ZERO).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.pending.give_back(group, leases, Some(reason), delay).await
+    }
+
+    async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+        self.pending.blocked_keys(tx, group, keys).await
+    }
+
+    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+        self.pending.find(key).await
+    }
+
+    async fn list_pending(
+        &self,
+        group: &ConsumerGroup,
+        state: Option<PendingState>,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        operators::list(self, group, state, after, limit).await
+    }
+
+    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        self.pending.count(group).await
+    }
+
+    async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
+        self.pending.bring_forward(group, reason, from, limit as usize).await
+    }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        self.pending.scan(group, page).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        self.pending.change(group, change.result(), messages).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        self.pending.repair(repaired).await
+    }
+}
 
 #[async_trait]
 impl Checkpoints for RedisInbox {

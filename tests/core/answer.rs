@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use inbox_core::{
-    Answer, BoxError, ErrorKind, Inbox, Lease, MemoryInbox, Message, Outcome, Pending, PendingMessage, PendingState,
+    Answer, BoxError, ErrorKind, Inbox, Lease, MemoryInbox, Message, Outcome, PendingMessage, PendingState,
     Transactions,
 };
+use inbox_test_support::OneMessage;
 
 use crate::store::id;
 

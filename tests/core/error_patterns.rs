@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use inbox_core::reading::json_problem;
 use inbox_core::{
-    ConsumerGroup, Inbox, MemoryInbox, Message, Pending, PendingFilter, PendingMessage, PendingState, Transactions,
+    ConsumerGroup, Inbox, MemoryInbox, Message, PendingFilter, PendingMessage, PendingState, Transactions,
 };
+use inbox_test_support::OneMessage;
 
 use crate::store::id;
 

@@ -7,6 +7,7 @@ use inbox_core::{
     Acquired, Delivery, Error, ErrorKind, Inbox, Lease, Message, MessageId, Outcome, Pending, PendingMessage,
     PendingState, Result, Transactions,
 };
+use inbox_test_support::OneMessage;
 
 use crate::store::{Faulty, Step, Turn, Tx, attempts, bill, has_record, id, ids, inbox, is_duplicate, processed};
 

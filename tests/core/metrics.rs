@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::meter;
 use inbox_core::{Error, ErrorKind, Inbox, Lease, MemoryInbox, MessageId, Pending, Result};
+use inbox_test_support::OneMessage;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 use crate::store::{Step, Turn, Tx, bill, id, ids, inbox, process};

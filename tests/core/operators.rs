@@ -6,6 +6,7 @@ use inbox_core::{
     Error, ErrorCount, Inbox, MemoryInbox, Message, MessageId, Pending, PendingFilter, PendingMessage, PendingState,
     Transactions,
 };
+use inbox_test_support::OneMessage;
 
 use crate::store::{id, ids};
 

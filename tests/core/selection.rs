@@ -8,6 +8,7 @@ use inbox_core::PendingState::{Dead, Waiting};
 use inbox_core::{
     Error, Inbox, MemoryInbox, Message, Outcome, Pending, PendingFilter, PendingMessage, PendingState, Transactions,
 };
+use inbox_test_support::OneMessage;
 
 use crate::store::id;
 

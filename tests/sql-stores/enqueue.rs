@@ -5,7 +5,7 @@ use std::time::Duration;
 use inbox_core::{
     Acquired, BoxError, EarlyEnd, Enqueued, ErrorKind, Inbox, Key, NewMessage, Outcome, Pending, Transactions,
 };
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 
 use super::{id, pool, process, proxy};
 use crate::database::sqlx::{AssertSqlSafe, raw_sql};

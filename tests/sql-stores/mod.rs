@@ -15,11 +15,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use inbox_core::{
-    Delivery, ErrorKind, Inbox, Message, MessageId, Outcome, Pending, PendingMessage, PendingState, Result,
-    RetryPolicy, Transactions, Upkeep,
+    Delivery, ErrorKind, Inbox, Message, MessageId, Outcome, PendingMessage, PendingState, Result, RetryPolicy,
+    Transactions, Upkeep,
 };
 use inbox_test_servers::{Proxy, Stop};
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 
 use crate::database::sqlx::{self, Acquire, AssertSqlSafe, Row, raw_sql};
 use crate::database::{Builder, Database, Options, Pool, PoolOptions, Server, Store, write_effect};

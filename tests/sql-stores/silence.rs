@@ -8,9 +8,9 @@ use std::{io, thread};
 
 use futures_util::future::join_all;
 use inbox_consumer::{Consumer, MemoryBroker, Status};
-use inbox_core::{Inbox, NewMessage, Outcome, Pending, Timer, Transactions};
+use inbox_core::{Inbox, NewMessage, Outcome, Timer, Transactions};
 use inbox_test_servers::{Fault, Proxy};
-use inbox_test_support::{Logs, Wait, eventually};
+use inbox_test_support::{Logs, OneMessage, Wait, eventually};
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 

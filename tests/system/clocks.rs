@@ -14,7 +14,7 @@ use inbox_core::{
     PendingState, Purge, Timer, Transactions, Upkeep, input,
 };
 use inbox_test_servers::{Clock, MySql, Postgres, Redis};
-use inbox_test_support::{Logs, Wait};
+use inbox_test_support::{Logs, OneMessage, Wait};
 
 const WAIT: Wait = Wait::seconds(150).every_millis(100);
 const SECOND: Duration = Duration::from_secs(1);

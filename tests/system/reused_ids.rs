@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use inbox::{BoxError, Consumer, Inbox, MemoryBroker, Pending, Transactions, Upkeep};
 use inbox_system_tests::program::Store;
+use inbox_test_support::OneMessage;
 use metrics_exporter_prometheus::PrometheusBuilder;
 
 /// Runs a consumer with a broker of its own. Returns how many messages it has processed. The payload `bad` fails.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use custom_store::{Fjall, Redb, SqlTable};
 use fjall::Readable;
-use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Pending, Transactions};
+use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Pending, Take, Transactions};
 use inbox_key_value::{KeyValue, KeyValueInbox};
 use inbox_test_servers::postgres_url;
 use redb::TableDefinition;
@@ -77,11 +77,12 @@ async fn backlogs<K: KeyValue>(name: &str, open: impl AsyncFn(&str) -> Result<K>
     let step = async |inbox: &Inbox<KeyValueInbox<K>>, id| {
         let taken = inbox
             .store()
-            .take(inbox.group(), 1, Duration::from_secs(60))
+            .take_batch(inbox.group(), Take::new(1, Duration::from_secs(60)))
             .await?
             .remove(0);
         let mut tx = inbox.store().begin().await?;
-        inbox.store().settle(&mut tx, &taken.key(), taken.message.token).await?;
+        let leases = [taken.message.lease()];
+        inbox.store().settle_batch(&mut tx, inbox.group(), &leases).await?;
         inbox.enqueue(&mut tx, message(id)?).await?;
         Ok(inbox.store().commit(tx).await?)
     };

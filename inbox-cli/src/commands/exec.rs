@@ -134,12 +134,12 @@ async fn run_once<S: Store>(inbox: &Inbox<S>, options: &Exec, interrupts: &mut I
 /// as a pending message.
 async fn delete_lease<S: Store>(inbox: &Inbox<S>, id: MessageId) -> inbox::Result<()> {
     let (store, key) = (inbox.store(), inbox.key(id));
-    // Only the current lease holder may delete the row (with `settle`). Our lease ended when the command failed, so we
-    // acquire a new one. If another process has started the command in the meantime, we get no lease and leave the row
-    // alone.
+    // Only the current lease holder may delete the row (with `settle_batch`). Our lease ended when the command failed,
+    // so we acquire a new one. If another process has started the command in the meantime, we get no lease and leave
+    // the row alone.
     if let Acquired::Leased(lease) = store.acquire(&key, GRACE_PERIOD).await? {
         let mut tx = begin_own(store).await?;
-        store.settle(&mut tx, &key, lease.token).await?;
+        store.settle_batch(&mut tx, key.group(), &[lease]).await?;
         store.commit(tx).await?;
     }
     Ok(())

@@ -3,7 +3,8 @@
 use std::time::{Duration, SystemTime};
 
 use inbox::sqlite::{SqliteInbox, SqliteTx};
-use inbox::{BoxError, Error, Inbox, Pending, Routes, Schedule, TestKit, Timer, Transactions};
+use inbox::{BoxError, Error, Inbox, Routes, Schedule, TestKit, Timer, Transactions};
+use inbox_test_support::OneMessage;
 
 use crate::store::{Store, block_on, dead};
 

@@ -14,6 +14,7 @@ use inbox::{
     Transactions, Upkeep,
 };
 use inbox_test_servers::{mysql_url, postgres_url, redis_url, unique_name};
+use inbox_test_support::OneMessage;
 use serde_json::Value;
 use tempfile::TempDir;
 

@@ -90,14 +90,14 @@ async fn run(law: Law, cx: &Context) -> Check {
         Law::Backlogs => pending::backlogs::law(cx).await,
 
         Law::Repair => pending_extras::repair::law(cx).await,
-        Law::Blocking => pending_extras::blocking::law(cx).await,
-        Law::Postpone => pending_extras::postpone::law(cx).await,
+        Law::Blocking => pending::blocking::law(cx).await,
+        Law::Postpone => pending::postpone::law(cx).await,
         Law::TakeBytes => pending_extras::take_bytes::law(cx).await,
         Law::TakeTogether => pending_extras::take_together::law(cx).await,
         Law::EnqueueRunning => pending_extras::enqueue_running::law(cx).await,
         Law::EnqueueLocks => pending_extras::enqueue_locks::law(cx).await,
         Law::Listen => pending_extras::listen::law(cx).await,
-        Law::Restore => pending_extras::restore::law(cx).await,
+        Law::Restore => pending::restore::law(cx).await,
         Law::EnqueueFailed => pending_extras::enqueue_failed::law(cx).await,
 
         Law::Checkpoints => checkpoints::law(cx).await,

@@ -52,7 +52,14 @@ async fn ignored_token() {
     finds(
         Law::Tokens,
         Mistake::IgnoresToken,
-        &["settle", "renew", "fail", "release", "block", "repair"],
+        &[
+            "settle_batch",
+            "renew_batch",
+            "fail",
+            "release_batch",
+            "block",
+            "repair",
+        ],
     )
     .await;
 }
@@ -62,7 +69,7 @@ async fn duration_of_32_bits() {
     finds(
         Law::Durations,
         Mistake::CutsDuration,
-        &["park", "take", "acquire", "renew", "fail"],
+        &["park_batch", "take_batch", "acquire", "renew_batch", "fail"],
     )
     .await;
 }

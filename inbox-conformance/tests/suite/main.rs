@@ -79,7 +79,7 @@ broken_stores! {
     interrupted_runs_with_others: InterruptedRunsWithOthers breaks Take, "interrupted message first and alone";
     stale_tokens: TokensAreNotCompared breaks Settle, "does not compare the token";
     settle_that_commits_alone: SettleCommitsAlone breaks Settle, "outside the transaction";
-    discard_that_forgets: DiscardForgets breaks DeadLetters, "`discard` deletes the record";
+    discard_that_forgets: DiscardForgets breaks DeadLetters, "discarding deletes the record";
     age_of_waiting_messages: OldestIsNewest breaks DeadLetters, "time is not when the oldest message";
     messages_out_of_order: OrderIsIgnored breaks OrderingKeys, "before an earlier one";
     acquire_that_looks_first: AcquireLooksFirst breaks Leases, "before it writes the lease";
@@ -132,7 +132,7 @@ broken_stores! {
     block_that_only_fails: BlockOnlyFails breaks Blocking, "does not block its ordering key";
     blocking_counted_as_waiting: BlockingCountsAsWaiting breaks Blocking, "does not treat it as a dead letter";
     postponed_without_delay: PostponeIgnoresDelay breaks Postpone, "the delay";
-    postponed_attempt_that_counts: BreaksPromises breaks Postpone, "counts the attempt";
+    postponed_attempt_that_counts: PostponeCountsAttempt breaks Postpone, "counts the attempt";
     take_that_drops_leases: DropsWhatDoesNotFit breaks TakeBytes, "after the messages are leased";
     take_of_any_size: BreaksPromises breaks TakeBytes, "ignores the byte limit";
     interrupted_always_alone: BreaksPromises breaks TakeTogether, "ignores `Take::isolates_interrupted`";
@@ -140,7 +140,7 @@ broken_stores! {
     batch_that_deadlocks: LocksInOrderOfBatch breaks EnqueueLocks, "in batch order";
     record_of_a_failed_enqueue: BreaksPromises breaks EnqueueFailed, "the record stays";
     listener_that_returns: BreaksPromises breaks Listen, "not implemented";
-    promised_restore: BreaksPromises breaks Restore, "not implemented or not forwarded";
+    restore_that_retries: RestoreRetries breaks Restore, "does not make the message a dead letter again";
     old_records_of_any_age: CountIgnoresAge breaks CountOld, "`count_old` ignores the age";
     promised_checkpoints: LacksWhatItPromises breaks Checkpoints, "not implemented or not forwarded";
     replace_that_ignores_its_time: ReplaceIgnoresDue breaks Replace, "the wrong due time";
@@ -148,7 +148,7 @@ broken_stores! {
     fail_that_looks_first: FailLooksFirst breaks Races, "reads the message and then writes it";
     postponed_with_a_stale_token: PostponeIgnoresToken breaks Postpone, "ignores a token";
     stale_tokens_in_any_method: TokensAreNotCompared breaks Tokens, "a stale fencing token";
-    renewal_that_adds_to_the_old_end: RenewalAddsToOldEnd breaks Durations, "`renew` does not count the duration";
+    renewal_that_adds_to_the_old_end: RenewalAddsToOldEnd breaks Durations, "`renew_batch` does not count the duration";
     settle_that_drops_the_fingerprint: SettleDropsFingerprint breaks Model, "stores the wrong fingerprint";
     retry_in_every_group: RetryIgnoresGroup breaks Model, "ignores the group";
     release_that_changes_more: ReleaseCountsAttempt breaks Model, "stores the wrong attempts";
@@ -179,13 +179,10 @@ async fn laws_of_unsupported_parts_are_skipped() {
         (Law::RecordAges, Mistake::HasNoAges, "ages"),
         (Law::Checkpoints, Mistake::KeepsNoCheckpoints, "checkpoints"),
         (Law::RandomTakes, Mistake::KeepsNoPending, "pending"),
-        (Law::Blocking, Mistake::None, "can_block_keys"),
-        (Law::Postpone, Mistake::None, "attempt"),
         (Law::TakeBytes, Mistake::None, "bytes"),
         (Law::TakeTogether, Mistake::None, "interrupted"),
         (Law::EnqueueFailed, Mistake::None, "without its message"),
         (Law::Listen, Mistake::None, "cannot listen"),
-        (Law::Restore, Mistake::None, "cannot restore"),
         (Law::CountOld, Mistake::None, "cannot count"),
     ] {
         let outcome = run_law(law, &Options::new(), async || Store::new(mistake)).await;

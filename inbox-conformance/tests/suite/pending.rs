@@ -5,15 +5,15 @@ use std::time::Duration;
 use inbox_conformance::async_trait;
 use inbox_core::store::Due;
 use inbox_core::{
-    Acquired, Checkpoints, ConsumerGroup, Key, Lease, Pending, PendingCounts, PendingMessage, PendingState, Result,
-    Take, Transactions, Upkeep,
+    Acquired, Checkpoints, ConsumerGroup, Key, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
+    PendingState, Result, Revision, Take, Transactions, Upkeep,
 };
+use inbox_test_support::OneMessage;
 
 use crate::store::{Mistake, Store, Tx};
 
-#[async_trait]
-impl Pending for Store {
-    async fn park(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
+impl Store {
+    async fn park_one(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
         let mut message = message.clone();
         match self.mistake {
             Mistake::ParkCommitsAlone => {
@@ -47,38 +47,27 @@ impl Pending for Store {
             _ => {}
         }
         self.memory
-            .park(tx.open()?, &message, self.duration("park", delay))
+            .park(tx.open()?, &message, self.duration("park_batch", delay))
             .await
     }
 
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
+    async fn take_heads(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
         let lease = match self.mistake {
             Mistake::TakeDoesNotLease => Duration::ZERO,
-            _ => self.duration("take", lease),
+            _ => self.duration("take_batch", lease),
         };
         if self.mistake == Mistake::TakeLooksAtFewRows && self.memory.count_pending(group).await?.waiting > 100 {
             return Ok(Vec::new());
         }
-        let mut taken = self.memory.take(group, limit, lease).await?;
+        let mut taken = self.memory.take_batch(group, Take::new(limit, lease)).await?;
         if self.mistake == Mistake::InterruptedRunsWithOthers && taken.len() == 1 {
-            taken.extend(self.memory.take(group, limit - 1, lease).await?);
+            taken.extend(self.memory.take_batch(group, Take::new(limit - 1, lease)).await?);
         }
         Ok(taken)
     }
 
-    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-        let looked = self.memory.find(key).await?;
-        match self.memory.acquire(key, self.duration("acquire", lease)).await? {
-            Acquired::Duplicate(_) if looked.is_none() && self.mistake == Mistake::AcquireLooksFirst => {
-                let (id, token, attempt) = (key.id(), 1, 1);
-                Ok(Acquired::Leased(Lease { id, token, attempt }))
-            }
-            acquired => Ok(acquired),
-        }
-    }
-
-    async fn settle(&self, tx: &mut Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        let token = self.token("settle", key, token).await?;
+    async fn settle_one(&self, tx: &mut Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
+        let token = self.token("settle_batch", key, token).await?;
         if self.mistake == Mistake::SettleCommitsAlone {
             let mut own = self.memory.begin().await?;
             let settled = self.memory.settle(&mut own, key, token).await?;
@@ -104,8 +93,113 @@ impl Pending for Store {
         Ok(settled)
     }
 
-    fn can_replace(&self) -> bool {
-        true
+    async fn renew_one(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
+        let lease = match self.mistake {
+            Mistake::RenewalDoesNotExtend => Duration::ZERO,
+            Mistake::RenewalAddsToOldEnd => {
+                let end = self
+                    .memory
+                    .find_pending(key)
+                    .await?
+                    .and_then(|found| found.available_at);
+                let now = self.memory.read_checkpoints(key.group(), "").await?.now;
+                lease + end.and_then(|end| end.duration_since(now).ok()).unwrap_or_default()
+            }
+            _ => self.duration("renew_batch", lease),
+        };
+        self.memory
+            .renew(key, self.token("renew_batch", key, token).await?, lease)
+            .await
+    }
+
+    async fn release_one(&self, key: &Key, token: i64) -> Result<bool> {
+        match self.mistake {
+            Mistake::ReleaseCountsAttempt => self.memory.fail(key, token, "", Some(Duration::ZERO)).await,
+            Mistake::ReleaseStallsKey => self.memory.fail(key, token, "", Some(Duration::MAX)).await,
+            _ => {
+                self.memory
+                    .release(key, self.token("release_batch", key, token).await?)
+                    .await
+            }
+        }
+    }
+
+    async fn change_one(&self, key: &Key, mut change: PendingChange, mut seen: Revision) -> Result<bool> {
+        match (self.mistake, change) {
+            (Mistake::RetryIgnoresRunning, PendingChange::Retry) => {
+                let found = self.memory.find_pending(key).await?;
+                if let Some(mut dead) = found.filter(|found| found.state == seen.state) {
+                    dead.ordering_key = None;
+                    let mut own = self.memory.begin().await?;
+                    self.memory.park(&mut own, &dead, Duration::ZERO).await?;
+                    self.memory.commit(own).await?;
+                }
+            }
+            (Mistake::RetryIgnoresGroup, PendingChange::Retry) => {
+                for other in self
+                    .memory
+                    .groups()
+                    .await?
+                    .into_iter()
+                    .filter(|other| other != key.group())
+                {
+                    self.memory.retry(&Key::new(other, key.id())).await?;
+                }
+            }
+            (Mistake::RestoreRetries, PendingChange::Restore) => change = PendingChange::Retry,
+            (Mistake::LookUpOmitsToken, _) => seen.token = None,
+            _ => {}
+        }
+        let is_changed = self.memory.change_batch(key.group(), change, &[seen]).await? == [true];
+        if is_changed && self.mistake == Mistake::DiscardForgets && change == PendingChange::Discard {
+            self.memory.forget(key).await?;
+        }
+        Ok(is_changed)
+    }
+}
+
+#[async_trait]
+impl Pending for Store {
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        let mut renewed = Vec::new();
+        for lease in leases {
+            let key = Key::new(group.clone(), lease.id);
+            renewed.push(self.renew_one(&key, lease.token, duration).await?);
+        }
+        Ok(renewed)
+    }
+
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        let mut released = Vec::new();
+        for lease in leases {
+            let key = Key::new(group.clone(), lease.id);
+            released.push(self.release_one(&key, lease.token).await?);
+        }
+        Ok(released)
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        let mut changed = Vec::new();
+        for &seen in messages {
+            changed.push(self.change_one(&Key::new(group.clone(), seen.id), change, seen).await?);
+        }
+        Ok(changed)
+    }
+
+    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        let looked = self.memory.find(key).await?;
+        match self.memory.acquire(key, self.duration("acquire", lease)).await? {
+            Acquired::Duplicate(_) if looked.is_none() && self.mistake == Mistake::AcquireLooksFirst => {
+                let (id, token, attempt) = (key.id(), 1, 1);
+                Ok(Acquired::Leased(Lease { id, token, attempt }))
+            }
+            acquired => Ok(acquired),
+        }
     }
 
     async fn replace(
@@ -127,6 +221,10 @@ impl Pending for Store {
         reason: &str,
         delay: Duration,
     ) -> Result<Vec<bool>> {
+        let delay = match self.mistake {
+            Mistake::PostponeIgnoresDelay => Duration::ZERO,
+            _ => delay,
+        };
         let mut postponed = Vec::new();
         for &(mut lease) in self.batch("postpone_batch", leases) {
             let key = Key::new(group.clone(), lease.id);
@@ -136,32 +234,14 @@ impl Pending for Store {
                     .find_pending(&key)
                     .await?
                     .map_or(0, |current| current.message.token);
-                postponed.extend(self.memory.postpone_batch(group, &[lease], reason, delay).await?);
-            } else {
-                // Like the default implementation.
+            }
+            if self.mistake == Mistake::PostponeCountsAttempt {
                 postponed.push(self.fail(&key, lease.token, reason, Some(delay)).await?);
+            } else {
+                postponed.extend(self.memory.postpone_batch(group, &[lease], reason, delay).await?);
             }
         }
         Ok(postponed)
-    }
-
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
-        let lease = match self.mistake {
-            Mistake::RenewalDoesNotExtend => Duration::ZERO,
-            Mistake::RenewalAddsToOldEnd => {
-                let end = self
-                    .memory
-                    .find_pending(key)
-                    .await?
-                    .and_then(|found| found.available_at);
-                let now = self.memory.read_checkpoints(key.group(), "").await?.now;
-                lease + end.and_then(|end| end.duration_since(now).ok()).unwrap_or_default()
-            }
-            _ => self.duration("renew", lease),
-        };
-        self.memory
-            .renew(key, self.token("renew", key, token).await?, lease)
-            .await
     }
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
@@ -179,10 +259,7 @@ impl Pending for Store {
             self.memory.park(&mut own, &seen, Duration::ZERO).await?;
             return self.memory.commit(own).await.map(|()| true);
         }
-        let retry_after = match self.mistake {
-            Mistake::PostponeIgnoresDelay => Some(Duration::ZERO),
-            _ => retry_after.map(|delay| self.duration("fail", delay)),
-        };
+        let retry_after = retry_after.map(|delay| self.duration("fail", delay));
         self.memory
             .fail(
                 key,
@@ -191,24 +268,6 @@ impl Pending for Store {
                 retry_after,
             )
             .await
-    }
-
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        match self.mistake {
-            Mistake::ReleaseCountsAttempt => self.memory.fail(key, token, "", Some(Duration::ZERO)).await,
-            Mistake::ReleaseStallsKey => self.memory.fail(key, token, "", Some(Duration::MAX)).await,
-            _ => self.memory.release(key, self.token("release", key, token).await?).await,
-        }
-    }
-
-    fn can_block_keys(&self) -> bool {
-        matches!(
-            self.mistake,
-            Mistake::BlockOnlyFails
-                | Mistake::BlockingCountsAsWaiting
-                | Mistake::IgnoresToken(_)
-                | Mistake::CutsError(_)
-        )
     }
 
     async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
@@ -226,29 +285,6 @@ impl Pending for Store {
         self.memory
             .blocked_keys(tx.open()?, group, self.batch("blocked_keys", keys))
             .await
-    }
-
-    async fn retry(&self, key: &Key) -> Result<bool> {
-        if let (Mistake::RetryIgnoresRunning, Some(mut dead)) = (self.mistake, self.memory.find_pending(key).await?) {
-            dead.ordering_key = None;
-            let mut own = self.memory.begin().await?;
-            self.memory.park(&mut own, &dead, Duration::ZERO).await?;
-            self.memory.commit(own).await?;
-        }
-        if self.mistake == Mistake::RetryIgnoresGroup {
-            for other in self.memory.groups().await? {
-                self.memory.retry(&Key::new(other, key.id())).await?;
-            }
-        }
-        self.memory.retry(key).await
-    }
-
-    async fn discard(&self, key: &Key) -> Result<bool> {
-        let discarded = self.memory.discard(key).await?;
-        if self.mistake == Mistake::DiscardForgets {
-            self.memory.forget(key).await?;
-        }
-        Ok(discarded)
     }
 
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
@@ -301,7 +337,7 @@ impl Pending for Store {
                 Mistake::ParksWithFirstDelay => messages[0].1,
                 _ => delay,
             };
-            parked.push(self.park(tx, message, delay).await?);
+            parked.push(self.park_one(tx, message, delay).await?);
         }
         Ok(parked)
     }
@@ -316,8 +352,8 @@ impl Pending for Store {
                 taken.truncate(1);
                 Ok(taken)
             }
-            // Like the default implementation, which the laws must accept.
-            _ => self.take(group, take.limit, take.lease).await,
+            // The laws must accept a store that returns one message per key and ignores the other options.
+            _ => self.take_heads(group, take.limit, take.lease).await,
         }
     }
 
@@ -329,7 +365,10 @@ impl Pending for Store {
     ) -> Result<Vec<Option<PendingState>>> {
         let mut settled = Vec::new();
         for lease in self.batch("settle_batch", leases) {
-            settled.push(self.settle(tx, &Key::new(group.clone(), lease.id), lease.token).await?);
+            settled.push(
+                self.settle_one(tx, &Key::new(group.clone(), lease.id), lease.token)
+                    .await?,
+            );
         }
         if self.mistake == Mistake::SettlesBackwards {
             settled.reverse();

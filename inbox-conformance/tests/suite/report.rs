@@ -29,12 +29,12 @@ async fn correct_store_passes_on_one_thread() {
     assert_prints(&report, "\nnetwork          skipped; risk: after a broken connection");
 
     assert_eq!(report.support(Capability::PendingMessages), Some(Support::Passed));
-    assert_eq!(report.support(Capability::BlockingKeys), Some(Support::Absent));
+    assert_eq!(report.support(Capability::WholeEnqueues), Some(Support::Absent));
     assert_prints(
         &report,
         "\n\noptional capabilities:\nanswers          passed\npending messages passed\n\
          whole enqueues   absent; without it, a caller that ignores a failed enqueue and commits can lose that message\n\
-         blocking keys    absent; without it, dead letters cannot block their ordering key\n",
+         checkpoints      passed\n",
     );
 
     let expected = [(Work::ClaimAndCommit, 1, 250), (Work::TakeAndSettle, 1, 250)];

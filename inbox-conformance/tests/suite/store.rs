@@ -11,6 +11,7 @@ use inbox_core::{
     MemoryInbox, MemoryTx, MessageId, Pending, PendingMessage, PendingState, Processed, Purge, PurgeCursor, Purged,
     Record, RecordAges, RecordCounts, Result, Transactions, Upkeep, WaitPolicy,
 };
+use inbox_test_support::OneMessage;
 
 /// What is wrong with the store.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,6 +94,8 @@ pub(crate) enum Mistake {
     BlockOnlyFails,
     BlockingCountsAsWaiting,
     PostponeIgnoresDelay,
+    PostponeCountsAttempt,
+    RestoreRetries,
     DropsWhatDoesNotFit,
     ReplaceIgnoresDue,
     SettleIgnoresGroup,

@@ -298,8 +298,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     ///
     /// - a run of a [schedule](Self::schedule), or a [requested run](Inbox::request_run);
     /// - a message that reused the id of a different message, or a tombstone whose key is unknown, unless an operator
-    ///   retries it and it fails again;
-    /// - any dead letter in a custom store that [cannot block keys](inbox_core::Pending::can_block_keys).
+    ///   retries it and it fails again.
     pub fn dead_letters_release_keys(mut self) -> Self {
         self.options.blocks_keys = false;
         self
@@ -440,7 +439,7 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
     /// Adds a recurring message. Each run reaches the handler with the schedule's name as its subject, and with a [due
     /// time](Message::due_at). If you use routes, call [`Routes::schedule`] instead.
     ///
-    /// This requires a store that [supports timers](inbox_core::Pending::can_replace).
+    /// This requires a store that keeps [pending messages](inbox_core::Pending).
     ///
     /// With shards, one shard stores all schedules. The first process that declares a schedule or a rate limit picks
     /// the first shard in its list, and reordering the list later does not change that choice.

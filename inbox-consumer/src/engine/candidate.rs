@@ -64,7 +64,7 @@ impl Candidate {
         let first_seen = Instant::now();
         let overlong = self.overlong.get_or_insert(OverlongLease { token, end, first_seen });
         if overlong.first_seen.elapsed() > self.max_lease {
-            store.release(key, token).await?;
+            store.release_batch(key.group(), &[held.message.lease()]).await?;
         }
         Ok(())
     }

@@ -8,7 +8,10 @@ use std::time::{Duration, SystemTime};
 use futures_util::future::BoxFuture;
 use inbox_core::for_consumers::AgeHint;
 use inbox_core::for_consumers::timers::{Content, Slot};
-use inbox_core::{ConsumerGroup, Key, Message, PendingMessage, PendingState, Result, ScanPage, Scanned, Transactions};
+use inbox_core::store::change_one;
+use inbox_core::{
+    ConsumerGroup, Key, Message, PendingChange, PendingMessage, PendingState, Result, ScanPage, Scanned, Transactions,
+};
 
 use crate::engine::store::AnyInbox;
 use crate::timers::schedule::Schedule;
@@ -149,7 +152,7 @@ impl Timeline {
                 // Messages that were enqueued together with the same delay get slightly different due times. The
                 // tolerance makes them all due at once.
                 (Waiting::Message(key), Some(store)) if due < self.now + SAME_TIME_TOLERANCE => {
-                    store.retry(&key).await?;
+                    change_one(store, &key, PendingChange::Retry).await?;
                 }
                 (Waiting::Timer(index, row), _) if due <= self.now => {
                     if let Some(slots) = &slots[index] {

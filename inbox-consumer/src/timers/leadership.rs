@@ -6,6 +6,7 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use inbox_core::for_consumers::{self};
+use inbox_core::store::internal::lease_of;
 use inbox_core::{ConsumerGroup, Key, MessageId, Result};
 use tokio::time::{Instant, sleep};
 
@@ -43,9 +44,11 @@ impl<'a> Leadership<'a> {
         let (Slots { inbox, store, .. }, requested_at) = (self.slots, Instant::now());
         let token = match self.held {
             Some((_, renewed)) if requested_at < renewed + RENEWAL_INTERVAL => return Ok(true),
-            Some((token, _)) => with_store_timeout(inbox, store.renew(&self.key, token, LEASE))
-                .await?
-                .then_some(token),
+            Some((token, _)) => {
+                let leases = [lease_of(&self.key, token)];
+                let renewed = with_store_timeout(inbox, store.renew_batch(self.key.group(), &leases, LEASE)).await?;
+                (renewed == [true]).then_some(token)
+            }
             None => with_store_timeout(inbox, self.candidate.acquire(*store, &self.key, LEASE)).await?,
         };
         self.held = token.map(|token| (token, requested_at));
@@ -75,7 +78,8 @@ impl Slots<'_> {
     /// Ends an internal lease, such as the leader lease, by deleting its row. Does not mark `key` as processed.
     pub(super) async fn end_lease(&self, key: &Key, token: i64) -> Result<()> {
         let mut tx = begin_own(self.inbox).await?;
-        with_store_timeout(self.inbox, self.store.settle(&mut tx, key, token)).await?;
+        let leases = [lease_of(key, token)];
+        with_store_timeout(self.inbox, self.store.settle_batch(&mut tx, key.group(), &leases)).await?;
         for_consumers::commit(self.inbox, tx).await
     }
 }

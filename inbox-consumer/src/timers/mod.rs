@@ -76,7 +76,7 @@ impl Extension for TimerTasks {
         for (index, schedule) in self.schedules.iter().enumerate() {
             Slot::group(inbox.group())?;
             if Slots::of(inbox, &self.schedules).is_none() {
-                let message = "this store does not support schedules; it must implement `Pending::replace`";
+                let message = "this store does not support schedules; it must implement `Pending`";
                 return Err(Error::new(ErrorKind::Unsupported, message));
             }
             if self.schedules[..index]

@@ -33,12 +33,12 @@ pub(super) enum CommitResult {
 }
 
 impl<'a> Slots<'a> {
-    /// Returns `None` if the store does not support timers. Also returns `None` if the group's name is too long,
+    /// Returns `None` if the store keeps no pending messages. Also returns `None` if the group's name is too long,
     /// because timers are stored under that name plus the suffix `/inbox-timers`.
     pub(crate) fn of(inbox: &'a AnyInbox, schedules: &'a [Schedule]) -> Option<Self> {
         Some(Self {
             inbox,
-            store: inbox.store().pending().filter(|store| store.can_replace())?,
+            store: inbox.store().pending()?,
             group: Slot::group(inbox.group()).ok()?,
             schedules,
         })
@@ -158,7 +158,7 @@ impl<'a> Slots<'a> {
         );
         let park = async {
             let claim = self.inbox.store().try_claim(tx, &dead.group, id.into()).await?;
-            Ok(claim.is_new() && self.store.park(tx, &dead, Duration::ZERO).await?)
+            Ok(claim.is_new() && self.store.park_batch(tx, &[(&dead, Duration::ZERO)]).await? == [true])
         };
         if !with_store_timeout(self.inbox, park).await? {
             return Err(Error::new(ErrorKind::Conflict, "another consumer is firing the timer"));

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_consumer::MemoryBroker;
 use inbox_core::{Message, Pending};
-use inbox_test_support::Logs;
+use inbox_test_support::{Logs, OneMessage};
 use tokio::time::sleep;
 
 use crate::route_policies::{enqueue, message};

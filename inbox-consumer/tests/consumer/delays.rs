@@ -101,16 +101,3 @@ async fn dead_letter_blocks_its_key_until_an_operator_decides() {
         assert_eq!(setup.store().effects(), expected);
     }
 }
-
-#[tokio::test(start_paused = true)]
-async fn dead_letter_releases_its_key_in_a_store_that_cannot_block_keys() {
-    for attempts in [1, 2] {
-        let mut store = Store::new();
-        store.can_block_keys = false;
-        let setup = Setup::with(store);
-        setup.publish(["k 1", "k 2"]);
-        let consumer = setup.consumer().in_order_of(key).attempts(attempts);
-        run(consumer, || Error::new(ErrorKind::Handler, "test")).await;
-        assert_eq!(setup.store().effects(), ["k 2"]);
-    }
-}

@@ -3,8 +3,8 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use inbox_core::{BoxError, EarlyEnd, ErrorKind, Inbox, Message, MessageId, Pending, PendingState};
-use inbox_test_support::Wait;
+use inbox_core::{BoxError, EarlyEnd, ErrorKind, Inbox, Message, MessageId, PendingState};
+use inbox_test_support::{OneMessage, Wait};
 
 use crate::store::{Commit, Setup, Store, Tx, handle, write};
 
@@ -137,9 +137,8 @@ async fn both_batch_engines_flag_the_same_early_ends() {
 
 #[tokio::test(start_paused = true)]
 async fn message_runs_once_if_the_commit_of_its_rescue_has_no_answer() {
-    for (can_replace, operator_retries) in [(true, false), (true, true), (false, false), (false, true)] {
+    for operator_retries in [false, true] {
         let mut store = Store::new();
-        store.can_replace = can_replace;
         store.early_end = Some(EarlyEnd::Committed);
         let other = Inbox::new(store.memory.clone(), "billing").unwrap();
         let setup = Setup::with(store);
@@ -175,10 +174,8 @@ async fn message_runs_once_if_the_commit_of_its_rescue_has_no_answer() {
             assert!(outcome.await.unwrap().may_acknowledge());
         };
         tokio::join!(run, retry_elsewhere).0.unwrap();
-        // Without `replace`, nothing proves that no retry is under way.
-        let runs = can_replace || operator_retries;
-        assert_eq!(setup.store().effects(), vec!["next"; usize::from(runs)]);
+        assert_eq!(setup.store().effects(), ["next"]);
         let is_held_back = setup.find("next").await.is_some_and(|dead| dead.may_have_effects());
-        assert_eq!(is_held_back, operator_retries || !can_replace);
+        assert_eq!(is_held_back, operator_retries);
     }
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, Route, Routes};
-use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Pending, Transactions, for_consumers};
+use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Transactions, for_consumers};
+use inbox_test_support::OneMessage;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
 use tokio::time::sleep;

@@ -5,10 +5,9 @@ use std::time::Duration;
 
 use inbox_consumer::{Broker, Consumer, IdSource, MemoryBroker, Route, Routes};
 use inbox_core::{
-    BoxError, Error, Headers, Inbox, InboxStore, Message, MessageId, Pending, PendingMessage, PendingState,
-    Transactions,
+    BoxError, Error, Headers, Inbox, InboxStore, Message, MessageId, PendingMessage, PendingState, Transactions,
 };
-use inbox_test_support::warnings;
+use inbox_test_support::{OneMessage, warnings};
 use tokio::time::sleep;
 
 use crate::store::{Setup, Store, Tx, handle};

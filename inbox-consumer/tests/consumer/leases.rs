@@ -4,7 +4,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use inbox_core::{BoxError, Delivery, Inbox, Message, Pending, PendingState};
+use inbox_core::{BoxError, Delivery, Inbox, Message, PendingState};
+use inbox_test_support::OneMessage;
 
 use crate::store::{Setup, Tx, write};
 

@@ -3,8 +3,7 @@
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Consumer};
-use inbox_core::Pending;
-use inbox_test_support::{Logs, events};
+use inbox_test_support::{Logs, OneMessage, events};
 use tokio::time::sleep;
 use tracing::Level;
 

@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use inbox_consumer::{ConsumerCounts, Outbox, Publisher};
 use inbox_core::{
-    Error, ErrorKind, Fingerprint, Headers, Message, MessageId, NewMessage, Pending, PendingMessage, Result,
-    Transactions, async_trait,
+    Error, ErrorKind, Fingerprint, Headers, Message, MessageId, NewMessage, PendingMessage, Result, Transactions,
+    async_trait,
 };
+use inbox_test_support::OneMessage;
 use tokio::time::{Instant, sleep};
 
 use crate::store::{Commit, Setup, Store, handle};

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, Route, Routes};
 use inbox_core::store::internal::Offer;
-use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Pending, Transactions, for_consumers};
+use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Transactions, for_consumers};
+use inbox_test_support::OneMessage;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::sleep;
 

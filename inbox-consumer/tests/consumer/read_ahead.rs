@@ -6,6 +6,7 @@ use std::time::Duration;
 use inbox_consumer::{Consumer, Route, Routes};
 use inbox_core::store::internal::{Call, CallKind, Hook, Hooked};
 use inbox_core::{BoxError, Inbox, Pending, PendingState, Result, Transactions};
+use inbox_test_support::OneMessage;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 

@@ -12,9 +12,9 @@ use inbox_core::store::Due;
 use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::store::internal::OfferSlot;
 use inbox_core::{
-    Acquired, BoxError, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd,
-    EnqueueIn, Error, ErrorKind, Inbox, InboxStore, Key, Lease, MemoryInbox, MemoryTx, Message, MessageId, Pending,
-    PendingChange, PendingCounts, PendingMessage, PendingState, Result, Take, Transactions, async_trait,
+    Acquired, BoxError, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Error,
+    ErrorKind, Inbox, InboxStore, Key, Lease, MemoryInbox, MemoryTx, Message, MessageId, Pending, PendingChange,
+    PendingCounts, PendingMessage, PendingState, Result, Revision, Take, Transactions, async_trait,
 };
 use tokio::sync::{Notify, RwLock};
 
@@ -41,8 +41,6 @@ pub(crate) struct Store {
     pub(crate) can_redate: bool,
     /// The number of calls to `may_have_records`.
     pub(crate) lookups: Arc<AtomicU32>,
-    pub(crate) can_block_keys: bool,
-    pub(crate) can_replace: bool,
     /// Stands for the commits of other processes.
     pub(crate) notifications: Arc<Notify>,
     /// Takes offers for the first consumer that listens.
@@ -93,8 +91,6 @@ impl Store {
             keeps_checkpoints: false,
             can_redate: true,
             lookups: Arc::default(),
-            can_block_keys: true,
-            can_replace: false,
             notifications: Arc::default(),
             offers: Arc::default(),
             takes: Arc::default(),
@@ -311,12 +307,16 @@ impl Transactions for Store {
 
 #[async_trait]
 impl Pending for Store {
-    async fn park(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
-        if message.message.payload.ends_with(b"huge") {
-            return Err(Error::new(ErrorKind::InvalidInput, "test: the message is too large"));
+    async fn park_batch(&self, tx: &mut Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        let mut parked = Vec::new();
+        for &(message, delay) in messages {
+            if message.message.payload.ends_with(b"huge") {
+                return Err(Error::new(ErrorKind::InvalidInput, "test: the message is too large"));
+            }
+            self.unfinished.lock().unwrap().retain(|id| *id != message.message.id);
+            parked.extend(self.up()?.park_batch(tx, &[(message, delay)]).await?);
         }
-        self.unfinished.lock().unwrap().retain(|id| *id != message.message.id);
-        self.up()?.park(tx, message, delay).await
+        Ok(parked)
     }
 
     async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
@@ -326,20 +326,21 @@ impl Pending for Store {
         Ok(taken)
     }
 
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        self.up()?.take(group, limit, lease).await
-    }
-
-    async fn settle(&self, tx: &mut Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        self.allowed()?.settle(tx, key, token).await
+    async fn settle_batch(
+        &self,
+        tx: &mut Tx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        self.allowed()?.settle_batch(tx, group, leases).await
     }
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
         self.up()?.fail(key, token, error, retry_after).await
     }
 
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        self.up()?.release(key, token).await
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        self.up()?.release_batch(group, leases).await
     }
 
     async fn postpone_batch(
@@ -352,25 +353,13 @@ impl Pending for Store {
         self.up()?.postpone_batch(group, leases, reason, delay).await
     }
 
-    fn can_replace(&self) -> bool {
-        self.can_replace
-    }
-
     async fn replace(
         &self,
         tx: &mut Tx,
         key: &Key,
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
-        if !self.can_replace {
-            // This gives the error of the trait's default, which an implementation cannot call.
-            return Self::without_pending().replace_in(tx, key, new).await;
-        }
         self.up()?.replace(tx, key, new).await
-    }
-
-    fn can_block_keys(&self) -> bool {
-        self.can_block_keys
     }
 
     async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
@@ -390,20 +379,21 @@ impl Pending for Store {
         self.allowed()?.acquire(key, lease).await
     }
 
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
-        self.up()?.renew(key, token, lease).await
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        self.up()?.renew_batch(group, leases, duration).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        self.up()?.change_batch(group, change, messages).await
     }
 
     async fn blocked_keys(&self, tx: &mut Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
         self.up()?.blocked_keys(tx, group, keys).await
-    }
-
-    async fn retry(&self, key: &Key) -> Result<bool> {
-        self.up()?.retry(key).await
-    }
-
-    async fn discard(&self, key: &Key) -> Result<bool> {
-        self.up()?.discard(key).await
     }
 
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {

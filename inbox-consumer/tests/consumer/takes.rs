@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use inbox_consumer::Consumer;
-use inbox_core::{BoxError, Inbox, Message, NewMessage, Pending, Transactions};
+use inbox_core::{BoxError, Inbox, Message, NewMessage, Transactions};
+use inbox_test_support::OneMessage;
 use tokio::time::{Instant, sleep};
 
 use crate::outbox::{Answer, Scripted, drain, event, outbox_with};

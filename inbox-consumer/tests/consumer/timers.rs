@@ -12,7 +12,7 @@ use inbox_test_support::warnings;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
-use crate::store::{Effects, Setup, Tx, handle};
+use crate::store::{Effects, Setup, Store, Tx, handle};
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MINUTE: Duration = Duration::from_secs(60);
@@ -165,8 +165,8 @@ async fn operator_runs_and_cancels_timers() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn store_without_timers_names_the_method_that_it_lacks() {
-    let setup = Setup::new();
+async fn store_names_the_part_that_it_lacks() {
+    let setup = Setup::with(Store::without_pending());
     let mut tx = setup.store().begin().await.unwrap();
     let run = async |consumer: Consumer<_, _>| consumer.run(handle).await.unwrap_err();
     let errors: [(Error, &str); 3] = [
@@ -176,13 +176,13 @@ async fn store_without_timers_names_the_method_that_it_lacks() {
                 .set_timer(&mut tx, timer("a", "a", SECOND))
                 .await
                 .unwrap_err(),
-            "Pending::replace",
+            "`Pending`",
         ),
         (
             run(setup.consumer().schedule(Schedule::every("a", SECOND).unwrap())).await,
-            "Pending::replace",
+            "`Pending`",
         ),
-        (run(setup.consumer().rate_limit(1, SECOND)).await, "checkpoints"),
+        (run(Setup::new().consumer().rate_limit(1, SECOND)).await, "checkpoints"),
     ];
     for (error, method) in errors {
         assert_eq!(error.kind(), ErrorKind::Unsupported);

@@ -64,8 +64,8 @@ pub mod state {
 /// delivery, in the same order.
 ///
 /// A delivery [with a lease](Delivery::with_lease) is a message that is already pending in the store. We [delete its
-/// pending row](crate::Pending::settle) in the transaction instead. Its result is [`Claim::InFlight`] if the lease was
-/// lost.
+/// pending row](crate::Pending::settle_batch) in the transaction instead. Its result is [`Claim::InFlight`] if the
+/// lease was lost.
 ///
 /// If an id occurs twice, the second result is [`Claim::Duplicate`]. That result is valid only if the transaction
 /// commits.

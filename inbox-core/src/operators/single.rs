@@ -5,8 +5,8 @@ use crate::Selection;
 use crate::error::{Error, ErrorKind, Result};
 use crate::inbox::Inbox;
 use crate::message::MessageId;
-use crate::store::Pending;
 use crate::store::types::{PendingChange, PendingCounts, PendingMessage, PendingState, Revision};
+use crate::store::{Pending, change_one};
 
 /// # For operators: inspecting and retrying pending messages
 impl<S: Pending> Inbox<S> {
@@ -87,8 +87,8 @@ impl<S: Pending> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Pending::discard`].
+    /// Returns the errors of [`Pending::change_batch`].
     pub async fn discard(&self, id: MessageId) -> Result<bool> {
-        self.store.discard(&self.key(id)).await
+        change_one(&*self.store, &self.key(id), PendingChange::Discard).await
     }
 }

@@ -96,7 +96,7 @@ impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
         key: &Key,
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
-        let pending = self.pending().ok_or_else(|| replace_unsupported("Pending::replace"))?;
+        let pending = self.pending().ok_or_else(|| replace_unsupported("Pending"))?;
         track_enqueue(self, tx, UnfinishedEnqueues::begin);
         let previous = pending.replace(tx, key, new).await;
         track_enqueue(self, tx, UnfinishedEnqueues::finish);

@@ -11,15 +11,13 @@
 //! | handlers that commit by mistake | [`mark_processed`](Transactions::mark_processed) |
 //! | transactions that the application begins through its driver | [`ClaimIn`], [`EnqueueIn`] |
 //! | stored answers | [`write_answer`](InboxStore::write_answer), [`find_answer`](InboxStore::find_answer) |
-//! | retries, dead letters, leases, ordering keys and the outbox | [`Pending`], returned by [`Transactions::pending`] |
+//! | retries, dead letters, leases, ordering keys, timers, schedules, cancellation and the outbox | [`Pending`], returned by [`Transactions::pending`] |
 //! | enqueuing | [`unfinished_enqueues`](Transactions::unfinished_enqueues) |
-//! | dead letters that block their ordering key | [`can_block_keys`](Pending::can_block_keys), [`block`](Pending::block) |
-//! | timers, schedules and cancellation | [`can_replace`](Pending::can_replace), [`replace`](Pending::replace) |
 //! | database restores, broker replays, pausing and rate limits | [`Checkpoints`], returned by [`InboxStore::checkpoints`] |
 //! | records that expire | [`retention`](Transactions::retention), [`keep_records_for`](Upkeep::keep_records_for) |
 //! | migrations | [`schema_version`](Upkeep::schema_version), [`setup_with_progress`](Upkeep::setup_with_progress) |
 //! | **operator tools** | [`check`](Upkeep::check), [`groups`](Upkeep::groups), [`count_records`](Upkeep::count_records), [`count_old`](Upkeep::count_old), [`record_ages`](Upkeep::record_ages), and the methods of [`Pending`] that search and repair |
-//! | **performance only** | the methods whose names end with `_batch`, except `postpone_batch` and `change_batch`; [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`commit_and_chain`](Transactions::commit_and_chain), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen), [`newest_record_age`](Upkeep::newest_record_age), [`visit_pending`](Pending::visit_pending) |
+//! | **performance only** | the methods outside [`Pending`] whose names end with `_batch`; [`begin_with_claim`](Transactions::begin_with_claim), [`can_begin_early`](Transactions::can_begin_early), [`commit_and_chain`](Transactions::commit_and_chain), [`enqueue`](Transactions::enqueue), [`listen`](Pending::listen), [`newest_record_age`](Upkeep::newest_record_age), [`visit_pending`](Pending::visit_pending) |
 
 // One file per trait. Start reading at `inbox_store`.
 mod checkpoints;

@@ -4,7 +4,6 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 
-use super::types::due::replace_unsupported;
 use super::types::{
     Due, KeyQueue, PendingChange, PendingCounts, PendingMessage, PendingState, Revision, ScanPage, Scanned,
 };
@@ -29,17 +28,21 @@ use crate::message::{ConsumerGroup, Key, Lease};
 /// A store that implements this trait also overrides [`Transactions::pending`](crate::Transactions::pending).
 /// Applications use the methods of [`Inbox`](crate::Inbox) instead of this trait.
 ///
+/// The methods whose names end with `_batch` handle several messages at once. Those that are passed a slice can rely on
+/// its messages being distinct, and return one result per message, in the same order. They use only the `id` and
+/// `token` of a [`Lease`].
+///
 /// # Rules
 ///
-/// 1. **One holder.** [`take`](Self::take) and [`acquire`](Self::acquire) lease a message to their caller. Neither
-///    method leases the message to anyone else until that lease ends.
+/// 1. **One holder.** [`take_batch`](Self::take_batch) and [`acquire`](Self::acquire) lease a message to their caller.
+///    Neither method leases the message to anyone else until that lease ends.
 /// 2. **Tokens increase.** Each lease has a greater fencing token than all earlier leases of the message, even if the
 ///    row was deleted in between. For example, use the clock in microseconds, or the row's last token plus one if that
 ///    is greater.
-/// 3. **Only the holder.** [`settle`](Self::settle), [`renew`](Self::renew), [`fail`](Self::fail),
-///    [`release`](Self::release) and all other methods that are passed a lease change nothing unless it is the
-///    message's current lease. An expired lease stays valid until someone else leases either the message or another
-///    message with the same ordering key. Every method that ends a lease invalidates that lease.
+/// 3. **Only the holder.** [`settle_batch`](Self::settle_batch), [`renew_batch`](Self::renew_batch),
+///    [`fail`](Self::fail), [`release_batch`](Self::release_batch) and all other methods that are passed a lease change
+///    nothing unless it is the message's current lease. An expired lease stays valid until someone else leases either
+///    the message or another message with the same ordering key. Every method that ends a lease invalidates that lease.
 /// 4. **The record stays.** [`Upkeep::purge`](crate::Upkeep::purge) and [`Upkeep::forget`](crate::Upkeep::forget) skip
 ///    the records of pending messages. Otherwise, a redelivery would count as new, and the message would be processed
 ///    twice. The exception is [discarded](PendingState::Discarded) messages, which both methods delete together with
@@ -59,55 +62,83 @@ use crate::message::{ConsumerGroup, Key, Lease};
 ///    it may be rounded up to a second.
 #[async_trait]
 pub trait Pending: InboxStore {
-    /// Stores a message as pending in `tx`, which is called *parking* it. From then on, the store rather than the
-    /// broker is responsible for the message. The caller has already claimed the message in `tx`.
+    /// Stores messages of one group as pending in `tx`, which is called *parking* them. From then on, the store rather
+    /// than the broker is responsible for them. The caller has already claimed the messages in `tx`. They are queued in
+    /// slice order.
     ///
-    /// Stores all fields of `message`, except those that [`PendingMessage`] documents as set by the store. The message
-    /// is due after `delay`. What happens then depends on `message.state`:
+    /// Stores all fields of each message, except those that [`PendingMessage`] documents as set by the store. A message
+    /// is due after its own delay. What happens then depends on its `state`:
     ///
     /// - [`Waiting`](PendingState::Waiting): a consumer processes it.
-    /// - [`Running`](PendingState::Running): the message is suspected of crashing the process, so [`take`](Self::take)
-    ///   returns it alone instead of in a batch.
-    /// - [`Dead`](PendingState::Dead): nothing happens, and `delay` is ignored. A store that [can block ordering
-    ///   keys](Self::can_block_keys) also persists [`blocks_key`](PendingMessage::blocks_key), which says whether later
-    ///   messages with the same ordering key must wait. That field has no meaning in the other states.
+    /// - [`Running`](PendingState::Running): the message is suspected of crashing the process, so it counts as
+    ///   interrupted, and [`take_batch`](Self::take_batch) returns it alone.
+    /// - [`Dead`](PendingState::Dead): nothing happens, and the delay is ignored. The store also persists
+    ///   [`blocks_key`](PendingMessage::blocks_key), which says whether later messages with the same ordering key must
+    ///   [wait](Self::block). That field has no meaning in the other states.
     ///
-    /// Returns `false` and stores nothing if someone holds an unexpired lease on the message. Replaces a lease that has
-    /// expired or ended. If the lease ended with [`fail`](Self::fail) and its `retry_after` has not passed yet, the
-    /// store may either return `false` or replace the lease.
+    /// If someone holds an unexpired lease on a message, the message is not stored, and its result is `false`. Replaces
+    /// a lease that has expired or ended. If the lease ended with [`fail`](Self::fail) and its `retry_after` has not
+    /// passed yet, the store may either return `false` or replace the lease.
     ///
     /// Also replaces an existing pending message in any other state. The message may already have a record.
     ///
     /// # Errors
     ///
-    /// Implementations return the same errors as [`InboxStore::try_claim`], and
-    /// [`ErrorKind::InvalidInput`] if the message is too large for the store.
-    async fn park(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<bool>;
+    /// Implementations return the same errors as [`InboxStore::try_claim`], and [`ErrorKind::InvalidInput`] if a
+    /// message is too large for the store.
+    async fn park_batch(&self, tx: &mut Self::Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>>;
 
-    /// Dequeues at most `limit` due messages: leases them to the caller for the duration `lease`, and counts an attempt
-    /// for each.
+    /// Dequeues due messages within the limits given in a [`Take`]: leases them to the caller for the duration
+    /// [`Take::lease`], and counts an attempt for each.
     ///
     /// A message is due if it is [`Waiting`](PendingState::Waiting) and its delay has passed, or if it is
-    /// [`Running`](PendingState::Running) and its lease has expired. A message with an expired lease may have crashed
-    /// its process, so it is returned **alone**, and before any waiting message. Returned messages carry their previous
-    /// state, so that the caller can distinguish the two cases. Their [`available_at`](PendingMessage::available_at) is
-    /// the expiry of the new lease.
+    /// [`Running`](PendingState::Running) and its lease has expired. Returned messages carry their previous state, so
+    /// that the caller can distinguish the two cases. Their [`available_at`](PendingMessage::available_at) is the
+    /// expiry of the new lease.
     ///
-    /// If only a few small messages are eligible and no other call is in progress, return all of them, up to `limit`.
-    /// Any message left behind would have to wait for the next poll.
+    /// If only a few small messages are eligible and no other call is in progress, return all of them, up to
+    /// [`Take::limit`]. Any message left behind would have to wait for the next poll. Only the first message of each
+    /// ordering key has to be returned, whatever [`Take::per_key`] allows.
     ///
-    /// Among messages with the same ordering key, only the message that was stored first is eligible. Discarded
-    /// messages do not block their key, and dead letters block it only after [`block`](Self::block).
+    /// Discarded messages do not block their ordering key, and dead letters block it only after [`block`](Self::block).
     ///
-    /// A message can appear ahead of running messages with the same ordering key, because its transaction committed
-    /// late or because an operator retried it. Do not return that message while any of the running messages has an
-    /// unexpired lease, or is being [deleted](Self::settle) by an open transaction. When you do return the message,
-    /// invalidate the expired leases of the running messages.
+    /// In the following rules, "key" means ordering key. To [*settle*](Self::settle_batch) a message is to delete it in
+    /// the transaction that processes it.
+    ///
+    /// 1. **One holder per key.** A key is *free* if none of its messages has an unexpired lease or is being settled.
+    ///    Only messages of free keys are returned, and returning a message invalidates the key's other leases.
+    /// 2. **Nothing overtakes.** The messages returned for a key start with that key's first message and continue
+    ///    without gaps, in the order in which they were stored. All returned messages are due.
+    /// 3. **Nothing waits needlessly.** If the first message of a free key is due, the result is not empty, no matter
+    ///    how the transactions that enqueued, dequeued or settled the key's messages overlapped. A message without a
+    ///    key counts as a key of its own. The store may skip a message that another call has locked.
+    /// 4. **Interrupted messages** (running messages whose lease has expired) may have crashed their process. They are
+    ///    returned **alone**, and before any waiting message, if [`Take::isolates_interrupted`] is set. Otherwise, a
+    ///    store may, and should, treat them as waiting.
+    ///
+    /// For example, a consumer dequeues messages A, B and C with the same key, and crashes. The leases expire, so all
+    /// three messages are interrupted. The next call that isolates interrupted messages returns A alone. It also
+    /// invalidates the leases of B and C, so that the old consumer cannot settle them. B and C now have no holder, so
+    /// they do not prevent the key from being free. They still count as interrupted, so rule 4 later applies to each of
+    /// them.
+    ///
+    /// A message that was [stored](Self::park_batch) as [`Running`](PendingState::Running) with token 0 is like B and
+    /// C: interrupted, but without a holder.
+    ///
+    /// A message can appear ahead of running messages with the same key, because its transaction committed late or
+    /// because an operator retried it. By rule 1, do not return that message while any of the running messages has an
+    /// unexpired lease, or is being settled by an open transaction. When you do return the message, invalidate the
+    /// expired leases of the running messages.
+    ///
+    /// We recommend choosing the first message of as many keys as fit, in the order in which those messages became due,
+    /// then filling the rest of the batch with later messages of the chosen keys. That way, a busy key does not delay
+    /// other keys. The cost should not depend on the number of pending messages. [`MemoryInbox`](crate::MemoryInbox) is
+    /// the reference implementation.
     ///
     /// # Errors
     ///
     /// Returns driver errors.
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>>;
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>>;
 
     /// Leases a message that the broker still has, and counts an attempt.
     ///
@@ -115,47 +146,52 @@ pub trait Pending: InboxStore {
     /// record. The write may have waited for another consumer that was about to commit that record. The check must
     /// therefore run in a statement that sees concurrent commits. If a record exists, remove the lease again.
     ///
-    /// After [`fail`](Self::fail) or [`release`](Self::release), the message stays [`Leased`](PendingState::Leased), so
-    /// that it keeps its attempts. It can be acquired again when it is due.
+    /// After [`fail`](Self::fail) or [`release_batch`](Self::release_batch), the message stays
+    /// [`Leased`](PendingState::Leased), so that it keeps its attempts. It can be acquired again when it is due.
     ///
     /// # Errors
     ///
     /// Returns driver errors.
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired>;
 
-    /// Deletes a leased message in `tx`, which is called *settling* it. Returns the message's previous state:
+    /// Deletes leased messages in `tx`, which is called *settling* them. Returns each message's previous state:
     /// [`Running`](PendingState::Running) or [`Leased`](PendingState::Leased).
     ///
-    /// The caller settles the message **before** processing it in `tx`. If the lease is lost, this method returns
+    /// The caller settles a message **before** processing it in `tx`. If the lease is lost, the message's result is
     /// `None`, and the caller does not process the message.
     ///
     /// Otherwise, nobody else can lease the message until `tx` ends, even if the lease expires first. Alternatively, a
     /// store may allow another lease, provided that `tx` then fails to commit.
     ///
     /// A [`Running`](PendingState::Running) message already has a deduplication record, written when the message was
-    /// [stored](Self::park). Set that record's timestamp to the current time in `tx`, so that it shows when the message
-    /// was processed.
+    /// [stored](Self::park_batch). Set that record's timestamp to the current time in `tx`, so that it shows when the
+    /// message was processed.
     ///
     /// # Errors
     ///
     /// Implementations return the same errors as [`InboxStore::try_claim`].
-    async fn settle(&self, tx: &mut Self::Tx, key: &Key, token: i64) -> Result<Option<PendingState>>;
+    async fn settle_batch(
+        &self,
+        tx: &mut Self::Tx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>>;
 
-    /// Renews a lease, which then expires after `lease` from now. Returns whether the lease is still valid. A store
+    /// Renews leases, which then expire after `duration` from now. Returns whether each lease is still valid. A store
     /// need not shorten a lease.
     ///
     /// Renewals continue while the handler's transaction is open. That transaction has already called
-    /// [`settle`](Self::settle), which deletes the message's row. Therefore:
+    /// [`settle_batch`](Self::settle_batch), which deletes the messages' rows. Therefore:
     ///
     /// - This method must not wait for other transactions, or for a connection from a pool that those transactions use.
-    /// - The lease stays valid while the deletion is uncommitted.
-    /// - If the database detects conflicts at commit time, this method must not write anything that `settle` reads. The
-    ///   handler's commit would otherwise fail.
+    /// - A lease stays valid while the deletion is uncommitted.
+    /// - If the database detects conflicts at commit time, this method must not write anything that `settle_batch`
+    ///   reads. The handler's commit would otherwise fail.
     ///
     /// # Errors
     ///
     /// Returns driver errors.
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool>;
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>>;
 
     /// Ends a lease after a failed attempt, and stores the error. Returns whether the lease was still valid.
     ///
@@ -168,40 +204,109 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool>;
 
-    /// Ends a lease without counting the attempt. The message is due immediately. Returns whether the lease was still
-    /// valid.
+    /// Dead-letters a message like [`fail`](Self::fail) with no `retry_after`, but also blocks its ordering key.
+    ///
+    /// The dead letter keeps its position among the messages with that key, and the later messages wait until it is
+    /// retried or discarded. Reads return it with [`blocks_key`](PendingMessage::blocks_key) set, and
+    /// [`queues`](Self::queues) counts it. In every other respect, or if it has no ordering key, it is an ordinary dead
+    /// letter. A store can represent it as a waiting message that is never due.
     ///
     /// # Errors
     ///
     /// Returns driver errors.
-    async fn release(&self, key: &Key, token: i64) -> Result<bool>;
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool>;
+
+    /// Ends leases without counting their attempts. The messages are due immediately. Returns whether each lease was
+    /// still valid.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>>;
+
+    /// Like [`release_batch`](Self::release_batch), but the messages are due after `delay`, and `reason` is stored as
+    /// their error.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>>;
 
     /// Returns the ordering keys in `keys` that have a waiting or running message, or a dead letter that
     /// [blocks](Self::block) its key. Messages stored earlier in `tx` count too.
     ///
-    /// A new message with a returned key must wait its turn, so the caller [stores it as pending](Self::park) in `tx`
-    /// instead of processing it.
+    /// A new message with a returned key must wait its turn, so the caller [stores it as pending](Self::park_batch) in
+    /// `tx` instead of processing it.
     ///
     /// # Errors
     ///
     /// Implementations return the same errors as [`InboxStore::try_claim`].
     async fn blocked_keys(&self, tx: &mut Self::Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>>;
 
-    /// Makes a waiting, dead or discarded message due immediately, and resets its attempts to 0. Returns `false` if
-    /// there is no such message.
+    /// Deletes a pending message in `tx` and, if `new` is given, stores `new` in its place. Timers, schedules and
+    /// cancellation are built on this method.
+    ///
+    /// Returns the previous message as `tx` sees it. The payload may be omitted.
+    ///
+    /// 1. **Calls for the same message are serialized**, even if the message does not exist yet. Each call either sees
+    ///    what the previous call committed, or its transaction fails. The same holds between this method and an
+    ///    uncommitted [`settle_batch`](Self::settle_batch), which also deletes the message. There is one exception: a
+    ///    call that finds nothing to delete, and changes nothing, may miss a message written by a concurrent
+    ///    transaction.
+    /// 2. **The previous message's lease is lost** when `tx` commits. The next message with the same ordering key can
+    ///    then run.
+    /// 3. **Deduplication records are not changed.** `new` has no record and no ordering key. It is waiting, and has no
+    ///    attempts.
+    /// 4. A [`Leased`](PendingState::Leased) message still belongs to its broker. Leave it unchanged, and treat it as
+    ///    absent. The same applies to a message that `tx` has already deleted with `settle_batch`.
+    ///
+    /// Handlers call this method between their own statements, so it has to work under their session settings, like
+    /// [`enqueue`](crate::Transactions::enqueue).
     ///
     /// # Errors
     ///
-    /// Returns driver errors.
-    async fn retry(&self, key: &Key) -> Result<bool>;
+    /// Implementations return the same errors as [`park_batch`](Self::park_batch).
+    async fn replace(
+        &self,
+        tx: &mut Self::Tx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>>;
 
-    /// Changes the state of a waiting message or a dead letter to [`Discarded`](PendingState::Discarded). Returns
-    /// `false` if there is no such message.
+    /// Applies an operator's `change` to messages, with an atomic compare-and-swap on each. Returns whether each
+    /// message was changed, which is `false` if there is no such message.
+    ///
+    /// - [`Retry`](PendingChange::Retry) makes a waiting, dead or discarded message due immediately, and resets its
+    ///   attempts to 0.
+    /// - [`Discard`](PendingChange::Discard) changes the state of a waiting message or a dead letter to
+    ///   [`Discarded`](PendingState::Discarded).
+    /// - [`Restore`](PendingChange::Restore) makes a discarded message a dead letter, which does not block its ordering
+    ///   key.
+    ///
+    /// A [`Revision`] holds the state and fencing token that the operator saw. Change a message only if it still
+    /// [matches](Revision::matches) its revision. Do not change the tokens, and do not wait for messages that consumers
+    /// are processing.
+    ///
+    /// If two concurrent calls could each change a message, at least one of them must do so. A call therefore must not
+    /// skip a message that another call has locked, unless that other call is going to change it.
+    ///
+    /// The caller passes only revisions in a state that the change [starts from](PendingChange::starts_from).
     ///
     /// # Errors
     ///
     /// Returns driver errors.
-    async fn discard(&self, key: &Key) -> Result<bool>;
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>>;
 
     /// Returns a pending message with its headers and payload.
     ///
@@ -233,131 +338,6 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts>;
 
-    /// Stores distinct messages of one group as pending, like [`park`](Self::park). Each message has its own delay, and
-    /// the messages are queued in slice order. Returns one result per message.
-    ///
-    /// The default implementations of this method and of the batch methods below handle one message at a time. A store
-    /// that talks to a remote server should override them.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`park`](Self::park).
-    async fn park_batch(&self, tx: &mut Self::Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-        let mut parked = Vec::with_capacity(messages.len());
-        for &(message, delay) in messages {
-            parked.push(self.park(tx, message, delay).await?);
-        }
-        Ok(parked)
-    }
-
-    /// Like [`take`](Self::take), but with the limits given in a [`Take`].
-    ///
-    /// Both methods must follow these rules, in which "key" means ordering key. To *settle* a message is to delete it
-    /// in the transaction that processes it.
-    ///
-    /// 1. **One holder per key.** A key is *free* if none of its messages has an unexpired lease or is being settled.
-    ///    Only messages of free keys are returned, and returning a message invalidates the key's other leases.
-    /// 2. **Nothing overtakes.** The messages returned for a key start with that key's first message and continue
-    ///    without gaps, in the order in which they were stored. All returned messages are due.
-    /// 3. **Nothing waits needlessly.** If the first message of a free key is due, the result is not empty, no matter
-    ///    how the transactions that enqueued, dequeued or settled the key's messages overlapped. A message without a
-    ///    key counts as a key of its own. The store may skip a message that another call has locked.
-    /// 4. **Interrupted messages** (running messages whose lease has expired) are returned first and alone if
-    ///    [`Take::isolates_interrupted`] is set. Otherwise, a store may, and should, treat them as waiting.
-    ///
-    /// For example, a consumer dequeues messages A, B and C with the same key, and crashes. The leases expire, so all
-    /// three messages are interrupted. The next call that isolates interrupted messages returns A alone. It also
-    /// invalidates the leases of B and C, so that the old consumer cannot settle them. B and C now have no holder, so
-    /// they do not prevent the key from being free. They still count as interrupted, so rule 4 later applies to each of
-    /// them.
-    ///
-    /// A message that was [stored](Self::park) as [`Running`](PendingState::Running) with token 0 is like B and C:
-    /// interrupted, but without a holder.
-    ///
-    /// We recommend choosing the first message of as many keys as fit, in the order in which those messages became due,
-    /// then filling the rest of the batch with later messages of the chosen keys. That way, a busy key does not delay
-    /// other keys. The cost should not depend on the number of pending messages. [`MemoryInbox`](crate::MemoryInbox) is
-    /// the reference implementation.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        self.take(group, take.limit, take.lease).await
-    }
-
-    /// Deletes distinct leased messages in `tx`, like [`settle`](Self::settle). Returns one result per lease, in the
-    /// same order. Only the `id` and `token` of each lease are used.
-    ///
-    /// # Errors
-    ///
-    /// Returns the same errors as [`settle`](Self::settle).
-    async fn settle_batch(
-        &self,
-        tx: &mut Self::Tx,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-    ) -> Result<Vec<Option<PendingState>>> {
-        let mut settled = Vec::with_capacity(leases.len());
-        for lease in leases {
-            settled.push(self.settle(tx, &Key::new(group.clone(), lease.id), lease.token).await?);
-        }
-        Ok(settled)
-    }
-
-    /// [Renews](Self::renew) the leases of distinct messages. Returns one result per lease, in the same order.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-        let mut renewed = Vec::with_capacity(leases.len());
-        for lease in leases {
-            renewed.push(
-                self.renew(&Key::new(group.clone(), lease.id), lease.token, duration)
-                    .await?,
-            );
-        }
-        Ok(renewed)
-    }
-
-    /// [Releases](Self::release) the leases of distinct messages. Returns one result per lease, in the same order.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        let mut released = Vec::with_capacity(leases.len());
-        for lease in leases {
-            released.push(self.release(&Key::new(group.clone(), lease.id), lease.token).await?);
-        }
-        Ok(released)
-    }
-
-    /// Like [`release_batch`](Self::release_batch), but the messages are due after `delay`, and `reason` is stored as
-    /// their error. Returns one result per lease, in the same order.
-    ///
-    /// The default implementation calls [`fail`](Self::fail) for each message, so unlike a release, it counts the
-    /// attempt.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        let mut postponed = Vec::with_capacity(leases.len());
-        for lease in leases {
-            let key = Key::new(group.clone(), lease.id);
-            postponed.push(self.fail(&key, lease.token, reason, Some(delay)).await?);
-        }
-        Ok(postponed)
-    }
-
     /// Makes at most `limit` delayed messages due now, and returns their previous due times. Only the due time changes.
     ///
     /// A consumer delays the messages that exceed a rate limit or concurrency limit, and stores `reason` as their
@@ -365,7 +345,7 @@ pub trait Pending: InboxStore {
     /// following hold:
     ///
     /// - It is waiting.
-    /// - It was [postponed](Self::postpone_batch) or [stored](Self::park) with exactly `reason` as its error.
+    /// - It was [postponed](Self::postpone_batch) or [stored](Self::park_batch) with exactly `reason` as its error.
     /// - Its due time is in the future, and not before `from`.
     ///
     /// The store should start with the earliest due time. It may skip messages that are locked, or that are queued
@@ -386,67 +366,6 @@ pub trait Pending: InboxStore {
         limit: u32,
     ) -> Result<Vec<SystemTime>> {
         defaults::pending::bring_forward(self, group, reason, from, limit).await
-    }
-
-    /// Returns whether the store implements [`block`](Self::block). The default is `false`.
-    fn can_block_keys(&self) -> bool {
-        false
-    }
-
-    /// Dead-letters a message like [`fail`](Self::fail) with no `retry_after`, but also blocks its ordering key.
-    ///
-    /// The dead letter keeps its position among the messages with that key, and the later messages wait until it is
-    /// retried or discarded. Reads return it with [`blocks_key`](PendingMessage::blocks_key) set, and
-    /// [`queues`](Self::queues) counts it. In every other respect, or if it has no ordering key, it is an ordinary dead
-    /// letter. A store can represent it as a waiting message that is never due.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors. The default implementation returns [`ErrorKind::Unsupported`].
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        let _ = (key, token, error);
-        Err(Error::new(
-            ErrorKind::Unsupported,
-            "the dead letters of this store cannot block their key",
-        ))
-    }
-
-    /// Returns whether the store implements [`replace`](Self::replace). The default is `false`.
-    fn can_replace(&self) -> bool {
-        false
-    }
-
-    /// Deletes a pending message in `tx` and, if `new` is given, stores `new` in its place. Timers, schedules and
-    /// cancellation are built on this method.
-    ///
-    /// Returns the previous message as `tx` sees it. The payload may be omitted.
-    ///
-    /// 1. **Calls for the same message are serialized**, even if the message does not exist yet. Each call either sees
-    ///    what the previous call committed, or its transaction fails. The same holds between this method and an
-    ///    uncommitted [`settle`](Self::settle), which also deletes the message. There is one exception: a call that
-    ///    finds nothing to delete, and changes nothing, may miss a message written by a concurrent transaction.
-    /// 2. **The previous message's lease is lost** when `tx` commits. The next message with the same ordering key can
-    ///    then run.
-    /// 3. **Deduplication records are not changed.** `new` has no record and no ordering key. It is waiting, and has no
-    ///    attempts.
-    /// 4. A [`Leased`](PendingState::Leased) message still belongs to its broker. Leave it unchanged, and treat it as
-    ///    absent. The same applies to a message that `tx` has already deleted with `settle`.
-    ///
-    /// Handlers call this method between their own statements, so it has to work under their session settings, like
-    /// [`enqueue`](crate::Transactions::enqueue).
-    ///
-    /// # Errors
-    ///
-    /// Implementations return the same errors as [`park`](Self::park). The default implementation returns
-    /// [`ErrorKind::Unsupported`].
-    async fn replace(
-        &self,
-        tx: &mut Self::Tx,
-        key: &Key,
-        new: Option<(&PendingMessage, Due)>,
-    ) -> Result<Option<PendingMessage>> {
-        let _ = (tx, key, new);
-        Err(replace_unsupported("Pending::replace"))
     }
 
     /// Calls `wake` soon after another process has committed a due message for `group`, until the future is dropped.
@@ -503,42 +422,16 @@ pub trait Pending: InboxStore {
         ))
     }
 
-    /// Applies an operator's `change` to several distinct messages, with a compare-and-swap on each. Returns whether
-    /// each message was changed.
-    ///
-    /// A [`Revision`] holds the state and fencing token that the operator saw. Change a message only if it still
-    /// [matches](Revision::matches) its revision. Do not change the tokens, and do not wait for messages that consumers
-    /// are processing.
-    ///
-    /// If two concurrent calls could each change a message, at least one of them must do so. A call therefore must not
-    /// skip a message that another call has locked, unless that other call is going to change it.
-    ///
-    /// The caller passes only revisions in a state that the change [starts from](PendingChange::starts_from). The
-    /// default implementation compares and updates each message in two separate steps. Stores should do both
-    /// atomically.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors. The default implementation returns [`ErrorKind::Unsupported`]
-    /// for [`PendingChange::Restore`].
-    async fn change_batch(
-        &self,
-        group: &ConsumerGroup,
-        change: PendingChange,
-        messages: &[Revision],
-    ) -> Result<Vec<bool>> {
-        defaults::pending::change_batch(self, group, change, messages).await
-    }
-
-    /// Atomically replaces a message's headers and payload, increases its fencing token and [retries](Self::retry) it.
-    /// The message keeps its deduplication record, and its position among the messages with its ordering key.
+    /// Atomically replaces a message's headers and payload, increases its fencing token and
+    /// [retries](PendingChange::Retry) it. The message keeps its deduplication record, and its position among the
+    /// messages with its ordering key.
     ///
     /// Returns `false` and changes nothing unless the stored message has the same state and fencing token as
     /// `repaired`. The caller passes only waiting, dead and discarded messages.
     ///
     /// # Errors
     ///
-    /// Returns the same errors as [`park`](Self::park). The default implementation returns
+    /// Returns the same errors as [`park_batch`](Self::park_batch). The default implementation returns
     /// [`ErrorKind::Unsupported`].
     async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
         let _ = repaired;
@@ -548,8 +441,7 @@ pub trait Pending: InboxStore {
     /// Returns the `limit` longest ordering-key queues that have at least two messages, longest first. If
     /// `ordering_key` is given, considers only that key's queue.
     ///
-    /// The default implementation [scans](Self::scan_pending) the waiting and running messages. If the store [lets dead
-    /// letters block their key](Self::can_block_keys), it scans the dead letters too.
+    /// The default implementation [scans](Self::scan_pending) the waiting, running and dead messages.
     ///
     /// # Errors
     ///

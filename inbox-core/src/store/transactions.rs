@@ -270,8 +270,8 @@ pub trait Transactions: InboxStore {
         Duration::from_secs(5)
     }
 
-    /// Deletes [dequeued](Pending::take) messages whose work was done outside the store. For example, an outbox relay
-    /// calls this after publishing the messages.
+    /// Deletes [dequeued](Pending::take_batch) messages whose work was done outside the store. For example, an outbox
+    /// relay calls this after publishing the messages.
     ///
     /// The messages are distinct. Skips messages whose lease is lost, keeps all deduplication records, and commits
     /// before returning.
@@ -319,12 +319,13 @@ pub trait Transactions: InboxStore {
 
     /// Returns how many messages fit into one transaction, if the database limits its size. The default is `None`.
     ///
-    /// For each message, leave room for a claim, a [`park`](Pending::park) (an insert), a [`settle`](Pending::settle)
-    /// (a delete), a [`replace`](Pending::replace), and a few writes by its handler.
+    /// For each message, leave room for a claim, a [`park_batch`](Pending::park_batch) (an insert), a
+    /// [`settle_batch`](Pending::settle_batch) (a delete), a [`replace`](Pending::replace), and a few writes by its
+    /// handler.
     ///
-    /// The library keeps its transactions for batches, timers and schedules within this limit, and [`Pending::take`]
-    /// need not return more messages. Methods without a `tx` parameter must still accept any number of messages, and
-    /// may split them across several commits.
+    /// The library keeps its transactions for batches, timers and schedules within this limit, and
+    /// [`Pending::take_batch`] need not return more messages. Methods without a `tx` parameter must still accept any
+    /// number of messages, and may split them across several commits.
     ///
     /// A transaction that is too large must fail with [`ErrorKind::InvalidInput`], at its commit or earlier.
     fn largest_batch(&self) -> Option<NonZeroUsize> {
@@ -340,7 +341,7 @@ pub trait Transactions: InboxStore {
     }
 
     /// Enqueues a message in the `Waiting` state. Claims the message in `tx`, which inserts its deduplication record.
-    /// If the message is new, [stores it as pending](Pending::park).
+    /// If the message is new, [stores it as pending](Pending::park_batch).
     ///
     /// A caller may ignore an error, or drop the future, and then commit anyway. A record without its pending message
     /// would make the lost message look processed. The commit should therefore either fail or store no such record. The
@@ -359,8 +360,8 @@ pub trait Transactions: InboxStore {
     ///
     /// # Errors
     ///
-    /// Implementations return the errors of [`Pending::park`], and [`Error::not_enqueued`] if the message is in flight
-    /// or leased. Such a message is not a duplicate, because whoever is working on it may still fail.
+    /// Implementations return the errors of [`Pending::park_batch`], and [`Error::not_enqueued`] if the message is in
+    /// flight or leased. Such a message is not a duplicate, because whoever is working on it may still fail.
     async fn enqueue(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<Enqueued> {
         defaults::enqueue::claim_and_park(self, tx, message, delay).await
     }

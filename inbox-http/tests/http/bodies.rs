@@ -7,8 +7,9 @@ use axum::Extension;
 use axum::body::{Body, Bytes};
 use axum::routing::post;
 use futures_util::{StreamExt, stream};
-use inbox_core::{Lease, Pending};
+use inbox_core::Lease;
 use inbox_http::IdempotencyLayer;
+use inbox_test_support::OneMessage;
 
 use crate::{Tx, app, changes, counting, inbox, request, send};
 

@@ -6,10 +6,10 @@ use std::time::Duration;
 use axum::Extension;
 use axum::http::Method;
 use axum::routing::post;
-use inbox_core::{Error, Inbox, Lease, Pending};
+use inbox_core::{Error, Inbox, Lease};
 use inbox_http::{Failure, IdempotencyLayer};
 use inbox_postgres::PostgresInbox;
-use inbox_test_support::Logs;
+use inbox_test_support::{Logs, OneMessage};
 use sqlx::PgPool;
 use tracing::Level;
 

@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{MessageId, NewMessage, Pending, Result, Upkeep};
+use inbox_test_support::OneMessage;
 use tokio::time::{Instant, sleep};
 
 use crate::{Billing, Database, HOUR, LIMITS, SECOND, Test, enqueue, messages, open, take_all, with_keys};

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::{Lease, Pending, Transactions};
+use inbox_test_support::OneMessage;
 use tokio::time::sleep;
 
 use crate::{Billing, Database, HOUR, SECOND, Test, enqueue, messages, open, take_all};

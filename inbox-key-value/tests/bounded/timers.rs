@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use inbox_consumer::Consumer;
 use inbox_core::for_consumers::timers::Slot;
-use inbox_core::{Pending, Timer, Transactions};
+use inbox_core::{Timer, Transactions};
 use inbox_key_value::{KeyValue, Scan};
+use inbox_test_support::OneMessage;
 use tokio::time::sleep;
 
 use crate::{Billing, Database, HOUR, SECOND, Test, open};

@@ -13,6 +13,7 @@ use inbox_mongodb::mongodb::event::EventHandler;
 use inbox_mongodb::mongodb::event::command::CommandEvent;
 use inbox_mongodb::mongodb::{ClientSession, options::ClientOptions};
 use inbox_test_servers::MongoDb;
+use inbox_test_support::OneMessage;
 use parking_lot::Mutex;
 
 use crate::place::{HOUR, PATIENCE, Place, fail, id};

@@ -8,6 +8,7 @@ use inbox_core::{
 };
 use inbox_mongodb::MongoInbox;
 use inbox_test_servers::MongoDbReplicaSet;
+use inbox_test_support::OneMessage;
 
 use crate::place::{HOUR, HasRun, Place, WAIT, id, open, process, write_effect};
 

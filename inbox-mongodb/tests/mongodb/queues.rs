@@ -9,6 +9,7 @@ use inbox_core::{Inbox, Key, Lease, Message, NewMessage, Pending, PendingMessage
 use inbox_mongodb::mongodb::bson::doc;
 use inbox_mongodb::{MongoInbox, MongoTx};
 use inbox_test_servers::MongoDb;
+use inbox_test_support::OneMessage;
 use parking_lot::Mutex;
 
 use crate::place::{HOUR, PATIENCE, Place, id};

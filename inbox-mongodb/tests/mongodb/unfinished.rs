@@ -10,6 +10,7 @@ use inbox_core::{
 };
 use inbox_mongodb::mongodb::bson::doc;
 use inbox_mongodb::{MongoInbox, MongoTx};
+use inbox_test_support::OneMessage;
 use tokio::sync::Notify;
 
 use crate::consumer::is_done;

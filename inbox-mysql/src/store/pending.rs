@@ -2,7 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::store::internal::with_single_forms;
 use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, ConsumerGroup, EnqueueIn, Enqueued, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts,
@@ -14,113 +13,126 @@ use super::MySqlInbox;
 use crate::pending::savepoint::all_or_nothing;
 use crate::transaction::{MySqlTx, Owner, retry_on_conflict};
 
-with_single_forms!(
-    MySqlTx,
-    impl Pending for MySqlInbox {
-        /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput), and stores none of the messages,
-        /// if one of them is larger than the server's `max_allowed_packet`.
-        async fn park_batch(&self, tx: &mut MySqlTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-            self.pending.park(tx, messages).await
-        }
-
-        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            retry_on_conflict(|| self.pending.take(group, take)).await
-        }
-
-        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-            retry_on_conflict(|| self.pending.acquire(key, lease)).await
-        }
-
-        async fn settle_batch(
-            &self,
-            tx: &mut MySqlTx,
-            group: &ConsumerGroup,
-            leases: &[Lease],
-        ) -> Result<Vec<Option<PendingState>>> {
-            self.pending.settle(tx, group, leases).await
-        }
-
-        /// Opens a spare connection if the pool has none left.
-        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-            retry_on_conflict(|| self.pending.renew(group, leases, duration)).await
-        }
-
-        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> { self.pending.fail(key, token, error, retry_after).await }
-
-        async fn replace(
-            &self,
-            tx: &mut MySqlTx,
-            key: &Key,
-            new: Option<(&PendingMessage, Due)>,
-        ) -> Result<Option<PendingMessage>> {
-            if tx.markers.as_ref().is_some_and(|markers| markers.has_settled(key)) {
-                return Ok(None);
-            }
-            tx.session.restores_database = true;
-            let previous = self.pending.replace(&mut tx.conn, Owner::Store, &mut tx.enqueues, key, new).await;
-            tx.close_if_broken(previous)
-        }
-
-        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> { self.pending.block(key, token, error).await }
-
-        async fn blocked_keys(&self, tx: &mut MySqlTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> { self.pending.blocked_keys(tx, group, keys).await }
-
-        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> { self.pending.find(key).await }
-
-        async fn list_pending(
-            &self,
-            group: &ConsumerGroup,
-            state: Option<PendingState>,
-            after: Option<&PendingMessage>,
-            limit: u32,
-        ) -> Result<Vec<PendingMessage>> { self.pending.list(group, state, after, limit).await }
-
-        async fn bring_forward(
-            &self,
-            group: &ConsumerGroup,
-            reason: &str,
-            from: SystemTime,
-            limit: u32,
-        ) -> Result<Vec<SystemTime>> {
-            retry_on_conflict(|| self.pending.bring_forward(group, reason, from, limit)).await
-        }
-
-        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> { self.pending.count(group).await }
-
-        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-            self.pending.scan(group, page).await
-        }
-
-        async fn change_batch(
-            &self,
-            group: &ConsumerGroup,
-            change: PendingChange,
-            messages: &[Revision],
-        ) -> Result<Vec<bool>> {
-            retry_on_conflict(|| self.pending.change_batch(group, change, messages)).await
-        }
-
-        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            retry_on_conflict(|| self.pending.repair(repaired)).await
-        }
-
-        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-            self.pending.queues(group, ordering_key, limit).await
-        }
+#[async_trait]
+impl Pending for MySqlInbox {
+    /// Returns [`ErrorKind::InvalidInput`](inbox_core::ErrorKind::InvalidInput), and stores none of the messages,
+    /// if one of them is larger than the server's `max_allowed_packet`.
+    async fn park_batch(&self, tx: &mut MySqlTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        self.pending.park(tx, messages).await
     }
-);
 
-impl MySqlInbox {
-    /// Releases leases without counting the attempts. If `reason` is `None`, each message keeps its previous error
-    /// text.
-    async fn give_back(
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        retry_on_conflict(|| self.pending.take(group, take)).await
+    }
+
+    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        retry_on_conflict(|| self.pending.acquire(key, lease)).await
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut MySqlTx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        self.pending.settle(tx, group, leases).await
+    }
+
+    /// Opens a spare connection if the pool has none left.
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        retry_on_conflict(|| self.pending.renew(group, leases, duration)).await
+    }
+
+    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        self.pending.fail(key, token, error, retry_after).await
+    }
+
+    async fn replace(
+        &self,
+        tx: &mut MySqlTx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        if tx.markers.as_ref().is_some_and(|markers| markers.has_settled(key)) {
+            return Ok(None);
+        }
+        tx.session.restores_database = true;
+        let previous = self
+            .pending
+            .replace(&mut tx.conn, Owner::Store, &mut tx.enqueues, key, new)
+            .await;
+        tx.close_if_broken(previous)
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.pending.block(key, token, error).await
+    }
+
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        retry_on_conflict(|| self.pending.release(group, leases, None, Duration::ZERO)).await
+    }
+
+    async fn postpone_batch(
         &self,
         group: &ConsumerGroup,
         leases: &[Lease],
-        reason: Option<&str>,
+        reason: &str,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        retry_on_conflict(|| self.pending.release(group, leases, reason, delay)).await
+        retry_on_conflict(|| self.pending.release(group, leases, Some(reason), delay)).await
+    }
+
+    async fn blocked_keys(&self, tx: &mut MySqlTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+        self.pending.blocked_keys(tx, group, keys).await
+    }
+
+    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+        self.pending.find(key).await
+    }
+
+    async fn list_pending(
+        &self,
+        group: &ConsumerGroup,
+        state: Option<PendingState>,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        self.pending.list(group, state, after, limit).await
+    }
+
+    async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
+        retry_on_conflict(|| self.pending.bring_forward(group, reason, from, limit)).await
+    }
+
+    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        self.pending.count(group).await
+    }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        self.pending.scan(group, page).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        retry_on_conflict(|| self.pending.change_batch(group, change, messages)).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        retry_on_conflict(|| self.pending.repair(repaired)).await
+    }
+
+    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        self.pending.queues(group, ordering_key, limit).await
     }
 }
 

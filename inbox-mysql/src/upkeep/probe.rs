@@ -66,7 +66,8 @@ async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<boo
     ];
     let mut message = PendingMessage::new(group.clone(), Message::new(key.id(), ""), PendingState::Waiting);
     message.ordering_key = Some(ordering_key);
-    Ok(store.park(tx, &message, Duration::ZERO).await? && tx.script(searches).await?.rows.len() == 2)
+    let parked = store.park_batch(tx, &[(&message, Duration::ZERO)]).await?;
+    Ok(parked == [true] && tx.script(searches).await?.rows.len() == 2)
 }
 
 /// Fails if a privilege or an index needed for purging or listing messages is missing.

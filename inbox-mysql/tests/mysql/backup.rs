@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_core::{NewMessage, Pending};
-use inbox_test_support::eventually;
+use inbox_core::NewMessage;
+use inbox_test_support::{OneMessage, eventually};
 
 use crate::database::sqlx::{Row, raw_sql};
 use crate::database::{Database, pool};

@@ -9,7 +9,7 @@ use inbox_core::{
     Cancellation, ClaimIn, EnqueueIn, Enqueued, ErrorKind, Inbox, NewMessage, Pending, Timer, Transactions,
 };
 use inbox_mysql::sqlx::{self, MySqlConnection, Row, raw_sql};
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 use tokio::sync::Barrier;
 
 use crate::consumer::{broker, is_done, run_during};

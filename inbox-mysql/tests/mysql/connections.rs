@@ -1,6 +1,7 @@
 //! The connections that stores need besides their caller's.
 
-use inbox_core::{Enqueued, Inbox, NewMessage, Pending};
+use inbox_core::{Enqueued, Inbox, NewMessage};
+use inbox_test_support::OneMessage;
 
 use crate::database::{Database, Store, id, pool};
 use crate::messages::HOUR;

@@ -2,8 +2,9 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use inbox_core::{Delivery, EarlyEnd, ErrorKind, Inbox, Outcome, Pending, Transactions, Upkeep};
+use inbox_core::{Delivery, EarlyEnd, ErrorKind, Inbox, Outcome, Transactions, Upkeep};
 use inbox_mysql::{MySqlInbox, MySqlTx, sqlx};
+use inbox_test_support::OneMessage;
 use sqlx::raw_sql;
 
 use crate::database::{Database, id, ids, process, write_effect};

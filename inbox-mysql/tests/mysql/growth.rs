@@ -6,7 +6,7 @@ use std::{env, fs};
 
 use inbox_core::{NewMessage, Pending, PendingChange, PendingState, Revision, ScanPage, Take, Transactions, Upkeep};
 use inbox_test_servers::mysql_url;
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 
 use crate::database::Database;
 use crate::messages::{HOUR, park, waiting};

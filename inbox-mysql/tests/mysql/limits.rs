@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_core::{ErrorKind, Inbox, InboxStore, Outcome, Pending, Transactions};
 use inbox_mysql::{MySqlInbox, sqlx};
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 use sqlx::{AssertSqlSafe, raw_sql};
 use tokio::sync::watch;
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use inbox_core::{Inbox, Pending, PendingMessage, Transactions};
 use inbox_mysql::{MySqlInbox, sqlx};
+use inbox_test_support::OneMessage;
 
 use crate::database::{Database, id};
 use crate::messages::{HOUR, park, take, waiting, work};

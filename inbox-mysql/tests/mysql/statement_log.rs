@@ -3,9 +3,9 @@
 use std::process::Command;
 use std::time::Duration;
 
-use inbox_core::{Inbox, NewMessage, Pending, Timer, Transactions};
+use inbox_core::{Inbox, NewMessage, Timer, Transactions};
 use inbox_mysql::sqlx::{ConnectOptions, raw_sql};
-use inbox_test_support::{Logs, eventually};
+use inbox_test_support::{Logs, OneMessage, eventually};
 use parking_lot::Mutex;
 use tracing::Level;
 

@@ -6,11 +6,10 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use inbox_consumer::Consumer;
 use inbox_core::{
-    BoxError, Delivery, EarlyEnd, Inbox, NewMessage, Outcome, Pending, PendingState, Purge, Result, Transactions,
-    Upkeep,
+    BoxError, Delivery, EarlyEnd, Inbox, NewMessage, Outcome, PendingState, Purge, Result, Transactions, Upkeep,
 };
 use inbox_mysql::{MySqlInbox, MySqlTx, sqlx};
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 use sqlx::{ConnectOptions, raw_sql};
 use tokio::sync::{Notify, oneshot};
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox_core::{Acquired, ErrorKind, Inbox, Pending, PendingState, Purge, Transactions, Upkeep};
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::MySql;
+use inbox_test_support::OneMessage;
 
 use crate::database::{Database, assert_nothing_to_fix, id, pool, process};
 use crate::sql::assert_table_is_unsuitable;

@@ -3,7 +3,6 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_core::store::Due;
-use inbox_core::store::internal::with_single_forms;
 use inbox_core::{
     Acquired, ConsumerGroup, EnqueueIn, Enqueued, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts,
     PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait,
@@ -15,133 +14,128 @@ use crate::pending::{CancelGuard, Cursor};
 use crate::transaction::PostgresTx;
 
 // The batch methods handle many messages per statement, instead of running a statement for each message.
-with_single_forms!(
-    PostgresTx<P>,
-    impl<P: Pool> Pending for PostgresInbox<P> {
-        async fn park_batch(
-            &self,
-            tx: &mut PostgresTx<P>,
-            messages: &[(&PendingMessage, Duration)],
-        ) -> Result<Vec<bool>> {
-            self.messages().park(tx, messages).await
-        }
-
-        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            self.messages().take_due(group, take).await
-        }
-
-        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-            self.messages().acquire(key, lease).await
-        }
-
-        async fn settle_batch(
-            &self,
-            tx: &mut PostgresTx<P>,
-            group: &ConsumerGroup,
-            leases: &[Lease],
-        ) -> Result<Vec<Option<PendingState>>> {
-            self.messages().settle_all(tx, group, leases).await
-        }
-
-        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-            self.messages().renew(group, leases, duration).await
-        }
-
-        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-            self.messages().fail(key, token, error, retry_after).await
-        }
-
-        async fn bring_forward(
-            &self,
-            group: &ConsumerGroup,
-            reason: &str,
-            from: SystemTime,
-            limit: u32,
-        ) -> Result<Vec<SystemTime>> {
-            self.messages().bring_forward(group, reason, from, limit).await
-        }
-
-        /// Takes one round trip, and one more for a message with an ordering key.
-        async fn replace(
-            &self,
-            tx: &mut PostgresTx<P>,
-            key: &Key,
-            new: Option<(&PendingMessage, Due)>,
-        ) -> Result<Option<PendingMessage>> {
-            tx.note_transfer(|| new.map_or(0, |(pending, _)| pending.message.size()));
-            let (conn, identity) = tx.parts();
-            let previous = self.messages().replace_on(conn, identity, key, new).await;
-            tx.close_if_broken(previous)
-        }
-
-        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-            self.messages().block(key, token, error).await
-        }
-
-        async fn blocked_keys(
-            &self,
-            tx: &mut PostgresTx<P>,
-            group: &ConsumerGroup,
-            keys: &[String],
-        ) -> Result<Vec<String>> {
-            self.messages().blocked_keys(tx, group, keys).await
-        }
-
-        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-            self.messages().find(key).await
-        }
-
-        async fn list_pending(
-            &self,
-            group: &ConsumerGroup,
-            state: Option<PendingState>,
-            after: Option<&PendingMessage>,
-            limit: u32,
-        ) -> Result<Vec<PendingMessage>> {
-            self.messages().list(group, state, after, limit).await
-        }
-
-        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-            self.messages().count_all(group).await
-        }
-
-        async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
-            self.messages().listen_for(group, wake).await
-        }
-
-        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-            self.messages().scan_pending(group, page).await
-        }
-
-        async fn change_batch(
-            &self,
-            group: &ConsumerGroup,
-            change: PendingChange,
-            messages: &[Revision],
-        ) -> Result<Vec<bool>> {
-            self.messages().change_batch(group, change, messages).await
-        }
-
-        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            self.messages().repair(repaired).await
-        }
-
-        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-            self.messages().queues(group, ordering_key, limit).await
-        }
+#[async_trait]
+impl<P: Pool> Pending for PostgresInbox<P> {
+    async fn park_batch(&self, tx: &mut PostgresTx<P>, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        self.messages().park(tx, messages).await
     }
-);
 
-impl<P: Pool> PostgresInbox<P> {
-    /// Releases leases without counting their attempts. If `reason` is `None`, each message keeps its stored error.
-    async fn give_back(
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.messages().take_due(group, take).await
+    }
+
+    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        self.messages().acquire(key, lease).await
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        self.messages().settle_all(tx, group, leases).await
+    }
+
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        self.messages().renew(group, leases, duration).await
+    }
+
+    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        self.messages().fail(key, token, error, retry_after).await
+    }
+
+    async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
+        self.messages().bring_forward(group, reason, from, limit).await
+    }
+
+    /// Takes one round trip, and one more for a message with an ordering key.
+    async fn replace(
+        &self,
+        tx: &mut PostgresTx<P>,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        tx.note_transfer(|| new.map_or(0, |(pending, _)| pending.message.size()));
+        let (conn, identity) = tx.parts();
+        let previous = self.messages().replace_on(conn, identity, key, new).await;
+        tx.close_if_broken(previous)
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.messages().block(key, token, error).await
+    }
+
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        self.messages().release(group, leases, None, Duration::ZERO).await
+    }
+
+    async fn postpone_batch(
         &self,
         group: &ConsumerGroup,
         leases: &[Lease],
-        reason: Option<&str>,
+        reason: &str,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        self.messages().release(group, leases, reason, delay).await
+        self.messages().release(group, leases, Some(reason), delay).await
+    }
+
+    async fn blocked_keys(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        keys: &[String],
+    ) -> Result<Vec<String>> {
+        self.messages().blocked_keys(tx, group, keys).await
+    }
+
+    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+        self.messages().find(key).await
+    }
+
+    async fn list_pending(
+        &self,
+        group: &ConsumerGroup,
+        state: Option<PendingState>,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        self.messages().list(group, state, after, limit).await
+    }
+
+    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        self.messages().count_all(group).await
+    }
+
+    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        self.messages().listen_for(group, wake).await
+    }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        self.messages().scan_pending(group, page).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        self.messages().change_batch(group, change, messages).await
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        self.messages().repair(repaired).await
+    }
+
+    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        self.messages().queues(group, ordering_key, limit).await
     }
 }
 

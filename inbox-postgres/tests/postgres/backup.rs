@@ -6,7 +6,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use inbox_core::{Inbox, Lease, NewMessage, Pending, PendingMessage, Purge, Take, Transactions, Upkeep};
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 
 use crate::database::sqlx::{self, Postgres, raw_sql};
 use crate::database::{Database, Server, Store, id, pool};

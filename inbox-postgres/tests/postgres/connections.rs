@@ -8,7 +8,7 @@ use inbox_core::{ConsumerGroup, Enqueued, ErrorKind, Inbox, NewMessage, Outcome,
 use inbox_postgres::sqlx::postgres::PgListener;
 use inbox_postgres::{Builder, PostgresInbox, sqlx};
 use inbox_test_servers::{PgBouncer, postgres_url};
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 use tokio::task::JoinHandle;
 
 use crate::database::{Database, Pool, PoolOptions, Store, id, pool, process, proxy};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_core::{EnqueueIn, Enqueued, Inbox, NewMessage, Pending};
-use inbox_test_support::eventually;
+use inbox_core::{EnqueueIn, Enqueued, Inbox, NewMessage};
+use inbox_test_support::{OneMessage, eventually};
 
 use crate::database::{Database, Store, id, pool, proxy};
 

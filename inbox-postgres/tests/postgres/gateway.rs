@@ -5,10 +5,10 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use inbox_consumer::Consumer;
-use inbox_core::{ErrorKind, Inbox, Outcome, Pending, RetryPolicy};
+use inbox_core::{ErrorKind, Inbox, Outcome, RetryPolicy};
 use inbox_postgres::PostgresInbox;
 use inbox_test_servers::{Gateway, PgBouncer, Reaction, Traffic};
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 
 use crate::consumer::{broker, finished, run_during};
 use crate::database::{Database, id};

@@ -3,6 +3,7 @@
 use inbox_core::{Inbox, NewMessage, Pending, ScanPage, Take, Transactions, Upkeep};
 use inbox_postgres::PostgresInbox;
 use inbox_test_servers::postgres_url;
+use inbox_test_support::OneMessage;
 
 use crate::database::Database;
 use crate::support::driver::{Driver, for_each_driver};

@@ -8,7 +8,7 @@ use inbox_core::{
 };
 use inbox_postgres::{PostgresInbox, PostgresTx};
 use inbox_test_servers::PgBouncer;
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 
 use crate::database::{Database, id, ids, process};
 use crate::sql::lease;

@@ -126,6 +126,7 @@ async fn check_fails_if_consumers_cannot_tell_the_ids_of_their_group() {
 #[tokio::test]
 async fn sqlx_0_8_without_a_cache_leaks_only_prepared_statements() {
     use inbox_core::Pending;
+    use inbox_test_support::OneMessage;
     use sqlx_core_0_8::executor::Executor;
     use sqlx_postgres_0_8::{PgConnectOptions, PgPoolOptions};
 

@@ -7,7 +7,7 @@ use inbox_core::{
     Answer, BoxError, Delivery, ErrorKind, Headers, Inbox, Outcome, Pending, PendingState, SchemaVersion,
     SetupProgress, Transactions, Upkeep,
 };
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 
 use crate::database::{Database, Store, id, pool, process, write_effect};
 

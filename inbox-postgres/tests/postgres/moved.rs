@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use inbox_core::{Inbox, NewMessage, Pending, Transactions, Upkeep};
+use inbox_core::{Inbox, NewMessage, Transactions, Upkeep};
+use inbox_test_support::OneMessage;
 
 use crate::database::{Database, Store, pool};
 

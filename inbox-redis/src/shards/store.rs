@@ -12,7 +12,6 @@ use std::num::NonZeroUsize;
 use std::time::{Duration, SystemTime};
 
 use futures_util::future::try_join_all;
-use inbox_core::store::internal::with_single_forms;
 use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
@@ -45,16 +44,6 @@ impl Shards {
     fn shard_of(&self, tx: &RedisTx) -> &RedisInbox {
         let shard = self.stores().iter().find(|store| store.pending.shares_slot_with(tx));
         shard.unwrap_or(&self.stores()[0])
-    }
-
-    async fn give_back(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: Option<&str>,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.single_store()?.give_back(group, leases, reason, delay).await
     }
 
     /// Runs `operation` on each shard in sequence and collects the results.
@@ -429,149 +418,170 @@ impl Upkeep for Shards {
     }
 }
 
-with_single_forms!(
-    RedisTx,
-    impl Pending for Shards {
-        async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
-            self.single_store()?.acquire(key, lease).await
-        }
-
-        async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-            self.single_store()?.fail(key, token, error, retry_after).await
-        }
-
-        /// Replaces the message in the shard of `tx`.
-        async fn replace(
-            &self,
-            tx: &mut RedisTx,
-            key: &Key,
-            new: Option<(&PendingMessage, Due)>,
-        ) -> Result<Option<PendingMessage>> {
-            self.shard_of(tx).replace(tx, key, new).await
-        }
-
-        async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-            self.single_store()?.block(key, token, error).await
-        }
-
-        async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
-            let listeners = self.stores().iter().map(|store| store.listen(group, wake));
-            try_join_all(listeners).await.map(drop)
-        }
-
-        async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
-            self.single_store()?.blocked_keys(tx, group, keys).await
-        }
-
-        async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
-            self.map_shards(|store| store.find_pending(key)).await.map(first_found)
-        }
-
-        async fn list_pending(
-            &self,
-            group: &ConsumerGroup,
-            state: Option<PendingState>,
-            after: Option<&PendingMessage>,
-            limit: u32,
-        ) -> Result<Vec<PendingMessage>> {
-            operators::list(self, group, state, after, limit).await
-        }
-
-        async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
-            let mut sum = PendingCounts::default();
-            for counts in self.map_shards(|store| store.count_pending(group)).await? {
-                sum.waiting += counts.waiting;
-                sum.running += counts.running;
-                sum.dead += counts.dead;
-                sum.discarded += counts.discarded;
-                sum.leased += counts.leased;
-                sum.oldest_waiting = sum.oldest_waiting.into_iter().chain(counts.oldest_waiting).min();
-                sum.oldest_running = sum.oldest_running.into_iter().chain(counts.oldest_running).min();
-                sum.oldest_dead = sum.oldest_dead.into_iter().chain(counts.oldest_dead).min();
-            }
-            Ok(sum)
-        }
-
-        async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
-            self.single_store()?.park_batch(tx, messages).await
-        }
-
-        async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-            self.single_store()?.take_batch(group, take).await
-        }
-
-        async fn settle_batch(
-            &self,
-            tx: &mut RedisTx,
-            group: &ConsumerGroup,
-            leases: &[Lease],
-        ) -> Result<Vec<Option<PendingState>>> {
-            self.single_store()?.settle_batch(tx, group, leases).await
-        }
-
-        async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
-            self.single_store()?.renew_batch(group, leases, duration).await
-        }
-
-        /// Merges the queues of all shards. An ordering key used in several shards has a separate queue in each.
-        async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
-            let per_shard = self.map_shards(|store| store.queues(group, ordering_key, limit)).await?;
-            let mut queues = per_shard.concat();
-            queues.sort_by_key(|queue| (Reverse(queue.length), queue.first));
-            queues.truncate(limit as usize);
-            Ok(queues)
-        }
-
-        async fn bring_forward(
-            &self,
-            group: &ConsumerGroup,
-            reason: &str,
-            from: SystemTime,
-            limit: u32,
-        ) -> Result<Vec<SystemTime>> {
-            let mut times = Vec::new();
-            for store in self.stores() {
-                let left = limit as usize - times.len();
-                times.extend(store.pending.bring_forward(group, reason, from, left).await?);
-            }
-            Ok(times)
-        }
-
-        async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
-            let mut merged = Vec::new();
-            for store in self.stores() {
-                merged.extend(store.scan_pending(group, page).await?);
-                merged.sort_by_key(operators::position);
-                merged.truncate(page.limit as usize);
-            }
-            Ok(merged)
-        }
-
-        async fn visit_pending(&self, group: &ConsumerGroup, since: SystemTime, visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send)) -> Result<()> {
-            self.single_store()?.visit_pending(group, since, visit).await
-        }
-
-        async fn change_batch(
-            &self,
-            group: &ConsumerGroup,
-            change: PendingChange,
-            messages: &[Revision],
-        ) -> Result<Vec<bool>> {
-            let results = self.map_shards(|store| store.change_batch(group, change, messages)).await?;
-            let is_changed = |index: usize| results.iter().any(|changed| changed[index]);
-            Ok((0..messages.len()).map(is_changed).collect())
-        }
-
-        async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
-            for store in self.stores() {
-                if store.repair(repaired).await? {
-                    return Ok(true);
-                }
-            }
-            Ok(false)
-        }
+#[async_trait]
+impl Pending for Shards {
+    async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
+        self.single_store()?.acquire(key, lease).await
     }
-);
+
+    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        self.single_store()?.fail(key, token, error, retry_after).await
+    }
+
+    /// Replaces the message in the shard of `tx`.
+    async fn replace(
+        &self,
+        tx: &mut RedisTx,
+        key: &Key,
+        new: Option<(&PendingMessage, Due)>,
+    ) -> Result<Option<PendingMessage>> {
+        self.shard_of(tx).replace(tx, key, new).await
+    }
+
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.single_store()?.block(key, token, error).await
+    }
+
+    async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
+        let listeners = self.stores().iter().map(|store| store.listen(group, wake));
+        try_join_all(listeners).await.map(drop)
+    }
+
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        self.single_store()?.release_batch(group, leases).await
+    }
+
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        self.single_store()?.postpone_batch(group, leases, reason, delay).await
+    }
+
+    async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
+        self.single_store()?.blocked_keys(tx, group, keys).await
+    }
+
+    async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {
+        self.map_shards(|store| store.find_pending(key)).await.map(first_found)
+    }
+
+    async fn list_pending(
+        &self,
+        group: &ConsumerGroup,
+        state: Option<PendingState>,
+        after: Option<&PendingMessage>,
+        limit: u32,
+    ) -> Result<Vec<PendingMessage>> {
+        operators::list(self, group, state, after, limit).await
+    }
+
+    async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
+        let mut sum = PendingCounts::default();
+        for counts in self.map_shards(|store| store.count_pending(group)).await? {
+            sum.waiting += counts.waiting;
+            sum.running += counts.running;
+            sum.dead += counts.dead;
+            sum.discarded += counts.discarded;
+            sum.leased += counts.leased;
+            sum.oldest_waiting = sum.oldest_waiting.into_iter().chain(counts.oldest_waiting).min();
+            sum.oldest_running = sum.oldest_running.into_iter().chain(counts.oldest_running).min();
+            sum.oldest_dead = sum.oldest_dead.into_iter().chain(counts.oldest_dead).min();
+        }
+        Ok(sum)
+    }
+
+    async fn park_batch(&self, tx: &mut RedisTx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        self.single_store()?.park_batch(tx, messages).await
+    }
+
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        self.single_store()?.take_batch(group, take).await
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut RedisTx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        self.single_store()?.settle_batch(tx, group, leases).await
+    }
+
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        self.single_store()?.renew_batch(group, leases, duration).await
+    }
+
+    /// Merges the queues of all shards. An ordering key used in several shards has a separate queue in each.
+    async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
+        let per_shard = self
+            .map_shards(|store| store.queues(group, ordering_key, limit))
+            .await?;
+        let mut queues = per_shard.concat();
+        queues.sort_by_key(|queue| (Reverse(queue.length), queue.first));
+        queues.truncate(limit as usize);
+        Ok(queues)
+    }
+
+    async fn bring_forward(
+        &self,
+        group: &ConsumerGroup,
+        reason: &str,
+        from: SystemTime,
+        limit: u32,
+    ) -> Result<Vec<SystemTime>> {
+        let mut times = Vec::new();
+        for store in self.stores() {
+            let left = limit as usize - times.len();
+            times.extend(store.pending.bring_forward(group, reason, from, left).await?);
+        }
+        Ok(times)
+    }
+
+    async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
+        let mut merged = Vec::new();
+        for store in self.stores() {
+            merged.extend(store.scan_pending(group, page).await?);
+            merged.sort_by_key(operators::position);
+            merged.truncate(page.limit as usize);
+        }
+        Ok(merged)
+    }
+
+    async fn visit_pending(
+        &self,
+        group: &ConsumerGroup,
+        since: SystemTime,
+        visit: &mut (dyn for<'m> FnMut(&'m PendingMessage) + Send),
+    ) -> Result<()> {
+        self.single_store()?.visit_pending(group, since, visit).await
+    }
+
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        let results = self
+            .map_shards(|store| store.change_batch(group, change, messages))
+            .await?;
+        let is_changed = |index: usize| results.iter().any(|changed| changed[index]);
+        Ok((0..messages.len()).map(is_changed).collect())
+    }
+
+    async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {
+        for store in self.stores() {
+            if store.repair(repaired).await? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}
 
 /// Adds the shards' findings to `health`. Shards on one server have the same findings, which are added only once.
 fn merge(shards: &[Health], health: &mut Health) {

@@ -9,6 +9,7 @@ use inbox_core::{
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::Fault;
+use inbox_test_support::OneMessage;
 
 use crate::{Database, id, proxy_before};
 

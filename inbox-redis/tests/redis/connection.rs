@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use inbox_core::{ErrorKind, Outcome, Pending, RetryPolicy, Transactions, Upkeep};
+use inbox_core::{ErrorKind, Outcome, RetryPolicy, Transactions, Upkeep};
 use inbox_redis::RedisInbox;
 use inbox_test_servers::{Fault, Redis};
+use inbox_test_support::OneMessage;
 use tokio::net::TcpListener;
 
 use crate::{Database, address, id, proxy_before};

@@ -5,10 +5,11 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use inbox_consumer::{Consumer, MemoryBroker};
-use inbox_core::{BoxError, Message, Outcome, Pending};
+use inbox_core::{BoxError, Message, Outcome};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::Redis;
+use inbox_test_support::OneMessage;
 use tokio::sync::{Notify, oneshot};
 
 use crate::{Database, WAIT, id};

@@ -6,7 +6,7 @@ use inbox_consumer::Outbox;
 use inbox_core::{Delivery, Enqueued, ErrorKind, Inbox, NewMessage, Pending, Transactions};
 use inbox_redis::RedisInbox;
 use inbox_test_servers::{Redis, redis_url, unique_name};
-use inbox_test_support::cancel_at;
+use inbox_test_support::{OneMessage, cancel_at};
 
 use crate::{Database, id, proxy_before};
 

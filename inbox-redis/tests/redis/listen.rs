@@ -7,6 +7,7 @@ use std::time::Duration;
 use inbox_core::{ConsumerGroup, Enqueued, ErrorKind, Inbox, NewMessage, Pending, Result, Transactions};
 use inbox_redis::RedisInbox;
 use inbox_test_servers::{Redis, redis_url, unique_name};
+use inbox_test_support::OneMessage;
 use tokio::task::JoinHandle;
 
 use crate::{Database, WAIT, id, proxy_before};

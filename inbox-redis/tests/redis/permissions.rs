@@ -6,13 +6,13 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{
-    BoxError, Checkpoints, Delivery, ErrorKind, Inbox, Message, Outcome, Pending, PendingMessage, PendingState, Purge,
+    BoxError, Checkpoints, Delivery, ErrorKind, Inbox, Message, Outcome, PendingMessage, PendingState, Purge,
     Transactions, Upkeep,
 };
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::Redis;
-use inbox_test_support::OutageGauge;
+use inbox_test_support::{OneMessage, OutageGauge};
 
 use crate::{Database, WAIT, id};
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox_core::{Acquired, ErrorKind, Inbox, NewMessage, Pending, PendingMessage, PendingState, Result, Transactions};
 use inbox_redis::{RedisInbox, WaitFor};
 use inbox_test_servers::Redis;
+use inbox_test_support::OneMessage;
 
 use crate::{WAIT, id};
 

@@ -10,6 +10,7 @@ use inbox_core::{
 use inbox_redis::RedisInbox;
 use inbox_redis::redis::cmd;
 use inbox_test_servers::Redis;
+use inbox_test_support::OneMessage;
 use tokio::sync::Notify;
 
 use crate::{Database, id};

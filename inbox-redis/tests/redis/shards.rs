@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use inbox_core::{
-    BoxError, ErrorKind, Inbox, Message, Pending, PendingMessage, PendingState, Result, Transactions, Upkeep,
-};
+use inbox_core::{BoxError, ErrorKind, Inbox, Message, PendingMessage, PendingState, Result, Transactions, Upkeep};
 use inbox_redis::{RedisInbox, Servers, Shards};
 use inbox_test_servers::{Redis, redis_url, unique_name};
+use inbox_test_support::OneMessage;
 
 use crate::id;
 

@@ -9,7 +9,7 @@ use inbox_core::{BoxError, ConsumerGroup, ErrorKind, Inbox, Pending, Purge, Tran
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::RedisCluster;
-use inbox_test_support::Wait;
+use inbox_test_support::{OneMessage, Wait};
 
 use crate::load::Load;
 use crate::{assert_wakes, connect, id, patiently, query, timeline};

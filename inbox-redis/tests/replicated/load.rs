@@ -7,6 +7,7 @@ use std::time::Duration;
 use inbox_core::{BoxError, Delivery, Inbox, Message, Pending, PendingMessage, PendingState, Result, Transactions};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, Shards};
+use inbox_test_support::OneMessage;
 use tokio::task::JoinSet;
 
 use crate::{id, patiently, query};

@@ -8,6 +8,7 @@ use inbox_consumer::Outbox;
 use inbox_core::{Enqueued, ErrorKind, NewMessage, Pending, Take, Transactions};
 use inbox_sqlite::SqliteTable;
 use inbox_sqlite::rusqlite::limits::Limit;
+use inbox_test_support::OneMessage;
 
 use crate::Database;
 

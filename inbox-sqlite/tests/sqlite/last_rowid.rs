@@ -6,6 +6,7 @@ use inbox_consumer::Outbox;
 use inbox_core::{Message, NewMessage, Pending, PendingMessage, PendingState, Take, Timer, Transactions, Upkeep};
 use inbox_sqlite::SqliteTable;
 use inbox_sqlite::rusqlite::Connection;
+use inbox_test_support::OneMessage;
 
 use crate::{Database, id};
 

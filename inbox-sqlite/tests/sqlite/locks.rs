@@ -8,6 +8,7 @@ use inbox_core::{Acquired, BoxError, ErrorKind, Inbox, Key, Outcome, Pending, Re
 use inbox_sqlite::rusqlite::hooks::{AuthAction, AuthContext, Authorization};
 use inbox_sqlite::rusqlite::{Connection, TransactionBehavior};
 use inbox_sqlite::{SqliteInbox, SqliteTable};
+use inbox_test_support::OneMessage;
 
 use crate::{Database, id, process};
 

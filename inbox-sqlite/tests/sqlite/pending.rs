@@ -7,6 +7,7 @@ use std::time::Duration;
 use inbox_core::{ErrorKind, Inbox, Lease, Message, Pending, PendingMessage, PendingState, Result, Take, Transactions};
 use inbox_sqlite::SqliteInbox;
 use inbox_sqlite::rusqlite::limits::Limit;
+use inbox_test_support::OneMessage;
 
 use crate::{Database, id};
 

@@ -4,10 +4,10 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use inbox_core::{
-    Delivery, ErrorKind, Fingerprint, Inbox, InboxStore, Key, Pending, PendingState, SchemaVersion, SetupProgress,
-    Upkeep,
+    Delivery, ErrorKind, Fingerprint, Inbox, InboxStore, Key, PendingState, SchemaVersion, SetupProgress, Upkeep,
 };
 use inbox_sqlite::{SqliteInbox, SqliteTable, SqliteTx};
+use inbox_test_support::OneMessage;
 use tokio::sync::Notify;
 
 use crate::{Database, id, is_duplicate};

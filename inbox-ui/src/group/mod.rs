@@ -86,7 +86,7 @@ pub(crate) async fn group<S: Upkeep + Pending>(
         @if let Ok(Some(since)) = timers_pause { (pause::timers_banner(&view.group, since, view.mode)) }
         @for hold in &holds.unwrap_or_default() { (crate::holds::banner(&view.group, hold, view.mode)) }
         @if group.is_blocked { (blocked::group_notice(&view.group)) }
-        (tabs(&group, &view, inbox.store().can_replace())) (view.filter.form(&view.group)) (results)
+        (tabs(&group, &view)) (view.filter.form(&view.group)) (results)
         (checkpoints::section(checkpoints))
     };
     let notice = notice.text(&app, &inbox, &view.link()).await?;
@@ -148,7 +148,7 @@ async fn matching_errors<S: Pending>(
     }
 }
 
-fn tabs(group: &GroupSummary, view: &View, has_timers: bool) -> Markup {
+fn tabs(group: &GroupSummary, view: &View) -> Markup {
     let filter = Filter {
         error: None,
         ..view.filter.clone()
@@ -164,7 +164,7 @@ fn tabs(group: &GroupSummary, view: &View, has_timers: bool) -> Markup {
                     }
                 }
             }
-            @if has_timers { (timers::link_to(&view.group)) }
+            (timers::link_to(&view.group))
         }
     }
 }

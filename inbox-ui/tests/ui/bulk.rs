@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::Router;
 use inbox_core::{Inbox, MemoryInbox, MessageId, Pending, PendingMessage, PendingState, Transactions};
 use inbox_sqlite::SqliteInbox;
+use inbox_test_support::OneMessage;
 
 use crate::forms::press;
 use crate::{Answer, billing, dead, get, park, post};

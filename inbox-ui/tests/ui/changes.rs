@@ -6,6 +6,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, StatusCode, header};
 use inbox_core::{ErrorKind, Inbox, MemoryInbox, MessageId, Pending, PendingState};
+use inbox_test_support::OneMessage;
 
 use crate::down::Down;
 use crate::{billing, dead, get, park, post, send};

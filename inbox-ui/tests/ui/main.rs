@@ -27,6 +27,7 @@ use axum::http::{HeaderMap, Request, StatusCode, header};
 use inbox_core::{
     Inbox, InboxStore, MemoryInbox, Message, MessageId, Pending, PendingMessage, PendingState, Transactions, Upkeep,
 };
+use inbox_test_support::OneMessage;
 use inbox_ui::Access;
 use tower::ServiceExt;
 

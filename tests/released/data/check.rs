@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{Outbox, Publisher};
+use inbox_core::store::change_one;
 use inbox_core::{
     Answer, BoxError, Enqueued, ErrorKind, Fingerprint, Inbox, Message, Outcome, Pending, PendingChange, PendingFilter,
     PendingMessage, PendingState, Result, SchemaVersion, Transactions, Upkeep, async_trait,
@@ -124,8 +125,11 @@ pub(crate) async fn make_due<S: Pending>(inbox: &Inbox<S>) {
         if pending.available_at.is_some_and(|due| due > SystemTime::now()) {
             let (store, key) = (inbox.store(), pending.key());
             let is_due = match pending.state {
-                PendingState::Waiting => store.retry(&key).await,
-                _ => store.renew(&key, pending.message.token, Duration::ZERO).await,
+                PendingState::Waiting => change_one(store, &key, PendingChange::Retry).await,
+                _ => store
+                    .renew_batch(key.group(), &[pending.message.lease()], Duration::ZERO)
+                    .await
+                    .map(|renewed| renewed == [true]),
             };
             assert!(is_due.unwrap(), "{pending:?}");
         }

@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker};
-use inbox_core::{BoxError, Inbox, Message, Pending, PendingState, Transactions};
+use inbox_core::{BoxError, Inbox, Message, Pending, PendingState, Take, Transactions};
 
 use crate::check::make_due;
 use crate::notes::{AWAITING_TURN, INTERRUPTED, Noted, SUSPECT, UNKNOWN_TYPE, route_with_one_attempt};
@@ -31,7 +31,8 @@ async fn earlier_crash_is_recognized<S: Transactions + Pending>(inbox: &Inbox<S>
     assert_eq!(stored.state, PendingState::Waiting);
     make_due(inbox).await;
     // Nobody renews this lease, as after a further crash.
-    let taken = inbox.store().take(inbox.group(), 1, Duration::from_millis(1)).await;
+    let take = Take::new(1, Duration::from_millis(1));
+    let taken = inbox.store().take_batch(inbox.group(), take).await;
     assert_eq!(taken.unwrap().len(), 1);
 
     let runs = Mutex::new(Vec::new());

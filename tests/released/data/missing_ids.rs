@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, IdSource, MemoryBroker, Route, Routes};
-use inbox_core::{Headers, Inbox, Pending, PendingMessage, PendingState, Transactions};
+use inbox_core::{Headers, Inbox, Pending, PendingChange, PendingMessage, PendingState, Revision, Transactions};
 
 /// The id that the fallback finds.
 pub(crate) const LATE_ID: &str = "order-17";
@@ -114,7 +114,11 @@ async fn find<S: Pending>(inbox: &Inbox<S>, origin: &str) -> Option<PendingMessa
 
 pub(crate) async fn retry<S: Pending>(inbox: &Inbox<S>, origin: &str) {
     let dead = find(inbox, origin).await.unwrap();
-    assert!(inbox.store().retry(&dead.key()).await.unwrap());
+    let revisions = [Revision::from(&dead)];
+    let retried = inbox
+        .store()
+        .change_batch(inbox.group(), PendingChange::Retry, &revisions);
+    assert_eq!(retried.await.unwrap(), [true]);
 }
 
 /// Runs a consumer until all deliveries are acked and no message is waiting or running. Returns the number processed.

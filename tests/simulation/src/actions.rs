@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Checkpointing, Outbox};
 use inbox_core::{Inbox, PendingCounts, PendingState};
+use inbox_test_support::OneMessage;
 use tokio::time::{Instant, sleep};
 
 use crate::broker::{Entry, PartitionLog};
@@ -515,9 +516,7 @@ impl World {
                 let dead = inbox.list_pending(PendingState::Dead, None, 1_000).await.unwrap();
                 for dead in dead.into_iter().filter(|dead| !is_in_doubt(dead)) {
                     // A message that was in doubt and has failed since still counts as possibly having effects.
-                    let _ = inbox_core::Pending::retry(inbox.store(), &inbox.key(dead.message.id))
-                        .await
-                        .unwrap();
+                    let _ = inbox.store().retry(&inbox.key(dead.message.id)).await.unwrap();
                 }
             }
             if self.pending().await.is_empty() {

@@ -9,8 +9,9 @@ use inbox_core::store::Due;
 use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     Acquired, Checkpoint, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error,
-    ErrorKind, InboxStore, Key, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingCounts, PendingMessage,
-    PendingState, Purge, Purged, Record, RecordAges, Result, Take, Transactions, Upkeep, async_trait,
+    ErrorKind, InboxStore, Key, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingChange, PendingCounts,
+    PendingMessage, PendingState, Purge, Purged, Record, RecordAges, Result, Revision, Take, Transactions, Upkeep,
+    async_trait,
 };
 use parking_lot::Mutex;
 
@@ -356,16 +357,17 @@ impl Upkeep for Database {
 
 #[async_trait]
 impl Pending for Database {
-    async fn park(&self, tx: &mut Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
-        self.of(tx)?.park(&mut tx.memory, message, delay).await
+    async fn park_batch(&self, tx: &mut Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        self.of(tx)?.park_batch(&mut tx.memory, messages).await
     }
 
-    async fn settle(&self, tx: &mut Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
-        self.of(tx)?.settle(&mut tx.memory, key, token).await
-    }
-
-    fn can_replace(&self) -> bool {
-        true
+    async fn settle_batch(
+        &self,
+        tx: &mut Tx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        self.of(tx)?.settle_batch(&mut tx.memory, group, leases).await
     }
 
     async fn replace(
@@ -381,10 +383,6 @@ impl Pending for Database {
         self.of(tx)?.blocked_keys(&mut tx.memory, group, keys).await
     }
 
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        self.ask(async |memory| memory.take(group, limit, lease).await).await
-    }
-
     async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
         self.ask(async |memory| memory.take_batch(group, take).await).await
     }
@@ -393,17 +391,19 @@ impl Pending for Database {
         self.ask(async |memory| memory.acquire(key, lease).await).await
     }
 
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
-        self.ask(async |memory| memory.renew(key, token, lease).await).await
+    /// Sends one request per lease, so that a network fault can leave some of the leases unrenewed.
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
+        let mut renewed = Vec::new();
+        for &lease in leases {
+            let request = self.ask(async |memory| memory.renew_batch(group, &[lease], duration).await);
+            renewed.extend(request.await?);
+        }
+        Ok(renewed)
     }
 
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
         self.ask(async |memory| memory.fail(key, token, error, retry_after).await)
             .await
-    }
-
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        self.ask(async |memory| memory.release(key, token).await).await
     }
 
     async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
@@ -421,12 +421,18 @@ impl Pending for Database {
             .await
     }
 
-    async fn retry(&self, key: &Key) -> Result<bool> {
-        self.ask(async |memory| memory.retry(key).await).await
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        self.ask(async |memory| memory.block(key, token, error).await).await
     }
 
-    async fn discard(&self, key: &Key) -> Result<bool> {
-        self.ask(async |memory| memory.discard(key).await).await
+    async fn change_batch(
+        &self,
+        group: &ConsumerGroup,
+        change: PendingChange,
+        messages: &[Revision],
+    ) -> Result<Vec<bool>> {
+        self.ask(async |memory| memory.change_batch(group, change, messages).await)
+            .await
     }
 
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use inbox_core::{Key, Pending, PendingMessage, PendingState};
+use inbox_test_support::OneMessage;
 
 use crate::actions::Action;
 use crate::alarms::Kind;

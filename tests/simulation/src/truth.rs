@@ -664,7 +664,7 @@ impl Facts {
     fn check_order(&mut self, entry: Entry) {
         let is_undisturbed = self.setting.is_ordered && self.steps.iter().all(|step| step.action.keeps_order());
         let last = self.last_serials.entry((entry.partition, entry.order % 2)).or_default();
-        // The simulated database cannot block keys, so later messages overtake a dead letter.
+        // A poison message runs only after an operator has retried it, and its place in the order is not checked.
         if is_undisturbed && !is_poison(entry.order) && std::mem::replace(last, entry.serial) > entry.serial {
             self.violate("a message has overtaken one of its key", entry);
         }

@@ -12,7 +12,7 @@ use inbox_core::{
     ConsumerGroup, Enqueued, Inbox, InboxStore, NewMessage, Pending, PendingMessage, PendingState, Result, Take,
     Transactions,
 };
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 use tokio::task::JoinSet;
 
 use self::model::{KEYS, Model, Open, Row, State};
@@ -279,7 +279,7 @@ impl Run<'_> {
             0 | 1 => return self.expire(key).await,
             2 => (State::Due, Some(Duration::ZERO)),
             3 => (State::Delayed, Some(HOUR)),
-            4 if store.can_block_keys() => (State::Blocking, None),
+            4 => (State::Blocking, None),
             _ => (State::Dead, None),
         };
         println!("{} fails, and is {state:?}", places[0]);

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
 
 use custom_store::{Redb, RedbTx};
-use inbox_core::{BoxError, Checkpoints, ErrorKind, Inbox, MessageId, NewMessage, Pending, Transactions, Upkeep};
+use inbox_core::{BoxError, Checkpoints, ErrorKind, Inbox, MessageId, NewMessage, Pending, Take, Transactions, Upkeep};
 use inbox_key_value::{Clock, Entry, KeyValue, KeyValueInbox, Result, Scan, Write, async_trait};
 
 /// A database whose clock stands still.
@@ -70,8 +70,9 @@ async fn keys_and_values_are_those_of_version_1_and_a_newer_one_is_refused() -> 
         .enqueue(&mut tx, NewMessage::new("waiting", "")?.subject("s").delay(minute))
         .await?;
     store.commit(tx).await?;
-    let running = store.take(inbox.group(), 1, minute).await?.remove(0);
-    store.renew(&running.key(), running.message.token, 2 * minute).await?;
+    let running = store.take_batch(inbox.group(), Take::new(1, minute)).await?.remove(0);
+    let leases = [running.message.lease()];
+    store.renew_batch(inbox.group(), &leases, 2 * minute).await?;
     let _ = store.acquire(&inbox.key(MessageId::new("leased")?), minute).await?;
 
     let mut dump = String::new();

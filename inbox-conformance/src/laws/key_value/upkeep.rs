@@ -27,9 +27,12 @@ pub(super) async fn check(cx: &Context, store: &Store, consumer: &Consumer) -> C
 async fn renew(consumer: &Consumer, lease: Lease, duration: Duration) -> Check {
     consumer.cx.step(format!("renewed a lease for {duration:?}"));
     let pending = consumer.pending()?;
-    let key = consumer.key(lease.id);
-    let is_valid = consumer.cx.retry(|| pending.renew(&key, lease.token, duration)).await?;
-    expect(is_valid, "true", is_valid)
+    let leases = [lease];
+    let renewed = consumer
+        .cx
+        .retry(|| pending.renew_batch(&consumer.group, &leases, duration))
+        .await?;
+    expect(renewed == [true], "[true]", format!("{renewed:?}"))
 }
 
 async fn nothing_is_left(cx: &Context, store: &Store, consumer: &Consumer) -> Check {

@@ -11,7 +11,7 @@ use crate::context::{Because, Check, Context, Tasks, expect};
 use crate::pending::{Change, EXPIRED, LONG};
 
 const IGNORES_LATER: &str =
-    "`take` checks only for earlier messages with the ordering key, and misses later ones that are running";
+    "`take_batch` checks only for earlier messages with the ordering key, and misses later ones that are running";
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("busy_keys").await?;
@@ -64,7 +64,7 @@ async fn expired(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
 async fn being_settled(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
         "a retried dead letter, and a later message whose transaction outlasts its lease",
-        "`take` treats an ordering key as free while an open transaction has settled one of its messages",
+        "`take_batch` treats an ordering key as free while an open transaction has settled one of its messages",
     );
     let [first, second] = dead_and_waiting(one).await?;
     let expired = one.take_only(second, EXPIRED).await?;
@@ -121,7 +121,7 @@ async fn committed_late(cx: &Context, one: &Consumer, other: &Consumer) -> Check
 async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     cx.case(
         "a dead letter that is retried and dequeued while a later message is being dequeued",
-        "two concurrent `take` calls do not see each other's uncommitted leases",
+        "two concurrent `take_batch` calls do not see each other's uncommitted leases",
     );
     let [first, second] = dead_and_waiting(one).await?;
     let takers = [(one.clone(), false), (other.clone(), true)].map(|(consumer, retries)| async move {
@@ -172,7 +172,7 @@ async fn finish(consumer: &Consumer, mut running: Vec<Lease>, ids: [MessageId; 2
         consumer
             .expect_not_pending(id)
             .await
-            .because("`take` never returns a message that once had to wait for its ordering key")?;
+            .because("`take_batch` never returns a message that once had to wait for its ordering key")?;
     }
     Ok(())
 }

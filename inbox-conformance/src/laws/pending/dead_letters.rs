@@ -29,7 +29,7 @@ async fn failed(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         other
             .change(change, false)
             .await
-            .because("`retry` or `discard` changes a message that is running")?;
+            .because("`change_batch` retries or discards a message that is running")?;
     }
     one.change(Change::Fail(lease, Some(Duration::MAX)), true).await?;
     let waiting = other.expect_pending(id, PendingState::Waiting, 1).await?;
@@ -64,10 +64,10 @@ async fn failed(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
 async fn discarded(one: &Consumer, other: &Consumer, id: MessageId) -> Check {
     one.expect_duplicate(id)
         .await
-        .because("`discard` deletes the record, so a redelivery is processed again")?;
+        .because("discarding deletes the record, so a redelivery is processed again")?;
     let discarded = other.expect_pending(id, PendingState::Discarded, 1).await;
     let discarded =
-        discarded.because("`discard` deletes the pending message, so operators can no longer see or retry it")?;
+        discarded.because("discarding deletes the pending message, so operators can no longer see or retry it")?;
     expect(
         discarded.error == "it failed" && discarded.message.payload == id.to_string().as_bytes(),
         "the error and the payload of the discarded message",
@@ -81,10 +81,10 @@ async fn discarded(one: &Consumer, other: &Consumer, id: MessageId) -> Check {
     other
         .change(Change::Discard(id), false)
         .await
-        .because("`discard` returns true for a message that is already discarded")?;
+        .because("`change_batch` returns true for discarding a message that is already discarded")?;
     one.take_these(&[], LONG)
         .await
-        .because("`take` returns a discarded message")?;
+        .because("`take_batch` returns a discarded message")?;
     other.change(Change::Retry(id), true).await?;
     other.expect_pending(id, PendingState::Waiting, 0).await?;
     one.take_only(id, LONG).await.map(drop)

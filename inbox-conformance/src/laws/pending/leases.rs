@@ -39,7 +39,7 @@ async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     }
     one.take_these(&[], LONG)
         .await
-        .because("`take` returns a leased message, although its payload is still at the broker")
+        .because("`take_batch` returns a leased message, although its payload is still at the broker")
         .map(drop)
 }
 
@@ -52,7 +52,7 @@ async fn ended(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let first = one.lease(id, EXPIRED).await?;
     one.change(Change::Renew(first), true)
         .await
-        .because("`renew` rejects an expired lease although no other consumer has taken it over")?;
+        .because("`renew_batch` rejects an expired lease although no other consumer has taken it over")?;
     expect_in_flight(other, id).await?;
     one.change(Change::Fail(first, Some(HOUR)), true).await?;
     expect_in_flight(other, id)

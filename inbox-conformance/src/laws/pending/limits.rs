@@ -131,7 +131,7 @@ async fn long_queues(consumer: &Consumer, is_running: bool) -> Check {
     let first = if is_running { "running" } else { "not due" };
     consumer.cx.case(
         format!("300 messages behind one that is {first}, followed by a message whose ordering key is free"),
-        "`take` examines a limited number of rows, so a free ordering key starves behind a busy one",
+        "`take_batch` examines a limited number of rows, so a free ordering key starves behind a busy one",
     );
     let head = consumer.messages(&[Some("busy")]);
     consumer

@@ -100,7 +100,10 @@ async fn commit_together(consumer: &Consumer, ids: &[MessageId], dead: &[Message
         consumer.cx.step("parked some of the messages as dead letters");
         for &id in batch.iter().filter(|id| dead.contains(id)) {
             let message = consumer.message(id, PendingState::Dead);
-            consumer.pending()?.park(&mut tx, &message, Duration::ZERO).await?;
+            consumer
+                .pending()?
+                .park_batch(&mut tx, &[(&message, Duration::ZERO)])
+                .await?;
         }
         consumer.commit(tx).await?;
     }

@@ -1,6 +1,7 @@
 //! The conformance tests that every store with pending messages must pass.
 
 pub(super) mod backlogs;
+pub(super) mod blocking;
 pub(super) mod busy_keys;
 pub(super) mod changes;
 pub(super) mod dead_letters;
@@ -14,9 +15,11 @@ pub(super) mod model;
 pub(super) mod ordering_keys;
 pub(super) mod park;
 pub(super) mod pending_batches;
+pub(super) mod postpone;
 pub(super) mod races;
 pub(super) mod random_takes;
 pub(super) mod replace;
+pub(super) mod restore;
 pub(super) mod retention;
 pub(super) mod scan;
 pub(super) mod settle;

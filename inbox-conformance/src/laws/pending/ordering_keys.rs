@@ -14,8 +14,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let [first, second, third, other_key, no_key, other_group] = [(); 6].map(|()| cx.new_id());
     cx.case(
         format!("messages {first}, {second} and {third} with one ordering key, among unrelated messages"),
-        "`take` returns a message before an earlier one with its ordering key, or lets another key, another group or \
-         a dead letter block it",
+        "`take_batch` returns a message before an earlier one with its ordering key, or lets another key, another \
+         group or a dead letter block it",
     );
     park(&consumer.of_group("ordering"), other_group, Some("order-1")).await?;
     for id in [first, second, third] {

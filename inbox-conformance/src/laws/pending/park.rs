@@ -1,12 +1,13 @@
-//! Tests `park`, which stores a message in the database for later processing.
+//! Tests `park_batch`, which stores a message in the database for later processing.
 //!
 //! - The message is committed in the same transaction as its deduplication record.
 //! - The message is read back unchanged.
-//! - `park` does not override another consumer's lease.
+//! - `park_batch` does not override another consumer's lease.
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::{Headers, PendingMessage, PendingState};
+use inbox_core::store::change_one;
+use inbox_core::{Headers, PendingChange, PendingMessage, PendingState};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, expect};
@@ -24,7 +25,7 @@ async fn rolled_back(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, parked in a transaction that is rolled back"),
-        "`park` writes outside the transaction that claims the message, so a redelivery is processed again",
+        "`park_batch` writes outside the transaction that claims the message, so a redelivery is processed again",
     );
     let message = one.message(id, PendingState::Waiting);
     let mut tx = one.begin().await?;
@@ -80,7 +81,7 @@ async fn content(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         )?;
     }
     cx.step("retried the large message and dequeued it");
-    other.pending()?.retry(&full.key()).await?;
+    change_one(other.pending()?, &full.key(), PendingChange::Retry).await?;
     let taken = other.take(10, LONG).await?;
     expect(taken.len() == 1, "one message", taken.len())?;
     expect_same(&taken[0], &full)
@@ -117,7 +118,7 @@ async fn leased(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, leased to one consumer and parked by another"),
-        "`park` replaces a row without checking its lease, so two consumers process the message",
+        "`park_batch` replaces a row without checking its lease, so two consumers process the message",
     );
     let mut message = other.message(id, PendingState::Waiting);
     let lease = one.lease(id, LONG).await?;
@@ -141,7 +142,7 @@ async fn leased(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, whose lease has expired"),
-        "`park` does not replace an expired lease",
+        "`park_batch` does not replace an expired lease",
     );
     one.lease(id, EXPIRED).await?;
     other.park(&[other.message(id, PendingState::Waiting)], HOUR).await

@@ -17,23 +17,13 @@ use crate::pending::{Change, HOUR, LONG, expect_same};
 const AT_ONCE: Due = Due::After(Duration::ZERO);
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let consumer = consumer_with_replace(cx, "replace").await?;
+    let consumer = cx.consumer("replace").await?;
     content(&consumer).await?;
     times(&consumer.of_group("replace times")).await?;
     for state in [Waiting, Running, Dead, Discarded] {
         deletion(&consumer.of_group(&format!("replace {state:?}")), state).await?;
     }
     untouchable(&consumer.of_group("replace nothing")).await
-}
-
-/// Returns a new consumer, or ends the test early if the store does not support `replace`.
-pub(super) async fn consumer_with_replace(cx: &Context, group: &str) -> Check<Consumer> {
-    let consumer = cx.consumer(group).await?;
-    cx.needs(
-        consumer.pending()?.can_replace(),
-        "`Pending::can_replace` returns `false`",
-    )?;
-    Ok(consumer)
 }
 
 async fn content(consumer: &Consumer) -> Check {
@@ -85,7 +75,7 @@ async fn content(consumer: &Consumer) -> Check {
 async fn times(consumer: &Consumer) -> Check {
     consumer.cx.case(
         "messages that are due in an hour, in the year 2090, and in 1970",
-        "`replace` stores the wrong due time, or `take` does not return the lease expiry as `available_at`",
+        "`replace` stores the wrong due time, or `take_batch` does not return the lease expiry as `available_at`",
     );
     let future = SystemTime::UNIX_EPOCH + Duration::from_secs(3_786_912_000);
     let ids = consumer.cx.new_ids(3);
@@ -129,7 +119,7 @@ async fn deletion(consumer: &Consumer, state: PendingState) -> Check {
     match state {
         Running => {}
         Waiting => consumer.change(Change::Fail(lease, Some(HOUR)), true).await?,
-        Dead if consumer.pending()?.can_block_keys() => consumer.change(Change::Block(lease), true).await?,
+        Dead => consumer.change(Change::Block(lease), true).await?,
         _ => consumer.change(Change::Fail(lease, None), true).await?,
     }
     if state == Discarded {

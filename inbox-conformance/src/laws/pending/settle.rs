@@ -38,7 +38,7 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
     let id = cx.new_id();
     cx.case(
         format!("message {id}, settled in a transaction that is rolled back, and then in one that commits"),
-        "`settle` deletes the message outside the transaction, so a rollback loses the message",
+        "`settle_batch` deletes the message outside the transaction, so a rollback loses the message",
     );
     let lease = park_and_take(consumer, id, LONG).await?;
     let parked_at = processed_at(consumer, id).await?;
@@ -51,7 +51,7 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
         if commit {
             let renewed = consumer.change(Change::Renew(lease), true).await;
             renewed.because(
-                "`renew` waits for the transaction that has settled the message, or does not find the message",
+                "`renew_batch` waits for the transaction that has settled the message, or does not find the message",
             )?;
             consumer.commit(tx).await?;
         } else {
@@ -69,7 +69,7 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
             format!("{expected} in the record, compared with {parked_at:?} when the message was parked"),
             format!("{at:?}"),
         )
-        .because("`settle` does not set the record's timestamp to the time of its transaction")?;
+        .because("`settle_batch` does not set the record's timestamp to the time of its transaction")?;
     }
     consumer.expect_not_pending(id).await?;
     consumer.expect_duplicate(id).await?;
@@ -91,7 +91,7 @@ async fn while_others_take(cx: &Context, one: &Consumer, other: &Consumer) -> Ch
         format!(
             "message {id}, settled in an open transaction after its lease expired, while another consumer dequeues it"
         ),
-        "`settle` does not lock the message, and `commit` misses that another consumer has dequeued it, so it is \
+        "`settle_batch` does not lock the message, and `commit` misses that another consumer has dequeued it, so it is \
          processed twice",
     );
     let lease = park_and_take(one, id, EXPIRED).await?;
@@ -118,7 +118,7 @@ async fn by_the_holder(cx: &Context, one: &Consumer, other: &Consumer) -> Check 
     let id = cx.new_id();
     cx.case(
         format!("message {id}, whose lease expired and was taken over by another consumer"),
-        "`settle` does not compare the token, or a token stays valid after its lease is released",
+        "`settle_batch` does not compare the token, or a token stays valid after its lease is released",
     );
     let lost = park_and_take(one, id, EXPIRED).await?;
     let lease = other.take_only(id, LONG).await?;
@@ -160,7 +160,7 @@ async fn renewed_beside_a_handler(cx: &Context, consumer: &Consumer, commits: bo
 async fn renewed_in_time(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
         "two one-hour leases that are renewed one after the other before they expire",
-        "`renew` does not extend an active lease, or one renewal undoes another",
+        "`renew_batch` does not extend an active lease, or one renewal undoes another",
     );
     let leases = [
         park_and_take(consumer, cx.new_id(), HOUR).await?,

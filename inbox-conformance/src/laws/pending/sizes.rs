@@ -22,9 +22,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let [single, batch] = consumer.with_both_pending_methods();
     for bytes in [256, 16_385] {
         for operation in [Fail(Some(LONG)), Fail(None), Block, Postpone(LONG)] {
-            if !excluded.contains(operation) {
-                error(&single, operation, bytes).await?;
-            }
+            error(&single, operation, bytes).await?;
         }
     }
     let writers = [

@@ -1,4 +1,4 @@
-//! Tests `take` (dequeue): a due message is leased to one consumer at a time, and each run counts as an attempt.
+//! Tests `take_batch` (dequeue): a due message is leased to one consumer at a time, and each run counts as an attempt.
 //!
 //! A message whose lease has expired may have crashed its consumer. It must be dequeued alone, so that it cannot bring
 //! down other messages too.
@@ -23,7 +23,7 @@ async fn due(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let [now, now_too, later, dead, in_other_group] = [(); 5].map(|()| cx.new_id());
     cx.case(
         "messages that are due now, in an hour and never, and a message of another group",
-        "`take` ignores the state, the due time or the group, or does not lease what it returns",
+        "`take_batch` ignores the state, the due time or the group, or does not lease what it returns",
     );
     let waiting = |id| one.message(id, PendingState::Waiting);
     one.park(&[waiting(now), waiting(now_too)], Duration::ZERO).await?;
@@ -46,8 +46,8 @@ async fn due(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         format!("{:?}", first[0].state),
     )
     .because(
-        "`take` returns the new state instead of the previous one, so consumers isolate every message as if it had \
-         crashed",
+        "`take_batch` returns the new state instead of the previous one, so consumers isolate every message as if it \
+         had crashed",
     )?;
     let first = first[0].message.id;
     let second = if first == now { now_too } else { now };
@@ -63,7 +63,7 @@ async fn due(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     }
     one.take_only(later, LONG)
         .await
-        .because("`take` uses the consumer's clock instead of the database's to decide what is due")?;
+        .because("`take_batch` uses the consumer's clock instead of the database's to decide what is due")?;
     Ok(())
 }
 
@@ -71,8 +71,8 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
     let [waiting, waiting_too, interrupted] = [(); 3].map(|()| cx.new_id());
     cx.case(
         format!("two waiting messages, and message {interrupted}, whose last run was interrupted"),
-        "`take` does not return an interrupted message first and alone, so other messages fail with it if it crashes \
-         again",
+        "`take_batch` does not return an interrupted message first and alone, so other messages fail with it if it \
+         crashes again",
     );
     let messages = [waiting, waiting_too].map(|id| consumer.message(id, PendingState::Waiting));
     consumer.park(&messages, Duration::ZERO).await?;
@@ -86,7 +86,9 @@ async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
         "attempts 1 and 2",
         format!("{} and {}", first.attempt, second.attempt),
     )
-    .because("`take` does not count interrupted runs, so a message that crashes its process is retried forever")?;
+    .because(
+        "`take_batch` does not count interrupted runs, so a message that crashes its process is retried forever",
+    )?;
     expect(
         second.token > first.token,
         format!("a token greater than {}", first.token),
@@ -115,7 +117,7 @@ async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
             "{} due messages, and 6 consumers that dequeue them at the same time",
             ids.len()
         ),
-        "`take` selects due messages and then leases them, without a lock",
+        "`take_batch` selects due messages and then leases them, without a lock",
     );
     let state = |index| {
         if index % 4 == 0 {

@@ -1,7 +1,7 @@
 //! Tests that a batch dequeue returns the messages of an ordering key in order, starting with the first and without
 //! gaps.
 //!
-//! A store may return fewer messages per key than requested, as the default implementation does.
+//! A store may return fewer messages per key than requested.
 
 use std::time::Duration;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::timers::{Content, Rest, Slot, TimerChange};
 use inbox_core::store::Due;
-use inbox_core::{Cancellation, Lease, MessageId, Pending, PendingMessage, Result, Timer};
+use inbox_core::{Cancellation, Lease, MessageId, Pending, PendingMessage, Result, Take, Timer};
 
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Tasks, describe, effect_of, expect};
@@ -46,10 +46,7 @@ enum ActionResult {
 }
 
 pub(crate) async fn law(cx: &Context) -> Check {
-    let consumers = [
-        super::replace::consumer_with_replace(cx, "timers").await?,
-        cx.consumer("timers").await?,
-    ];
+    let consumers = [cx.consumer("timers").await?, cx.consumer("timers").await?];
     let mut groups = (1..).map(|number| format!("timers {number}"));
     for stage in [Stage::NotSet, Stage::Due, Stage::Fired, Stage::Running] {
         // Each pair selects the two racing actions. 0 sets the timer, and 1 cancels it. 2 is what a consumer does next
@@ -71,7 +68,7 @@ async fn race(one: &Consumer, other: Consumer, stage: Stage, indexes: [usize; 2]
             "a timer in the stage {stage:?}, where {} overlaps with {}",
             names[1], names[0]
         ),
-        "`replace` is not serialized with a concurrent `replace`, `take` or `settle`",
+        "`replace` is not serialized with a concurrent `replace`, `take_batch` or `settle_batch`",
     );
     let old = cx.new_id();
     let step = prepare(one, stage, old).await?;
@@ -209,7 +206,7 @@ async fn act(consumer: &Consumer, action: &Action) -> Check<ActionResult> {
 async fn begin(consumer: &Consumer, action: &Action) -> Result<(Option<Tx>, ActionResult)> {
     let store = consumer.try_pending()?;
     if matches!(action, Action::Take) {
-        let taken = store.take(&consumer.group, 1, LONG).await?.pop();
+        let taken = store.take_batch(&consumer.group, Take::new(1, LONG)).await?.pop();
         return Ok((
             None,
             taken.map_or(ActionResult::TooLate, |taken| {
@@ -246,7 +243,7 @@ async fn write(
         Action::Cancel | Action::Take => TimerChange::cancel(&consumer.group, NAME)?,
         Action::Fire(seen) => return fire(consumer, store, tx, seen).await,
         Action::Run(lease) => {
-            if store.settle(tx, &consumer.key(lease.id), lease.token).await?.is_none() {
+            if store.settle_batch(tx, &consumer.group, &[*lease]).await? == [None] {
                 return Ok(ActionResult::TooLate);
             }
             consumer.store.fixture.write_effect(tx, &effect_of(lease.id)).await?;

@@ -11,8 +11,8 @@ use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Problem, UNKNOWN_CAUSE, expect};
 use crate::operation::Operation::{
-    self, Acquire, Block, Cancel, Discard, Fail, Finish, Forget, Park, Postpone, Release, Renew, Repair, Restore,
-    Retry, Set, Settle, Take, TakeFor,
+    self, Acquire, Block, Cancel, Discard, Fail, Finish, Forget, Park, Postpone, Release, Renew, Repair, Retry, Set,
+    Settle, Take, TakeFor,
 };
 use crate::operation::{ExcludedOperations, no_lease};
 use crate::pending::{EXPIRED, HOUR, LONG};
@@ -89,11 +89,16 @@ async fn expect_rejected(consumer: &Consumer, lease: Lease, excluded: &ExcludedO
     let key = consumer.key(lease.id);
     let read = || async { Ok((consumer.store.find(&key).await?, store.find_pending(&key).await?)) };
     let before = cx.retry(read).await?;
-    let [single, batch] = consumer.with_both_pending_methods();
-    let singles =
-        [Settle, Renew(2 * LONG), Release, Fail(Some(HOUR)), Fail(None), Block].map(|operation| (&single, operation));
-    let batches = [Settle, Renew(2 * LONG), Release, Postpone(HOUR), Finish].map(|operation| (&batch, operation));
-    for (consumer, operation) in singles.into_iter().chain(batches) {
+    for operation in [
+        Settle,
+        Renew(2 * LONG),
+        Release,
+        Fail(Some(HOUR)),
+        Fail(None),
+        Block,
+        Postpone(HOUR),
+        Finish,
+    ] {
         if excluded.contains(operation) {
             continue;
         }
@@ -138,8 +143,7 @@ async fn revisions(consumer: &Consumer, round: &[Operation], excluded: &Excluded
     let shown = consumer.find_pending(lease.id).await?;
     let shown = shown.ok_or_else(|| Problem::new("a pending message", "none"))?;
     consumer.apply_history(&[&[Retry], round].concat(), lease).await?;
-    let mut changes = vec![PendingChange::Retry, PendingChange::Discard];
-    changes.extend((!excluded.contains(Restore)).then_some(PendingChange::Restore));
+    let changes = [PendingChange::Retry, PendingChange::Discard, PendingChange::Restore];
     for wanted in changes.into_iter().filter(|wanted| wanted.applies_to(&shown)) {
         let rejected = change(consumer, wanted, &[Revision::from(&shown)], &[false]).await;
         rejected.because("`change_batch` accepts a stale fencing token")?;

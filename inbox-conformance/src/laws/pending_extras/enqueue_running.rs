@@ -17,7 +17,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
         let id = messages[0].message.id;
         cx.case(
             format!("message {id}, enqueued again while an open transaction has settled it"),
-            "`enqueue` waits for a lock that `settle` holds, or misses the existing record",
+            "`enqueue` waits for a lock that `settle_batch` holds, or misses the existing record",
         );
         enqueue(&one, &messages[0]).await?;
         let lease = one.take_only(id, LONG).await?;

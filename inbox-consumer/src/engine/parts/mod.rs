@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use inbox_core::store::internal::{AnyUpkeep, OfferSlot, fitting};
-use inbox_core::{Error, ErrorKind, Inbox, InboxStore, Pending, PendingMessage, Result, Scanned, Transactions};
+use inbox_core::{Error, ErrorKind, Inbox, InboxStore, PendingMessage, Result, Scanned, Transactions};
 use tokio::sync::{Mutex, Notify, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -148,7 +148,7 @@ impl Parts {
         };
         for ShardStore { inbox, .. } in &stores {
             options.batch = fitting(inbox.store(), options.batch);
-            options.blocks_keys &= inbox.store().pending().is_some_and(Pending::can_block_keys);
+            options.blocks_keys &= inbox.store().pending().is_some();
         }
         let inboxes: Vec<&AnyInbox> = stores.iter().map(|store| &store.inbox).collect();
         let commits = Commits::new(&inboxes, &options);

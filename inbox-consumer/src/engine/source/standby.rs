@@ -9,6 +9,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use inbox_core::store::internal::lease_of;
 use inbox_core::{ConsumerGroup, ErrorKind, Key, MessageId, Pending, Result, Transactions};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -124,7 +125,9 @@ impl Election {
 
     async fn acquire_or_renew(&mut self, store: &dyn Pending<Tx = AnyTx>) -> Result<Option<i64>> {
         if let Some(token) = self.token {
-            return Ok(store.renew(&self.key, token, self.lease).await?.then_some(token));
+            let leases = [lease_of(&self.key, token)];
+            let renewed = store.renew_batch(self.key.group(), &leases, self.lease).await?;
+            return Ok((renewed == [true]).then_some(token));
         }
         self.candidate.acquire(store, &self.key, self.lease).await
     }
@@ -133,7 +136,8 @@ impl Election {
         let Some(token) = self.token.take() else { return };
         let delete = async {
             let mut tx = begin_own(&self.inbox).await?;
-            store.settle(&mut tx, &self.key, token).await?;
+            let leases = [lease_of(&self.key, token)];
+            store.settle_batch(&mut tx, self.key.group(), &leases).await?;
             self.inbox.store().commit(tx).await
         };
         if let Err(error) = with_store_timeout(&self.inbox, delete).await {

@@ -108,11 +108,7 @@ async fn try_to_park(
     if needs_proof && !is_unfinished {
         // Check that no operator has retried the message. We read its row with `replace`, which deletes and returns the
         // row, because that blocks an operator's retry until we commit. A plain read could be outdated by then.
-        let previous = if store.can_replace() {
-            with_store_timeout(inbox, store.replace(&mut tx, &key, None)).await?
-        } else {
-            None
-        };
+        let previous = with_store_timeout(inbox, store.replace(&mut tx, &key, None)).await?;
         if !previous
             .is_some_and(|previous| is_unchanged(&previous, &job.pending) || is_early_commit_marker(&previous, job))
         {
@@ -121,7 +117,7 @@ async fn try_to_park(
         }
     }
     let stored = async {
-        with_store_timeout(inbox, store.park(&mut tx, &job.pending, Duration::ZERO)).await?;
+        with_store_timeout(inbox, store.park_batch(&mut tx, &[(&job.pending, Duration::ZERO)])).await?;
         for_consumers::commit(inbox, tx).await
     };
     match stored.await {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use inbox_consumer::{Consumer, Failed, IdSource, MemoryBroker, Next, Routes};
 use inbox_core::{BoxError, EarlyEnd, Error, Headers, Message, PendingState};
+use inbox_test_support::OneMessage;
 use tokio::time::sleep;
 
 use super::{App, dead, finish, orders, plain, run, step, stepped};
@@ -38,11 +39,7 @@ async fn never_runs_for_possible_effects_bad_ids_unknown_types_bad_payloads_or_r
 
     // After an operator's retry, only the missing id and the reread are still known.
     for dead in &dead {
-        assert!(
-            inbox_core::Pending::retry(setup.inbox.store(), &dead.key())
-                .await
-                .unwrap()
-        );
+        assert!(setup.inbox.store().retry(&dead.key()).await.unwrap());
     }
     let counts = finish(setup.consumer(), routes()).await;
     assert_eq!((counts.dead, counts.handled_failures), (5, 1));

@@ -3,11 +3,11 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{Broker, Committed, DeliveryOrder, Fetched, IdSource, MemoryBroker, Publisher};
-use inbox_core::store::UnfinishedEnqueues;
+use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind,
-    InboxStore, Key, MemoryInbox, Message, Pending, PendingCounts, PendingMessage, PendingState, Result, Transactions,
-    async_trait,
+    InboxStore, Key, Lease, MemoryInbox, Message, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
+    Result, Revision, Take, Transactions, async_trait,
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -117,16 +117,18 @@ forward! {
 
 forward! {
     Pending for MemoryInbox<Effects>, by reach {}
-    fn park(tx: &mut Tx, message: &PendingMessage, delay: Duration) -> bool;
-    fn take(group: &ConsumerGroup, limit: u32, lease: Duration) -> Vec<PendingMessage>;
-    fn settle(tx: &mut Tx, key: &Key, token: i64) -> Option<PendingState>;
+    fn park_batch(tx: &mut Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<bool>;
+    fn take_batch(group: &ConsumerGroup, take: Take) -> Vec<PendingMessage>;
+    fn settle_batch(tx: &mut Tx, group: &ConsumerGroup, leases: &[Lease]) -> Vec<Option<PendingState>>;
     fn fail(key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> bool;
-    fn release(key: &Key, token: i64) -> bool;
+    fn block(key: &Key, token: i64, error: &str) -> bool;
+    fn release_batch(group: &ConsumerGroup, leases: &[Lease]) -> Vec<bool>;
+    fn postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
     fn acquire(key: &Key, lease: Duration) -> Acquired;
-    fn renew(key: &Key, token: i64, lease: Duration) -> bool;
+    fn renew_batch(group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Vec<bool>;
     fn blocked_keys(tx: &mut Tx, group: &ConsumerGroup, keys: &[String]) -> Vec<String>;
-    fn retry(key: &Key) -> bool;
-    fn discard(key: &Key) -> bool;
+    fn replace(tx: &mut Tx, key: &Key, new: Option<(&PendingMessage, Due)>) -> Option<PendingMessage>;
+    fn change_batch(group: &ConsumerGroup, change: PendingChange, messages: &[Revision]) -> Vec<bool>;
     fn find_pending(key: &Key) -> Option<PendingMessage>;
     fn list_pending(
         group: &ConsumerGroup, state: Option<PendingState>, after: Option<&PendingMessage>, limit: u32

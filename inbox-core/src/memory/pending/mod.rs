@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 
-use super::{MemoryInbox, NO_TX, State, TxNumber};
+use super::{MemoryInbox, MemoryTx, NO_TX, State, TxNumber};
 use crate::claim::{InFlight, Processed};
 use crate::error::Result;
 use crate::message::{ConsumerGroup, Key, Lease, Message};
@@ -116,9 +116,8 @@ impl State {
     }
 }
 
-#[async_trait]
-impl<W: Send + 'static> Pending for MemoryInbox<W> {
-    async fn park(&self, tx: &mut Self::Tx, message: &PendingMessage, delay: Duration) -> Result<bool> {
+impl<W: Send + 'static> MemoryInbox<W> {
+    async fn park_one(&self, tx: &mut MemoryTx<W>, message: &PendingMessage, delay: Duration) -> Result<bool> {
         self.check_owner(tx)?;
         let key = message.key();
         self.wait_for(tx.number, |state| {
@@ -150,15 +149,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         .await
     }
 
-    async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        self.take_batch(group, Take::new(limit, lease)).await
-    }
-
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
-        Ok(self.shared.lock().take(group, take))
-    }
-
-    async fn settle(&self, tx: &mut Self::Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
+    async fn settle_one(&self, tx: &mut MemoryTx<W>, key: &Key, token: i64) -> Result<Option<PendingState>> {
         self.check_owner(tx)?;
         let settled = self.wait_for(tx.number, |state| {
             let row = state.leased_row(key, token)?;
@@ -179,6 +170,59 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         Ok(settled)
     }
 
+    /// Ends leases without counting their attempts. If `reason` is `None`, the messages keep their errors.
+    async fn give_back(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: Option<&str>,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        let change = |message: &mut PendingMessage, now| {
+            if let Some(reason) = reason {
+                reason.clone_into(&mut message.error);
+            }
+            message.message.attempt = message.message.attempt.saturating_sub(1);
+            message.available_at = Some(time_after(now, delay));
+        };
+        let mut ended = Vec::with_capacity(leases.len());
+        for lease in leases {
+            let key = Key::new(group.clone(), lease.id);
+            let is_ended = self.wait_for(NO_TX, |state| state.end_lease(&key, lease.token, change));
+            ended.push(is_ended.await?);
+        }
+        Ok(ended)
+    }
+}
+
+#[async_trait]
+impl<W: Send + 'static> Pending for MemoryInbox<W> {
+    async fn park_batch(&self, tx: &mut Self::Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>> {
+        let mut parked = Vec::with_capacity(messages.len());
+        for &(message, delay) in messages {
+            parked.push(self.park_one(tx, message, delay).await?);
+        }
+        Ok(parked)
+    }
+
+    async fn settle_batch(
+        &self,
+        tx: &mut Self::Tx,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+    ) -> Result<Vec<Option<PendingState>>> {
+        let mut settled = Vec::with_capacity(leases.len());
+        for lease in leases {
+            let key = Key::new(group.clone(), lease.id);
+            settled.push(self.settle_one(tx, &key, lease.token).await?);
+        }
+        Ok(settled)
+    }
+
+    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+        Ok(self.shared.lock().take(group, take))
+    }
+
     async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
         let change = |message: &mut PendingMessage, now| {
             error.clone_into(&mut message.error);
@@ -190,12 +234,8 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         self.wait_for(NO_TX, |state| state.end_lease(key, token, change)).await
     }
 
-    async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        let change = |message: &mut PendingMessage, now| {
-            message.message.attempt = message.message.attempt.saturating_sub(1);
-            message.available_at = Some(now);
-        };
-        self.wait_for(NO_TX, |state| state.end_lease(key, token, change)).await
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        self.give_back(group, leases, None, Duration::ZERO).await
     }
 
     async fn postpone_batch(
@@ -205,20 +245,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         reason: &str,
         delay: Duration,
     ) -> Result<Vec<bool>> {
-        let change = |message: &mut PendingMessage, now| {
-            reason.clone_into(&mut message.error);
-            message.message.attempt = message.message.attempt.saturating_sub(1);
-            message.available_at = Some(time_after(now, delay));
-        };
-        let mut postponed = Vec::with_capacity(leases.len());
-        for lease in leases {
-            let key = Key::new(group.clone(), lease.id);
-            postponed.push(
-                self.wait_for(NO_TX, |state| state.end_lease(&key, lease.token, change))
-                    .await?,
-            );
-        }
-        Ok(postponed)
+        self.give_back(group, leases, Some(reason), delay).await
     }
 
     async fn bring_forward(
@@ -246,10 +273,6 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             .collect())
     }
 
-    fn can_replace(&self) -> bool {
-        true
-    }
-
     async fn replace(
         &self,
         tx: &mut Self::Tx,
@@ -258,10 +281,6 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
     ) -> Result<Option<PendingMessage>> {
         self.check_owner(tx)?;
         self.wait_for(tx.number, |state| state.replace(tx, key, new)).await
-    }
-
-    fn can_block_keys(&self) -> bool {
-        true
     }
 
     async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
@@ -307,13 +326,14 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         .await
     }
 
-    async fn renew(&self, key: &Key, token: i64, lease: Duration) -> Result<bool> {
+    async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>> {
         let mut state = self.shared.lock();
-        let expires_at = time_after(state.now(), lease);
-        Ok(match state.leased_row(key, token) {
+        let expires_at = time_after(state.now(), duration);
+        let renew = |lease: &Lease| match state.leased_row(&Key::new(group.clone(), lease.id), lease.token) {
             Ok(row) => row.map(|row| row.message.available_at = Some(expires_at)).is_some(),
             Err(_settled) => true,
-        })
+        };
+        Ok(leases.iter().map(renew).collect())
     }
 
     async fn blocked_keys(&self, tx: &mut Self::Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
@@ -326,20 +346,6 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
             .collect();
         let blocked = keys.iter().filter(|key| rows.iter().any(|row| row.blocks(group, key)));
         Ok(blocked.cloned().collect())
-    }
-
-    async fn retry(&self, key: &Key) -> Result<bool> {
-        self.wait_for(NO_TX, |state| {
-            Ok(state.change(key, PendingChange::Retry, |_| true)?.is_some())
-        })
-        .await
-    }
-
-    async fn discard(&self, key: &Key) -> Result<bool> {
-        self.wait_for(NO_TX, |state| {
-            Ok(state.change(key, PendingChange::Discard, |_| true)?.is_some())
-        })
-        .await
     }
 
     async fn find_pending(&self, key: &Key) -> Result<Option<PendingMessage>> {

@@ -37,7 +37,7 @@ impl State {
 
     /// Applies an operator's `change` if it is allowed and `predicate` accepts the message, and returns the changed
     /// message. If a transaction has locked the row, returns that transaction's number as the error.
-    pub(super) fn change(
+    fn change(
         &mut self,
         key: &Key,
         change: PendingChange,

@@ -1,4 +1,4 @@
-//! Default enqueue implementations, built on `try_claim` and `park`.
+//! Default enqueue implementations, built on `try_claim` and `park_batch`.
 
 use std::time::Duration;
 
@@ -26,10 +26,10 @@ pub(crate) async fn claim_and_park<S: Transactions + ?Sized>(
     let result = match store.try_claim(tx, &message.group, message.delivery()).await? {
         Claim::Duplicate(record) => Enqueued::duplicate_of(message, record),
         Claim::InFlight(_) => Err(Error::not_enqueued(&message.key())),
-        Claim::New if pending.park(tx, message, delay).await? => Ok(Enqueued::New),
-        // The claim inserted a deduplication record, but `park` did not store the message. Committing now would lose
-        // the message, and we cannot undo the claim alone. Return without marking the enqueue as finished, so that the
-        // store rejects the commit.
+        Claim::New if pending.park_batch(tx, &[(message, delay)]).await? == [true] => Ok(Enqueued::New),
+        // The claim inserted a deduplication record, but `park_batch` did not store the message. Committing now would
+        // lose the message, and we cannot undo the claim alone. Return without marking the enqueue as finished, so that
+        // the store rejects the commit.
         Claim::New => return Err(Error::not_enqueued(&message.key())),
     };
     track_enqueue(store, tx, UnfinishedEnqueues::finish);

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::time::SystemTime;
 
 use crate::error::{Error, ErrorKind, Result};
-use crate::message::{ConsumerGroup, Key};
+use crate::message::ConsumerGroup;
 use crate::store::types::{KeyQueue, PendingChange, PendingState, Revision, ScanPage, Scanned};
 use crate::store::{CLOCK_PREFIX, Pending, stored_ordering_key};
 
@@ -33,26 +33,6 @@ pub(crate) async fn scan_pending(
     }
     scanned.truncate(page.limit as usize);
     Ok(scanned)
-}
-
-pub(crate) async fn change_batch(
-    store: &(impl Pending + ?Sized),
-    group: &ConsumerGroup,
-    change: PendingChange,
-    messages: &[Revision],
-) -> Result<Vec<bool>> {
-    let mut changed = Vec::with_capacity(messages.len());
-    for seen in messages {
-        let key = Key::new(group.clone(), seen.id);
-        let current = store.find_pending(&key).await?;
-        let is_same = current.is_some_and(|current| seen.matches(current.state, current.message.token));
-        changed.push(match change {
-            PendingChange::Retry => is_same && store.retry(&key).await?,
-            PendingChange::Discard => is_same && store.discard(&key).await?,
-            PendingChange::Restore => return Err(unsupported("restore a discarded message")),
-        });
-    }
-    Ok(changed)
 }
 
 pub(crate) async fn bring_forward(
@@ -109,8 +89,7 @@ pub(crate) async fn queues(
     // Maps each ordering key to `(first, length)`: the first message in the key's queue, and the number of queued
     // messages. `first` is a `(position, created_at, id)` tuple, so that the minimum is the head of the queue.
     let mut keys = HashMap::new();
-    let dead = store.can_block_keys().then_some(PendingState::Dead);
-    for state in [PendingState::Running, PendingState::Waiting].into_iter().chain(dead) {
+    for state in [PendingState::Running, PendingState::Waiting, PendingState::Dead] {
         let mut last = None;
         loop {
             let page = store

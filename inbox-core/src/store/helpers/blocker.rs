@@ -18,8 +18,8 @@ pub struct Blocker {
 }
 
 impl Blocker {
-    /// Returns the state and token to write when [storing](crate::Pending::park) `pending`, if it is a dead letter that
-    /// blocks its ordering key. Returns `None` for any other message.
+    /// Returns the state and token to write when [storing](crate::Pending::park_batch) `pending`, if it is a dead
+    /// letter that blocks its ordering key. Returns `None` for any other message.
     pub fn of(pending: &PendingMessage) -> Option<Self> {
         let blocks = pending.state == PendingState::Dead && pending.blocks_key && pending.ordering_key.is_some();
         blocks.then(|| Self {

@@ -8,8 +8,6 @@ use crate::store::types::{PendingChange, PendingState, Revision};
 /// Changes one message through [`Pending::change_batch`], without knowing its state. Returns `false` if there is no
 /// message in a state that the change [starts from](PendingChange::starts_from).
 ///
-/// A store that overrides `change_batch` can build [`Pending::retry`] and [`Pending::discard`] on this function.
-///
 /// # Errors
 ///
 /// Returns the errors of [`Pending::change_batch`].

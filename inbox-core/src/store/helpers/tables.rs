@@ -5,19 +5,20 @@ use std::time::Duration;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{ConsumerGroup, Key, Message, MessageId};
 use crate::store::Pending;
+use crate::store::internal::lease_of;
 use crate::store::types::{PendingMessage, PendingState};
 
 /// Checks that the store's tables are usable, by writing a test message in `tx`.
 ///
-/// Claims the message twice, [inserts](Pending::park) it as a pending message, and then tries to
-/// [delete](Pending::settle) that pending message.
+/// Claims the message twice, [inserts](Pending::park_batch) it as a pending message, and then tries to
+/// [delete](Pending::settle_batch) that pending message.
 ///
 /// This is a building block for [`Upkeep::setup`](crate::Upkeep::setup) and [`Upkeep::check`](crate::Upkeep::check).
 /// Roll back `tx` afterwards.
 ///
 /// # Errors
 ///
-/// Returns the errors of [`InboxStore::try_claim`](crate::InboxStore::try_claim) and [`Pending::park`]. Returns
+/// Returns the errors of [`InboxStore::try_claim`](crate::InboxStore::try_claim) and [`Pending::park_batch`]. Returns
 /// [`ErrorKind::Schema`] if the first claim is not new, if the second claim is new, or if the pending message is not
 /// stored.
 pub async fn try_tables<S: Pending>(store: &S, tx: &mut S::Tx) -> Result<()> {
@@ -42,10 +43,11 @@ pub async fn write_test_message<S: Pending>(store: &S, tx: &mut S::Tx) -> Result
         ));
     }
     let pending = PendingMessage::new(group, Message::new(id, ""), PendingState::Waiting);
-    if !store.park(tx, &pending, Duration::ZERO).await? {
+    if store.park_batch(tx, &[(&pending, Duration::ZERO)]).await? != [true] {
         let problem = "the table of pending messages drops a new row; remove its triggers";
         return Err(Error::new(ErrorKind::Schema, problem));
     }
-    store.settle(tx, &pending.key(), 0).await?;
-    Ok(pending.key())
+    let key = pending.key();
+    store.settle_batch(tx, key.group(), &[lease_of(&key, 0)]).await?;
+    Ok(key)
 }

@@ -182,9 +182,7 @@ forward! {
 
 forward! {
     impl Pending for Erased<S: Transactions>; |this| this.inner_pending()?; {
-        park(tx.get: &mut AnyTx, message: &PendingMessage, delay: Duration) -> bool;
         park_batch(tx.get: &mut AnyTx, messages: &[(&PendingMessage, Duration)]) -> Vec<bool>;
-        settle(tx.get: &mut AnyTx, key: &Key, token: i64) -> Option<PendingState>;
         settle_batch(tx.get: &mut AnyTx, group: &ConsumerGroup, leases: &[Lease]) -> Vec<Option<PendingState>>;
         replace(tx.get: &mut AnyTx, key: &Key, new: Option<(&PendingMessage, Due)>) -> Option<PendingMessage>;
         blocked_keys(tx.get: &mut AnyTx, group: &ConsumerGroup, keys: &[String]) -> Vec<String>;
@@ -198,31 +196,18 @@ forward! {
         ) -> ();
         count_pending(group: &ConsumerGroup) -> PendingCounts;
         queues(group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Vec<KeyQueue>;
-        take(group: &ConsumerGroup, limit: u32, lease: Duration) -> Vec<PendingMessage>;
         take_batch(group: &ConsumerGroup, take: Take) -> Vec<PendingMessage>;
         acquire(key: &Key, lease: Duration) -> Acquired;
-        renew(key: &Key, token: i64, lease: Duration) -> bool;
         renew_batch(group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Vec<bool>;
         fail(key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> bool;
-        release(key: &Key, token: i64) -> bool;
         release_batch(group: &ConsumerGroup, leases: &[Lease]) -> Vec<bool>;
-        retry(key: &Key) -> bool;
-        discard(key: &Key) -> bool;
         change_batch(group: &ConsumerGroup, change: PendingChange, messages: &[Revision]) -> Vec<bool>;
         repair(repaired: &PendingMessage) -> bool;
         postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
         bring_forward(group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Vec<SystemTime>;
         block(key: &Key, token: i64, error: &str) -> bool;
         listen(group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> ();
-    } {
-        fn can_replace(&self) -> bool {
-            self.0.pending().is_some_and(Pending::can_replace)
-        }
-
-        fn can_block_keys(&self) -> bool {
-            self.0.pending().is_some_and(Pending::can_block_keys)
-        }
-    }
+    } {}
 }
 
 impl<S: Transactions> Erased<S> {

@@ -243,9 +243,7 @@ forward! {
 
 forward! {
     impl[S: Pending] Pending for Hooked<S, H>, |this| this.store; {
-        Plain park(tx: &mut S::Tx, message: &PendingMessage, delay: Duration) -> bool;
         Plain park_batch(tx: &mut S::Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<bool>;
-        Plain settle(tx: &mut S::Tx, key: &Key, token: i64) -> Option<PendingState>;
         Plain settle_batch(tx: &mut S::Tx, group: &ConsumerGroup, leases: &[Lease]) -> Vec<Option<PendingState>>;
         Plain replace(tx: &mut S::Tx, key: &Key, new: Option<(&PendingMessage, Due)>) -> Option<PendingMessage>;
         Plain blocked_keys(tx: &mut S::Tx, group: &ConsumerGroup, keys: &[String]) -> Vec<String>;
@@ -259,29 +257,16 @@ forward! {
         ) -> ();
         Plain count_pending(group: &ConsumerGroup) -> PendingCounts;
         Plain queues(group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Vec<KeyQueue>;
-        Commit take(group: &ConsumerGroup, limit: u32, lease: Duration) -> Vec<PendingMessage>;
         Commit take_batch(group: &ConsumerGroup, take: Take) -> Vec<PendingMessage>;
         Commit acquire(key: &Key, lease: Duration) -> Acquired;
-        Commit renew(key: &Key, token: i64, lease: Duration) -> bool;
         Commit renew_batch(group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Vec<bool>;
         Commit fail(key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> bool;
-        Commit release(key: &Key, token: i64) -> bool;
         Commit release_batch(group: &ConsumerGroup, leases: &[Lease]) -> Vec<bool>;
-        Commit retry(key: &Key) -> bool;
-        Commit discard(key: &Key) -> bool;
         Commit change_batch(group: &ConsumerGroup, change: PendingChange, messages: &[Revision]) -> Vec<bool>;
         Commit repair(repaired: &PendingMessage) -> bool;
         Commit postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
         Commit bring_forward(group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Vec<SystemTime>;
         Commit block(key: &Key, token: i64, error: &str) -> bool;
         Listen listen(group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> ();
-    }
-
-    fn can_replace(&self) -> bool {
-        self.store.can_replace()
-    }
-
-    fn can_block_keys(&self) -> bool {
-        self.store.can_block_keys()
     }
 }

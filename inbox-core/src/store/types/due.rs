@@ -23,11 +23,11 @@ impl Due {
     }
 }
 
-/// Returns the `Unsupported` error for a store that does not implement `method`, which timers, schedules and
+/// Returns the `Unsupported` error for a store that does not implement `missing`, which timers, schedules and
 /// cancellation need.
-pub(crate) fn replace_unsupported(method: &str) -> Error {
+pub(crate) fn replace_unsupported(missing: &str) -> Error {
     let text = format!(
-        "this store has no timers or schedules, and cannot cancel messages; ask its author to implement `{method}`"
+        "this store has no timers or schedules, and cannot cancel messages; ask its author to implement `{missing}`"
     );
     Error::new(ErrorKind::Unsupported, text)
 }

@@ -21,7 +21,7 @@ pub struct PendingMessage {
     /// The error of the last failed attempt, with its causes. Empty if no attempt has failed.
     pub error: String,
     /// When the store created this pending message, by the store's clock. The store sets this field when it [saves the
-    /// message](Pending::park).
+    /// message](Pending::park_batch).
     pub created_at: SystemTime,
     /// A time on the store's clock, whose meaning depends on the state:
     ///
@@ -31,7 +31,7 @@ pub struct PendingMessage {
     /// - Discarded: when the message was discarded.
     /// - Dead: always `None`.
     ///
-    /// The store sets this field when it [saves the message](Pending::park).
+    /// The store sets this field when it [saves the message](Pending::park_batch).
     pub available_at: Option<SystemTime>,
     /// Whether this dead letter blocks later messages with the same ordering key. See [`Pending::block`].
     pub blocks_key: bool,
@@ -41,7 +41,7 @@ pub struct PendingMessage {
 }
 
 impl PendingMessage {
-    /// Creates a pending message in `state`, ready to be saved with [`Pending::park`].
+    /// Creates a pending message in `state`, ready to be saved with [`Pending::park_batch`].
     pub const fn new(group: ConsumerGroup, message: Message, state: PendingState) -> Self {
         Self {
             group,

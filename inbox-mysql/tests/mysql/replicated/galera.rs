@@ -11,7 +11,7 @@ use inbox_core::{
 };
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{Galera, Stop};
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 use sqlx::{AssertSqlSafe, MySqlPool, raw_sql};
 
 use super::node::{Node, column, effects, id, process, run};

@@ -7,7 +7,7 @@ use inbox_core::{
 };
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{MySql, Stop};
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 use sqlx::MySqlPool;
 
 use super::node::{Node, column, effects, id, process, run};

@@ -8,6 +8,7 @@ use inbox_core::{
     Acquired, ErrorKind, Inbox, Message, NewMessage, Pending, PendingMessage, PendingState, Result, Transactions,
 };
 use inbox_postgres::PostgresInbox;
+use inbox_test_support::OneMessage;
 use sqlx::{PgPool, query_scalar};
 
 use super::failover::{ROLES, WAIT, connect, id, start};

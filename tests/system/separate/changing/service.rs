@@ -12,7 +12,7 @@ use inbox::{
     NewMessage, Outbox, PendingFilter, Schedule, Timer,
 };
 use inbox_test_servers::Nats;
-use inbox_test_support::Wait;
+use inbox_test_support::{OneMessage, Wait};
 use tokio::sync::oneshot;
 
 use crate::databases::Store;

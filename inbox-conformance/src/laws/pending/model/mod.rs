@@ -99,8 +99,8 @@ impl Group {
     }
 }
 
-/// One operation sequence, run on two consumer groups with the same message ids. The first group calls the store's
-/// single-message methods, and the second calls its batch methods.
+/// One operation sequence, run on two consumer groups with the same message ids. The first group claims and enqueues
+/// with the store's single-message methods, and the second with its batch methods.
 struct Run<'r> {
     cx: &'r Context,
     groups: [Group; 2],

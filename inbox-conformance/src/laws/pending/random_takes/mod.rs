@@ -31,7 +31,6 @@ pub(crate) async fn law(cx: &Context) -> Check {
             .each_ref()
             .map(|consumer| consumer.of_group(&format!("seed {seed}")));
         let mut run = Run {
-            can_block: one.pending()?.can_block_keys(),
             one,
             other,
             model: Model::default(),
@@ -49,7 +48,6 @@ struct Run {
     one: Consumer,
     /// A second simulated process, which performs about half of the dequeues.
     other: Consumer,
-    can_block: bool,
     model: Model,
     random: u64,
 }
@@ -172,8 +170,8 @@ impl Run {
             0 => (Some(Change::Fail(lease, Some(delay))), waiting),
             1 => (Some(Change::Release(lease)), State::Due),
             2 => (Some(Change::Renew(lease)), State::Held),
-            3 if self.can_block => (Some(Change::Block(lease)), State::Blocking),
-            3 | 4 => (Some(Change::Fail(lease, None)), State::Dead),
+            3 => (Some(Change::Block(lease)), State::Blocking),
+            4 => (Some(Change::Fail(lease, None)), State::Dead),
             5 => (None, waiting),
             _ => {
                 let mut tx = self.one.begin().await?;

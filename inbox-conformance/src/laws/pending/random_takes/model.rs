@@ -88,25 +88,26 @@ impl Model {
         require(
             rows.len() == ids.len() && ids.len() <= take.limit as usize,
             "only pending messages, and no more than the limit",
-            "`take` returns a settled message, or ignores the group or the limit",
+            "`take_batch` returns a settled message, or ignores the group or the limit",
         )?;
         for row in &rows {
             require(
                 self.queue(row).iter().all(|row| row.state != State::Held),
                 "no message whose ordering key another consumer holds",
-                "two consumers hold one ordering key, because `take` does not check all of the key's leases",
+                "two consumers hold one ordering key, because `take_batch` does not check all of the key's leases",
             )?;
             let of_key = rows.iter().filter(|other| other.shares_key_with(row));
             let of_key: Vec<MessageId> = of_key.map(|row| row.id).collect();
             require(
                 self.available(row).starts_with(&of_key) && of_key.len() <= take.per_key as usize,
                 "the first due messages of each ordering key, in order, and no more than the limit",
-                "a message overtakes an earlier one with its ordering key, or `take` returns a message that is not due",
+                "a message overtakes an earlier one with its ordering key, or `take_batch` returns a message that is \
+                 not due",
             )?;
             require(
                 !take.isolates_interrupted || row.state != State::Expired || ids.len() == 1,
                 "an interrupted message in a batch of its own",
-                "`take` returns a message whose lease has expired together with other messages",
+                "`take_batch` returns a message whose lease has expired together with other messages",
             )?;
         }
         require(

@@ -1,11 +1,11 @@
-//! Tests that a postponed message waits and keeps blocking its ordering key. Postponing should not count as an attempt,
-//! and `bring_forward` should be able to make the message due early.
+//! Tests that a postponed message waits and keeps blocking its ordering key. Postponing does not count as an attempt,
+//! and `bring_forward` makes the message due early.
 
 use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::Waiting;
 
-use crate::context::{Because, Check, Context, Problem, expect, recommend};
+use crate::context::{Because, Check, Context, Problem, expect};
 use crate::pending::{Change, HOUR, LONG, POSTPONED, expect_same, ids_of};
 
 pub(crate) async fn law(cx: &Context) -> Check {
@@ -40,7 +40,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
         consumer.take_these(&ids[1..3], LONG).await?;
     }
     let attempts = found.message.attempt;
-    recommend(
+    expect(
         attempts == 0,
         "a postponed run not to count as an attempt",
         format!("{attempts} attempt(s)"),
@@ -49,7 +49,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     // message that has already used attempts, which leaves two. In a store without `Checkpoints`, it cannot read the
     // store's clock, and does nothing.
     let min_expected = if consumer.store.checkpoints().is_some() { 2 } else { 0 };
-    recommend(
+    expect(
         brought >= min_expected,
         "`bring_forward` to make postponed messages due",
         brought,

@@ -13,19 +13,13 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let id = cx.new_id();
     cx.case(
         "a dead letter that is discarded and restored",
-        "`discard` changes the message's token, or restoring does not make the message a dead letter again",
+        "discarding changes the message's token, or restoring does not make the message a dead letter again",
     );
     consumer.park(&[consumer.message(id, Dead)], HOUR).await?;
     let before = consumer.expect_pending(id, Dead, 0).await?;
     let dead = Revision::from(&before);
     let mut discarded = dead;
     discarded.state = Discarded;
-    cx.needs_method(
-        consumer
-            .pending()?
-            .change_batch(&consumer.group, Restore, &[discarded])
-            .await,
-    )?;
     change(&consumer, Restore, &[discarded], &[false]).await?;
     change(&consumer, Discard, &[dead], &[true]).await?;
     change(&consumer, Restore, &[discarded], &[true]).await?;

@@ -11,7 +11,7 @@ use inbox_core::{
 };
 
 use crate::consumer::Consumer;
-use crate::context::{Because, Check, Context, expect, recommend};
+use crate::context::{Because, Check, Context, expect};
 use crate::laws::pending::enqueue::enqueue;
 use crate::laws::pending::retention::purge;
 use crate::laws::pending::take_batch::drain;
@@ -28,15 +28,6 @@ enum Decision {
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("blocking").await?;
-    cx.case(
-        "a store whose dead letters can block their ordering key",
-        "`can_block_keys` is not implemented or not forwarded",
-    );
-    recommend(
-        one.pending()?.can_block_keys(),
-        "`can_block_keys` to return true",
-        false,
-    )?;
     let decisions = [
         (false, Decision::Retry),
         (true, Decision::Discard),
