@@ -170,3 +170,24 @@ async fn flooding_keys_take_turns_among_messages_without_a_key() {
     let overtakers = overtakers_with_a_step((0..600).map(large), 4).await;
     assert!(overtakers <= 33 * 6 + 600 / 25, "{overtakers}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn key_keeps_its_place_in_a_backlog_without_keys() {
+    const MESSAGES: usize = 1000;
+    let inbox = billing();
+    let numbered = |number| match message("work", &format!("message {number}")) {
+        keyed if number % 10 == 0 && number < MESSAGES / 2 => keyed.ordering_key("busy"),
+        keyless => keyless,
+    };
+    enqueue(&inbox, (0..MESSAGES).map(numbered)).await;
+    let watched = inbox.clone();
+    let all_are_done = async move {
+        let wait = Wait::seconds(600).every_millis(500);
+        wait.until("all are done", || effects(&watched).len() == MESSAGES).await;
+    };
+    let run = Consumer::from_store(inbox.clone()).concurrency(4).until(all_are_done);
+    let routes = Routes::new(()).on_prepared("work", step, work);
+    run.run_parallel(routes).await.unwrap();
+    let last_of_key = effects(&inbox).iter().position(|effect| effect == "message 490");
+    assert!(last_of_key.unwrap() < 600, "{last_of_key:?}");
+}

@@ -9,6 +9,7 @@
 
 use std::collections::HashMap;
 use std::hash::BuildHasher;
+use std::mem;
 
 use foldhash::quality::FixedState;
 
@@ -16,7 +17,7 @@ use foldhash::quality::FixedState;
 /// turn. Doing so costs two extra requests, an overhead of a few percent.
 const MAX_STREAK: u32 = 32;
 
-/// We count at most this many ordering keys, which takes about 2 MB, and then start from scratch. If more keys than
+/// We count at most this many ordering keys, which takes about 3 MB, and then start from scratch. If more keys than
 /// this take turns, no count reaches [`MAX_STREAK`] and no key yields, so the limit must be far above the number of
 /// workers.
 const MAX_KEYS: usize = 65_536;
@@ -25,7 +26,17 @@ const MAX_KEYS: usize = 65_536;
 pub(super) struct KeyFairness {
     /// The counts by the hash of the ordering key, because a key can be many kilobytes long. A collision only changes
     /// when the two keys yield.
-    streaks: HashMap<u64, u32>,
+    streaks: HashMap<u64, Streak>,
+    /// The dequeued messages whose key we had seen before, minus all other dequeued messages. It grows while busy keys
+    /// occupy most workers.
+    lead: i64,
+}
+
+#[derive(Clone, Copy)]
+struct Streak {
+    messages: u32,
+    /// [`KeyFairness::lead`] when the streak began.
+    lead_at_start: i64,
 }
 
 impl KeyFairness {
@@ -35,15 +46,24 @@ impl KeyFairness {
     /// Call this only if the dequeue returned as many messages as requested. A smaller result left no other keys
     /// waiting.
     pub(super) fn should_yield(&mut self, key: Option<&str>) -> bool {
-        // A message without a key must not reset the counts. A few such messages within a flood would keep every key
-        // from yielding.
-        let Some(key) = key else { return false };
-        let hash = FixedState::default().hash_one(key);
-        if self.streaks.len() >= MAX_KEYS && !self.streaks.contains_key(&hash) {
+        let hash = key.map(|key| FixedState::default().hash_one(key));
+        let is_known = hash.is_some_and(|hash| self.streaks.contains_key(&hash));
+        self.lead += if is_known { 1 } else { -1 };
+        let Some(hash) = hash else { return false };
+        if !is_known && self.streaks.len() >= MAX_KEYS {
             self.streaks.clear();
         }
-        let streak = self.streaks.entry(hash).or_default();
-        *streak = (*streak + 1) % MAX_STREAK;
-        *streak == 0
+        let fresh = Streak {
+            messages: 0,
+            lead_at_start: self.lead,
+        };
+        let streak = self.streaks.entry(hash).or_insert(fresh);
+        streak.messages += 1;
+        if streak.messages < MAX_STREAK {
+            return false;
+        }
+        // If most messages had no key or a new one, the key starves nobody. Yielding would only put it behind a backlog
+        // that it did not cause.
+        mem::replace(streak, fresh).lead_at_start < self.lead
     }
 }
