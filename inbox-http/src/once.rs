@@ -74,10 +74,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
                 response => break response,
             }
         };
-        if response
-            .as_ref()
-            .is_ok_and(|response| self.options.should_store(response))
-        {
+        let is_stored = |response: &Response| self.should_store(response, &request);
+        if response.as_ref().is_ok_and(is_stored) {
             run.set_stage(Stage::Stored);
         }
         response
@@ -161,9 +159,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
             slot.clone(),
             Box::pin(async move {
                 let response = request.send(slot.clone()).await;
-                layer
-                    .read_reply(response, request.identity.content, slot.is_used())
-                    .await
+                layer.read_reply(response, &request, slot.is_used()).await
             }),
         )
     }
@@ -229,10 +225,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let mut response = None;
         let work = async |lease: Lease| {
             run.set_stage(Stage::Handling);
-            match self
-                .read_reply(request.send(lease).await, identity.content, false)
-                .await
-            {
+            match self.read_reply(request.send(lease).await, request, false).await {
                 Ok(Reply {
                     response: first,
                     answer: Some(answer),

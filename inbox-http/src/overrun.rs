@@ -1,10 +1,12 @@
 //! Runs a handler that has not taken `Tx` under a [`Reservation`]: after its transaction has timed out or failed, or
 //! from the start for a `PUT` or `DELETE`.
 
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::Response;
+use futures_util::FutureExt;
 use inbox_core::uuid::Uuid;
 use inbox_core::{BoxError, Delivery, InFlight, Outcome, Result, Transactions, for_consumers};
 use tokio::sync::Notify;
@@ -42,13 +44,31 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if !matches!(outcome, Ok(Outcome::Processed(()))) {
             return match self.resolve_outcome(outcome, identity).await? {
                 Outcome::InFlight(in_flight) => Err(EarlyExit::InFlight(in_flight)),
-                _ => self.stored_response(identity).await,
+                _ => self.stored_response_if_same(identity).await,
             };
         }
         run.set_stage(Stage::Handling);
+        let reserved = AssertUnwindSafe(self.run_reserved(request, delivery, owner, run));
+        match reserved.catch_unwind().await {
+            Ok(response) => response,
+            Err(panic) => {
+                self.release(identity, owner).await;
+                resume_unwind(panic)
+            }
+        }
+    }
+
+    async fn run_reserved<H: Handler>(
+        self: &Arc<Self>,
+        request: &Arc<BufferedRequest<H>>,
+        delivery: Delivery,
+        owner: Uuid,
+        run: &RunGuard,
+    ) -> Result<Response, EarlyExit<H::Failure>> {
+        let identity = &request.identity;
         let probe = async {
             Some(match request.probe().await.transpose() {
-                Some(response) => self.read_reply(response, identity.content, false).await,
+                Some(response) => self.read_reply(response, request, false).await,
                 // A slow upload would keep the transaction open.
                 None if request.is_large && !self.options.passes_large_bodies => Ok(Reply::unstored(
                     problem::request_too_large(self.options.max_request_body),
@@ -67,11 +87,15 @@ impl<S: Transactions> IdempotencyLayer<S> {
             Err(error) => Err(error.into()),
         };
         if !response.as_ref().is_ok_and(|response| !is_error(response.status())) {
-            // This changes nothing if the error response was stored. If we fail to release the reservation, it expires.
-            let released = Reservation::released(owner).encode(identity.content);
-            let _ = self.replace_answer(identity, owner, &released).await;
+            self.release(identity, owner).await;
         }
         response
+    }
+
+    /// Lets the next retry run, unless a response was stored. If we fail to release the reservation, it expires.
+    async fn release(&self, identity: &Identity, owner: Uuid) {
+        let released = Reservation::released(owner).encode(identity.content);
+        let _ = self.replace_answer(identity, owner, &released).await;
     }
 
     /// Lets the handler finish under a [`Reservation`]. Returns its result, and the outcome of replacing the

@@ -178,17 +178,21 @@ pub(crate) fn unavailable() -> Response {
     retry_after(response, None)
 }
 
+pub(crate) fn key_reused() -> Response {
+    problem(
+        StatusCode::UNPROCESSABLE_ENTITY,
+        "key-reused",
+        "The idempotency key was already used for a different request",
+        "This request was not processed, but the first one with this key was. To get its response, send it again \
+         unchanged. Do not repeat it with a new key, because it would be processed twice. Only a new request \
+         needs a new key.",
+    )
+}
+
 /// Maps an inbox error to a response: 422 for a reused key, 503 for a retryable error, and 500 otherwise.
 pub(crate) fn from_error(error: &Error) -> Response {
     if error.kind() == ErrorKind::PayloadMismatch {
-        return problem(
-            StatusCode::UNPROCESSABLE_ENTITY,
-            "key-reused",
-            "The idempotency key was already used for a different request",
-            "This request was not processed, but the first one with this key was. To get its response, send it again \
-             unchanged. Do not repeat it with a new key, because it would be processed twice. Only a new request \
-             needs a new key.",
-        );
+        return key_reused();
     }
     if error.is_retryable() {
         tracing::warn!(

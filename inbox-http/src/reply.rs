@@ -7,13 +7,15 @@ use std::time::Duration;
 use axum::body::HttpBody;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::Response;
-use inbox_core::{BoxError, Fingerprint, Inbox, Transactions};
+use inbox_core::{BoxError, Inbox, Transactions};
 use tokio::time::Instant;
 
 use crate::body::{self, ReadOutcome};
 use crate::failure::Cause;
+use crate::handler::Handler;
 use crate::layer::IdempotencyLayer;
 use crate::options::is_error;
+use crate::request::BufferedRequest;
 use crate::shared::TakeCell;
 use crate::{problem, response};
 
@@ -52,18 +54,23 @@ impl<S: Transactions> IdempotencyLayer<S> {
         Some(Instant::now() + timeout)
     }
 
+    pub(crate) fn should_store<H>(&self, response: &Response, request: &BufferedRequest<H>) -> bool {
+        // A streamed body may have broken off after the prefix that identifies it, which its retry would share.
+        let may_be_incomplete = request.is_large && is_error(response.status());
+        !may_be_incomplete && self.options.should_store(response)
+    }
+
     /// Buffers and serializes the handler's response if it should be stored.
     ///
-    /// `content` is a hash of the request's normalized query and body. It is stored with the response, so that we can
-    /// check whether a retry has the same content. `used_tx` says whether the handler has taken the transaction.
-    pub(crate) async fn read_reply<E>(
+    /// `used_tx` says whether the handler has taken the transaction.
+    pub(crate) async fn read_reply<H: Handler>(
         &self,
-        response: Result<Response, E>,
-        content: Fingerprint,
+        response: Result<Response, H::Failure>,
+        request: &BufferedRequest<H>,
         used_tx: bool,
-    ) -> Result<Reply, E> {
-        let response = response?;
-        if !self.options.should_store(&response) {
+    ) -> Result<Reply, H::Failure> {
+        let (response, content) = (response?, request.identity.content);
+        if !self.should_store(&response, request) {
             return Ok(Reply::unstored(response));
         }
         let deadline = self.deadline(&response);

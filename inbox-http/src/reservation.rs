@@ -33,6 +33,10 @@ impl Reservation {
         Self { owner, until: 0 }
     }
 
+    pub(crate) const fn is_released(&self) -> bool {
+        self.until == 0
+    }
+
     pub(crate) fn has_expired(&self) -> bool {
         self.until <= now()
     }

@@ -10,6 +10,7 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::middleware::map_request;
 use axum::routing::put;
+use futures_util::stream;
 use inbox_core::{Inbox, Transactions, Upkeep};
 use inbox_http::IdempotencyLayer;
 use inbox_test_support::eventually;
@@ -155,6 +156,61 @@ async fn put_runs_again_only_after_a_retryable_error() {
         }
         assert!(changes(&inbox).is_empty());
     }
+}
+
+#[tokio::test]
+async fn put_can_be_corrected_after_an_error_that_is_not_stored() {
+    let check = |body: &str| match body {
+        "xml" => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+        _ => StatusCode::OK,
+    };
+    let with_tx = async move |_: Tx, body: String| check(&body);
+    for handler in [put(with_tx), put(async move |body: String| check(&body))] {
+        let app = app(IdempotencyLayer::single_caller(inbox()), handler);
+        let steps = [
+            ("xml", 415, false),
+            ("json", 200, false),
+            ("json", 200, true),
+            ("xml", 422, false),
+            ("csv", 422, false),
+        ];
+        for (body, status, is_replayed) in steps {
+            let reply = send(&app, with_key("PUT").map(|_| Body::from(body))).await;
+            assert_eq!((reply.status, reply.is_replayed()), (status, is_replayed), "{body}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn interrupted_upload_can_be_retried() {
+    for layer in layers(|| IdempotencyLayer::single_caller(inbox()).max_request_body(3)) {
+        let app = app(layer, put(async |body: String| body));
+        let broken = stream::iter([Ok("first half"), Err("connection reset")]);
+        assert_eq!(
+            send(&app, with_key("PUT").map(|_| Body::from_stream(broken)))
+                .await
+                .status,
+            400
+        );
+        let whole = stream::iter([Ok::<_, &str>("first half"), Ok(", second half")]);
+        let reply = send(&app, with_key("PUT").map(|_| Body::from_stream(whole))).await;
+        assert_eq!(reply.body, "first half, second half");
+    }
+}
+
+#[tokio::test]
+async fn put_can_be_retried_at_once_after_a_panic() {
+    let (inbox, runs) = (inbox(), Arc::new(AtomicU32::new(0)));
+    let handler = async move |tx: Tx, body: String| {
+        write(tx, body).await;
+        assert!(runs.fetch_add(1, Ordering::Relaxed) > 0, "the first run panics");
+    };
+    let app = app(IdempotencyLayer::single_caller(inbox.clone()), put(handler));
+    let first = app.clone();
+    let panicked = tokio::spawn(async move { send(&first, with_key("PUT")).await });
+    assert!(panicked.await.unwrap_err().is_panic());
+    assert_eq!(send(&app, with_key("PUT")).await.status, 200);
+    assert_eq!(changes(&inbox), ["body"]);
 }
 
 #[tokio::test(start_paused = true)]
