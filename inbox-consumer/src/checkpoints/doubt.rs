@@ -22,7 +22,7 @@ const MAX_DEAD_LETTERS: u64 = 100_000;
 const INCIDENT_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) const UNPROVEN_ACK: &str = "it was acknowledged, but has no record. If the database was restored or failed \
-    over, retry it. If another version, group or application processed it, or it was skipped on purpose, discard it";
+    over, retry it. If it ran under another id, group or application, or was skipped on purpose, discard it";
 pub(super) const UNKNOWN_REPLAY: &str = "the broker replayed it, and it has neither a record nor a checkpoint. If it \
     was never processed, retry it. If it was, and its record was purged or has another id, discard it";
 pub(super) const WIPED_RECORDS: &str = "the broker replayed it, and it was processed before the records were wiped or \

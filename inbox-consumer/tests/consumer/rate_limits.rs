@@ -7,10 +7,10 @@ use inbox_consumer::{Consumer, MemoryBroker, Route, Routes};
 use inbox_core::for_consumers::state::GroupState;
 use inbox_core::store::internal::{Call, Hook, Hooked};
 use inbox_core::{
-    BoxError, Error, ErrorKind, Headers, Inbox, MemoryInbox, Message, MessageId, Pending, PendingMessage, PendingState,
-    Result, Transactions,
+    BoxError, Error, ErrorKind, Headers, Inbox, MemoryInbox, Message, MessageId, PendingMessage, PendingState, Result,
+    Transactions,
 };
-use inbox_test_support::warnings;
+use inbox_test_support::{OneMessage, warnings};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};

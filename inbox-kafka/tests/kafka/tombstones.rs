@@ -137,6 +137,18 @@ async fn deletion_waits_for_both_kinds_of_keys_in_its_topic() {
 }
 
 #[tokio::test]
+async fn deletion_does_not_overtake_an_update_from_before_a_keyed_route_was_deployed() {
+    let ((_cluster, topic), inbox) = (mock(1), billing());
+    update(&topic, "7", "7").await;
+    let before = until(&topic, &inbox, |counts| counts.failed > 0);
+    before.run_parallel(Routes::new(()).on(">", apply)).await.unwrap();
+    delete(&topic, "7").await;
+    let after = until(&topic, &inbox, |counts| counts.dead + counts.processed > 0);
+    assert_eq!(after.run_parallel(orders_and_updates()).await.unwrap().dead, 1);
+    assert_eq!(effects(&inbox), [""; 0]);
+}
+
+#[tokio::test]
 async fn deletion_can_be_the_first_message_after_a_start() {
     let ((_cluster, topic), inbox) = (mock(1), billing());
     delete(&topic, "7").await;

@@ -69,10 +69,13 @@ impl TombstoneKeys {
         }
     }
 
-    /// Records a message that was stored under `key`. A default key proves nothing, because no route has read it.
-    pub(crate) fn compare_stored(&self, message: &Message, key: &str) {
-        let default = self.scope.and_then(|scope| scope.ordering_key(message));
-        if default.is_none_or(|default| stored_ordering_key(&default) != stored_ordering_key(key)) {
+    /// Records a message that was stored under `key`. A default key proves nothing, because no route has read it,
+    /// unless `current_key` now gives the message another key.
+    pub(crate) fn compare_stored(&self, message: &Message, key: &str, current_key: &Selector<Option<String>>) {
+        let is_key =
+            |other: Option<String>| other.is_some_and(|other| stored_ordering_key(&other) == stored_ordering_key(key));
+        let is_default = is_key(self.scope.and_then(|scope| scope.ordering_key(message)));
+        if !is_default || catch_panic(Callback::OrderingKey, || current_key.0(message)).is_ok_and(|now| !is_key(now)) {
             self.compare(message, key);
         }
     }

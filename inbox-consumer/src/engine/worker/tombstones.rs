@@ -82,8 +82,8 @@ async fn compare_stored(options: &Options, shard: &Shard) -> Result<()> {
                 with_store_timeout(inbox, store.find_pending(&pending.key())).await?
             };
             let message = &found.as_ref().unwrap_or(pending).message;
-            if let Some(keys) = &options.tombstone_keys {
-                keys.compare_stored(message, key);
+            if let (Some(keys), Some(current_key)) = (&options.tombstone_keys, &options.ordering_key) {
+                keys.compare_stored(message, key, current_key);
             }
             if let Some(own) = &options.own_key {
                 // A message that makes the function panic cannot serve as a sample.
