@@ -1,4 +1,4 @@
-//! Converts driver errors to inbox errors.
+//! Converts driver errors to inbox errors. The lists of codes follow MongoDB 8.3.
 
 use std::fmt;
 
@@ -13,17 +13,27 @@ pub(crate) const DUPLICATE_KEY: i32 = 11_000;
 pub(crate) const MAX_TIME_MS_EXPIRED: i32 = 50;
 const UNAUTHORIZED: i32 = 13;
 const AUTHENTICATION_FAILED: i32 = 18;
-const LOCK_TIMEOUT: i32 = 24;
-const WRITE_CONFLICT: i32 = 112;
 const TRANSACTION_TOO_OLD: i32 = 225;
 const LIFETIME_EXCEEDED: i32 = 290;
+const USER_WRITES_BLOCKED: i32 = 371;
 const OUT_OF_DISK_SPACE: i32 = 14_031;
+/// A write conflicts with another one, or a lock, a prepared transaction or a change to the collection is in the way.
+const CONFLICT: &[i32] = &[112, 24, 46, 267, 117, 215, 314, 319, 12_586, 12_587];
+/// The operation's snapshot or routing table is outdated, for example after a chunk migration. Outside a transaction,
+/// these errors have no label that marks them as transient.
+const OUTDATED: &[i32] = &[239, 246, 250, 272, 150, 249, 343, 464, 13_388];
 /// A server or shard is unreachable or shutting down.
-const UNREACHABLE: &[i32] = &[6, 7, 89, 91, 9_001, 11_600];
+const UNREACHABLE: &[i32] = &[6, 7, 89, 91, 9_001, 11_600, 56_846, 91_331];
+/// The server is starting, has no signing keys yet, or is changing its shards or its feature version.
+const NOT_READY: &[i32] = &[94, 203, 211, 488, 358, 406, 412, 479];
 /// The server is not the primary, or cannot reach a majority of its replica set.
 const NO_PRIMARY: &[i32] = &[64, 133, 134, 189, 10_058, 10_107, 11_602, 13_435, 13_436];
-/// The operation was interrupted, or ran out of time or cache.
-const INTERRUPTED: &[i32] = &[43, MAX_TIME_MS_EXPIRED, 175, 202, 237, 262, 365, 11_601];
+/// The operation was killed, or ran out of time or cache.
+const INTERRUPTED: &[i32] = &[43, MAX_TIME_MS_EXPIRED, 90, 175, 202, 237, 262, 279, 365, 11_601];
+/// Maintenance has interrupted the operation, such as resharding, adding a shard or an upgrade.
+const MAINTENANCE: &[i32] = &[355, 453, 471, 485, 46_841, 10_045_600];
+/// The server sheds load, or has too many sessions, files, connections or transactions.
+const OVERLOADED: &[i32] = &[433, 449, 450, 462, 473, 489, 261, 264, 402, 407, 509];
 /// The transaction or a document exceeds a size limit.
 const TOO_LARGE: &[i32] = &[257, 388, 10_334, 17_419, 17_420];
 
@@ -49,6 +59,11 @@ fn code_of_cause(cause: &Cause) -> Option<i32> {
             let first = error.write_errors.iter().flatten().next().map(|error| error.code);
             first.or_else(|| error.write_concern_error.as_ref().map(|error| error.code))
         }
+        Cause::BulkWrite(error) => {
+            let first = error.write_errors.iter().min_by_key(|(index, _)| **index);
+            let first = first.map(|(_, error)| error.code);
+            first.or_else(|| error.write_concern_errors.first().map(|error| error.code))
+        }
         _ => None,
     }
 }
@@ -60,6 +75,9 @@ pub(crate) enum ErrorClass {
     /// The server has aborted the transaction or does not know it.
     Aborted,
     NoResponse,
+    Overloaded,
+    /// An administrator or a hosting service has blocked all writes, as Atlas does when a disk is almost full.
+    WritesBlocked,
     OutOfSpace,
     Login,
     Privilege,
@@ -88,14 +106,17 @@ impl ErrorClass {
     }
 
     pub(crate) fn of_code(code: i32) -> Self {
+        let is = |lists: &[&[i32]]| lists.iter().any(|codes| codes.contains(&code));
         match code {
-            LOCK_TIMEOUT | WRITE_CONFLICT => Self::Conflict,
             TRANSACTION_TOO_OLD | NO_SUCH_TRANSACTION | LIFETIME_EXCEEDED => Self::Aborted,
+            USER_WRITES_BLOCKED => Self::WritesBlocked,
             OUT_OF_DISK_SPACE => Self::OutOfSpace,
             AUTHENTICATION_FAILED => Self::Login,
             UNAUTHORIZED => Self::Privilege,
             NAMESPACE_NOT_FOUND => Self::Missing,
-            _ if [UNREACHABLE, NO_PRIMARY, INTERRUPTED].concat().contains(&code) => Self::NoResponse,
+            _ if is(&[CONFLICT, OUTDATED]) => Self::Conflict,
+            _ if is(&[UNREACHABLE, NOT_READY, NO_PRIMARY, INTERRUPTED, MAINTENANCE]) => Self::NoResponse,
+            _ if OVERLOADED.contains(&code) => Self::Overloaded,
             _ if TOO_LARGE.contains(&code) => Self::TooLarge,
             _ => Self::Other,
         }
@@ -104,7 +125,9 @@ impl ErrorClass {
     pub(crate) const fn kind(self) -> ErrorKind {
         match self {
             Self::Conflict => ErrorKind::Conflict,
-            Self::Aborted | Self::NoResponse | Self::OutOfSpace => ErrorKind::Unavailable,
+            Self::Aborted | Self::NoResponse | Self::Overloaded | Self::WritesBlocked | Self::OutOfSpace => {
+                ErrorKind::Unavailable
+            }
             Self::Login | Self::Privilege => ErrorKind::Denied,
             Self::TooLarge | Self::Invalid => ErrorKind::InvalidInput,
             Self::Missing => ErrorKind::Schema,
@@ -123,6 +146,11 @@ impl ErrorClass {
                  ignores a failed write, or that takes longer than the server's transactionLifetimeLimitSeconds"
             }
             Self::NoResponse => "check the hosts in the URL, and that a majority of each replica set is running",
+            Self::Overloaded => "the server is overloaded, so try again later; if this repeats, reduce its load",
+            Self::WritesBlocked => {
+                "the server blocks all writes; on Atlas, free or add disk space, and elsewhere, find out who has run \
+                 `setUserWriteBlockMode`"
+            }
             Self::OutOfSpace => "free some space on the server's disk",
             Self::Login => "check the user, the password and `authSource` in the URL",
             Self::Privilege => {
