@@ -1,4 +1,16 @@
 //! Converts driver errors to inbox errors, based on the server's error number.
+//!
+//! The lists follow MySQL 9.6 and MariaDB 11.8. From 4000 to 4208, the two assign numbers independently. We list such a
+//! number only if its other meaning cannot apply to a claim or to a handler's statement:
+//!
+//! | number | we mean | the other server means |
+//! | --- | --- | --- |
+//! | 4025 | a failed `CHECK` (MariaDB) | an invalid `AUTOEXTEND_SIZE` in DDL |
+//! | 4031 | an idle timeout (MySQL) | a missing trigger in `CREATE TRIGGER` |
+//! | 4150, 4151 | a blocked account (MariaDB) | a malformed file in a bulk `LOAD DATA` |
+//!
+//! MySQL's 4081 and 4082 (connection memory limits) are mistakes in a statement on MariaDB, so we do not list them.
+//! MySQL also closes the connection, and the rollback reports that outage.
 
 use std::error::Error as StdError;
 
@@ -20,6 +32,13 @@ const UNKNOWN_COLUMN: u16 = 1054;
 const UNKNOWN_DATABASE: u16 = 1049;
 const SYNTAX_ERROR: u16 = 1064;
 const PACKET_TOO_LARGE: u16 = 1153;
+
+/// `ER_SECURE_TRANSPORT_REQUIRED`: the server has `require_secure_transport`, and the connection is not encrypted.
+const TLS_REQUIRED: u16 = 3159;
+
+/// The connection options name an invalid database, an unknown character set, collation or time zone, or a collation of
+/// another character set. A handler's statement can cause these errors too, so they count only when connecting.
+const INVALID_OPTION: &[u16] = &[1102, 1115, 1273, 1298, 1253];
 
 /// `ER_BINLOG_STMT_MODE_AND_ROW_ENGINE`
 const NEEDS_ROW_LOGGING: u16 = 1665;
@@ -50,35 +69,50 @@ const POSSIBLE_ROLLBACK: &[u16] = &[DOES_NOT_EXIST, 1205, 1206];
 /// after the snapshot was taken, or a commit rejected by Group Replication.
 const CONFLICT: &[u16] = &[1213, 1020, 1412, 3101];
 
-/// A lock wait timed out, a `NOWAIT` lock was unavailable, or the statement was interrupted or exceeded its execution
-/// timeout (MySQL, MariaDB).
-const BUSY: &[u16] = &[1205, 3572, 1317, 3024, 1969];
+/// A lock wait timed out or was aborted, a `NOWAIT` lock was unavailable, named locks deadlocked (which rolls nothing
+/// back), or the statement was interrupted or exceeded its execution timeout (MySQL, MariaDB).
+const BUSY: &[u16] = &[1205, 1689, 3572, 3058, 1317, 3024, 1969];
 
 /// The user lacks a privilege for the database, a table, a column or an operation.
-const MISSING_PRIVILEGE: &[u16] = &[1044, 1142, 1143, 1227];
+const MISSING_PRIVILEGE: &[u16] = &[1044, 1142, 1143, 1227, 6038];
 
-/// The disk or the table is full.
-const OUT_OF_SPACE: &[u16] = &[1021, 1114];
+/// The disk, the table or the undo log is full.
+const OUT_OF_SPACE: &[u16] = &[1021, 3675, 1114, 3019];
+
+/// The server cannot create, open, read or write a file or its binary log, or the storage engine has failed. A full
+/// disk is a common cause, but only the error's text says so. The numbers below 1000 come from the server's I/O
+/// library. 42 and 202 are MariaDB's limit on the temporary files of all sessions.
+const STORAGE_FAILED: &[u16] = &[
+    1, 2, 3, 23, 42, 202, 1004, 1016, 1024, 1026, 1810, 1811, 1878, 1534, 1598, 1030, 1297,
+];
 
 /// A connection limit was reached: server-wide, per user, or per hour. The server also uses 1226 for an account's other
 /// resource limits.
 const CONNECTION_LIMIT: &[u16] = &[1040, 1203, 1226];
 
-/// The server is out of memory, or has too many threads, transactions or prepared statements. These errors count as an
-/// outage, so the store closes its connection, which also frees that connection's prepared statements.
-const OVERLOADED: &[u16] = &[1135, 1637, 1461, 1037, 1041];
+/// The server is out of memory, or has too many threads, transactions or prepared statements, or keeps evicting a
+/// prepared statement's table definitions (1615). These errors count as an outage, so the store closes its connection,
+/// which also frees that connection's prepared statements.
+const OVERLOADED: &[u16] = &[5, 1037, 1041, 3015, 3044, 3950, 1135, 1637, 1461, 1615];
 
 /// The server is shutting down, starting up or in `offline_mode`, has left its Galera cluster or replication group, has
 /// closed the connection, or has had a network error.
 const OFFLINE: &[u16] = &[
-    1053, 3168, 3032, 1047, 3100, 1152, 1184, 1927, 3169, 4031, 1158, 1159, 1160, 1161,
+    1053, 3168, 3032, 6400, 1047, 3100, 1152, 1184, 1927, 3169, 4031, 1154, 1155, 1156, 1157, 1158, 1159, 1160, 1161,
 ];
+
+/// Group Replication holds statements back, because the member is joining, leaving or catching up as the new primary.
+const MEMBER_NOT_READY: &[u16] = &[3781, 3782, 3783, 3796, 3797, 3798, 3799];
 
 /// The server, transaction, InnoDB, table or database is read-only, for example after a failover or during recovery.
 const READ_ONLY: &[u16] = &[1290, 1836, 1792, 1874, 1881, 1036, 3989];
 
-/// The password is wrong, missing or expired; the host is not allowed; the account is locked (MySQL, MariaDB).
-const LOGIN_REJECTED: &[u16] = &[1045, 1698, 1820, 1862, 1130, 3118, 4151];
+/// The password is wrong, missing or expired; the host is not allowed; the account is locked, or blocked after failed
+/// logins (MySQL, MariaDB); the client or the server lacks the account's authentication method; or the account may not
+/// act as its proxied user.
+const LOGIN_REJECTED: &[u16] = &[
+    1045, 1698, 1820, 1862, 1130, 3118, 4151, 3955, 4150, 1251, 1275, 1524, 6126, 6127,
+];
 
 /// Returns the number of a server error, and 0 for other errors.
 pub(crate) fn number(error: &sqlx::Error) -> u16 {
@@ -156,12 +190,12 @@ fn kind_of_number(number: u16) -> ErrorKind {
     let is = |numbers: &[u16]| numbers.contains(&number);
     match number {
         PACKET_TOO_LARGE => ErrorKind::InvalidInput,
+        TLS_REQUIRED => ErrorKind::Denied,
         _ if is(CONFLICT) => ErrorKind::Conflict,
         _ if is(BUSY) => ErrorKind::Busy,
         _ if is(MISSING_PRIVILEGE) || is(LOGIN_REJECTED) => ErrorKind::Denied,
-        _ if is(CONNECTION_LIMIT) || is(OVERLOADED) || is(OUT_OF_SPACE) || is(OFFLINE) || is(READ_ONLY) => {
-            ErrorKind::Unavailable
-        }
+        _ if is(CONNECTION_LIMIT) || is(OVERLOADED) || is(OUT_OF_SPACE) || is(STORAGE_FAILED) => ErrorKind::Unavailable,
+        _ if is(OFFLINE) || is(MEMBER_NOT_READY) || is(READ_ONLY) => ErrorKind::Unavailable,
         _ => ErrorKind::Store,
     }
 }
@@ -171,13 +205,19 @@ pub(crate) fn of_statement(error: sqlx::Error) -> Error {
     convert(kind_of(&error), error)
 }
 
+const USE_TLS: &str = "enable sqlx's feature `tls-rustls-ring-native-roots`, and use `ssl-mode=verify_identity`";
+
 fn convert(kind: ErrorKind, error: sqlx::Error) -> Error {
     if let Some(message) = schema_problem(&error) {
         return Error::new(ErrorKind::Schema, message).with_source(error);
     }
     let message = match kind {
+        ErrorKind::Denied if number(&error) == TLS_REQUIRED => format!("the server requires TLS: {error}; {USE_TLS}"),
+        // MariaDB 10.11 reports a connection without the required TLS as a wrong password.
         ErrorKind::Denied if LOGIN_REJECTED.contains(&number(&error)) => {
-            format!("access was denied: {error}; check the user and the password")
+            format!(
+                "access was denied: {error}; check the user and the password; if the server requires TLS, {USE_TLS}"
+            )
         }
         ErrorKind::Denied => {
             format!("access was denied: {error}; grant SELECT, INSERT, UPDATE and DELETE on the inbox's tables")
@@ -262,6 +302,14 @@ pub(crate) fn of_begin(error: sqlx::Error) -> Error {
                        the application does not end its transaction";
         return Error::new(ErrorKind::Unavailable, message).with_source(error);
     }
+    // Not `InvalidInput`, for which a running consumer could blame the message.
+    if INVALID_OPTION.contains(&number(&error)) {
+        let message = format!(
+            "the server rejects the connection's options: {error}; check the database, `charset`, `collation` and \
+             `timezone` in the URL"
+        );
+        return Error::new(ErrorKind::Store, message).with_source(error);
+    }
     convert(unknown_as_outage(kind_of(&error)), error)
 }
 
@@ -275,11 +323,11 @@ const fn unknown_as_outage(kind: ErrorKind) -> ErrorKind {
 /// Converts the error of a commit.
 pub(crate) fn of_commit(error: sqlx::Error) -> Error {
     match kind_of(&error) {
-        // The server may have committed before the connection broke or the statement was interrupted. The same goes for
-        // unrecognized errors (`Store`): a proxy that loses its backend, or a node that loses its cluster, uses error
-        // numbers that we do not know.
-        ErrorKind::Unavailable | ErrorKind::Busy | ErrorKind::Store => outcome_unknown(error),
-        kind => Error::new(kind, format!("the commit failed: {error}")).with_source(error),
+        kind @ ErrorKind::Conflict => Error::new(kind, format!("the commit failed: {error}")).with_source(error),
+        // Only a conflict proves a rollback. The server may have committed before the connection broke or the statement
+        // was interrupted. Any other error, even a denied access, can come from a statement that follows `COMMIT` in
+        // the request, or from a proxy that has lost its backend.
+        _ => outcome_unknown(error),
     }
 }
 

@@ -20,8 +20,9 @@ impl MySqlInbox {
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`parse_url`](Self::parse_url), [`ErrorKind::Denied`] if the server rejects the user, and
-    /// [`ErrorKind::Unavailable`] if the TLS handshake fails or the server does not respond within 30 seconds.
+    /// Returns the errors of [`parse_url`](Self::parse_url), [`ErrorKind::Denied`] if the server rejects the user or
+    /// requires TLS that the connection lacks, and [`ErrorKind::Unavailable`] if the TLS handshake fails or the server
+    /// does not respond within 30 seconds.
     pub async fn connect(url: &str) -> Result<Self> {
         let mut options = Self::parse_url(url)?;
         if !statement_log::can_hide() {

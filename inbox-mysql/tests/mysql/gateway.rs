@@ -100,11 +100,14 @@ async fn consumer_waits_while_a_proxy_has_no_server() {
 
 #[tokio::test]
 async fn outcome_is_unknown_if_a_proxy_answers_the_commit() {
-    let database = Database::new(1).await;
-    let (gateway, inbox) = gateway_before(&database).await;
-    switch(&gateway, Mode::FailCommits(2013));
-    let error = process(&inbox, "a").await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
-    assert!(matches!(process(&inbox, "a").await, Ok(Outcome::Duplicate(_))));
-    assert_eq!(database.counts().await, (1, 1));
+    // A proxy reports that it has lost the server, or that it cannot log in again.
+    for number in [2013, 1045] {
+        let database = Database::new(1).await;
+        let (gateway, inbox) = gateway_before(&database).await;
+        switch(&gateway, Mode::FailCommits(number));
+        let error = process(&inbox, "a").await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+        assert!(matches!(process(&inbox, "a").await, Ok(Outcome::Duplicate(_))));
+        assert_eq!(database.counts().await, (1, 1));
+    }
 }

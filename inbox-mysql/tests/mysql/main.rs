@@ -13,6 +13,7 @@ mod consumer;
 mod database;
 mod durability;
 mod early_ends;
+mod error_numbers;
 mod gateway;
 mod growth;
 mod limits;
