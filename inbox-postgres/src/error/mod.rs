@@ -188,6 +188,11 @@ pub(crate) fn from_begin<C: Connection>(error: BoxError) -> Error {
             ErrorKind::Store,
             format!("could not connect: {text}; check the name of the database"),
         ),
+        // Not `InvalidInput`, for which a running consumer could blame the message.
+        (_, code) if code::means_invalid_setting(code) => (
+            ErrorKind::Store,
+            format!("the server rejects a setting of the connection: {text}; check `options` in the URL"),
+        ),
         // The role is unknown, or no line of pg_hba.conf admits this connection.
         (_, code::INVALID_AUTHORIZATION) => (
             kind,
@@ -263,9 +268,10 @@ pub(crate) fn from_commit<C: Connection>(error: BoxError) -> Error {
              return the error, or run statements that may fail in a savepoint",
         ),
         ErrorKind::TransactionEnded => return ended_by_handler(error),
-        // The server may have committed before the connection broke.
-        _ if code.is_empty() => outcome_unknown(&text),
-        ErrorKind::Unavailable if !code::is_session_timeout(&code) => outcome_unknown(&text),
+        // The server may have committed before the connection broke. It can also notice a cancellation or
+        // `transaction_timeout` after the commit. Only an idle timeout shows that it never read the request.
+        _ if code.is_empty() || code == code::QUERY_CANCELED => outcome_unknown(&text),
+        ErrorKind::Unavailable if code != code::IDLE_TRANSACTION_TIMEOUT => outcome_unknown(&text),
         ErrorKind::Conflict | ErrorKind::Busy | ErrorKind::Unavailable => {
             Error::new(kind, format!("the commit failed: {text}"))
         }
@@ -280,8 +286,8 @@ pub(crate) fn from_commit<C: Connection>(error: BoxError) -> Error {
 
 /// Converts the error of a request that commits and then waits for the standbys.
 ///
-/// If the server canceled the request (`Busy`), we can't tell whether that happened before or after the commit, so the
-/// outcome is unknown.
+/// If a lock wait timed out (`Busy`), we can't tell whether that happened before or after the commit, so the outcome is
+/// unknown.
 pub(crate) fn from_confirmed_commit<C: Connection>(error: BoxError) -> Error {
     match parts::<C>(&error) {
         (ErrorKind::Busy, _, text) => outcome_unknown(&text).with_source(error),

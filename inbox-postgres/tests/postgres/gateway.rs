@@ -7,11 +7,12 @@ use std::time::Duration;
 use inbox_consumer::Consumer;
 use inbox_core::{ErrorKind, Inbox, Outcome, RetryPolicy};
 use inbox_postgres::PostgresInbox;
+use inbox_postgres::sqlx::PgPool;
 use inbox_test_servers::{Gateway, PgBouncer, Reaction, Traffic};
 use inbox_test_support::{OneMessage, eventually};
 
 use crate::consumer::{broker, finished, run_during};
-use crate::database::{Database, id};
+use crate::database::{Database, id, process};
 use crate::support::driver::{Driver, for_each_driver};
 
 const EFFECT: &str = "INSERT INTO effects VALUES ('a')";
@@ -148,6 +149,19 @@ async fn error_in_place_of_a_confirmation_is_no_rejection<D: Driver>() {
 }
 
 for_each_driver!(error_in_place_of_a_confirmation_is_no_rejection);
+
+/// The server can notice a cancellation or `transaction_timeout` just after it has committed.
+#[tokio::test]
+async fn interruption_in_place_of_a_confirmation_is_no_rejection() {
+    for code in ["57014", "25P04", "57P05", "40003"] {
+        let (database, gateway, inbox) = scene::<PgPool>().await;
+        switch(&gateway, Mode::FailCommits(code));
+        eventually("the pool has reconnected", async || inbox.probe().await.is_ok()).await;
+        let error = process(&inbox.with_retry(RetryPolicy::never()), "a").await.unwrap_err();
+        assert_eq!(database.counts().await, (1, 1));
+        assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{code}: {error}");
+    }
+}
 
 async fn refusal_by_pgbouncer_is_an_outage<D: Driver>() {
     let database = Database::new(1).await;

@@ -4,13 +4,15 @@ use std::cell::Cell;
 use std::process::Command;
 use std::time::Duration;
 
-use inbox_core::{BoxError, ErrorKind, Inbox, Outcome};
+use inbox_consumer::Consumer;
+use inbox_core::{BoxError, ErrorKind, Inbox, Outcome, RetryPolicy};
 use inbox_postgres::PostgresInbox;
 use inbox_postgres::sqlx::PgPool;
 use inbox_test_servers::{Postgres, postgres_url};
 use inbox_test_support::eventually;
 
-use crate::database::{Database, id};
+use crate::consumer::broker;
+use crate::database::{Database, PoolOptions, id, write_effect};
 use crate::support::driver::{Driver, for_each_driver};
 
 /// The pool has a single connection. Stopping its server process has the same effect as a firewall that silently drops
@@ -73,6 +75,48 @@ async fn database_in_maintenance_is_unavailable<D: Driver>() {
 }
 
 for_each_driver!(database_in_maintenance_is_unavailable);
+
+#[tokio::test]
+async fn settings_that_the_server_rejects_end_startup() {
+    let database = Database::new(1).await;
+    database.inbox().await;
+    for setting in [
+        ("work_mem", "much"),
+        ("missing", "1"),
+        ("max_connections", "5"),
+        ("a.", "1"),
+    ] {
+        let pool = PoolOptions::new().connect_lazy_with(database.options().options([setting]));
+        let inbox = Inbox::new(PostgresInbox::new(pool), "billing").unwrap();
+        // The consumer would wait forever for a retryable error.
+        let error = inbox.probe().await.unwrap_err();
+        assert!(!error.is_retryable(), "{error}");
+        let run = Consumer::new(broker(1), inbox).run(async |tx, _| write_effect(tx, "a").await);
+        let error = Box::pin(run).await.unwrap_err();
+        assert!(error.to_string().contains("check `options`"), "{error}");
+    }
+}
+
+/// `RAISE` imitates the errors of a damaged server.
+#[tokio::test]
+async fn handler_is_blamed_only_for_errors_of_its_own_statement() {
+    let database = Database::new(1).await;
+    let inbox = database.inbox().await.with_retry(RetryPolicy::never());
+    let raise = |code| format!("DO $$ BEGIN RAISE SQLSTATE '{code}'; END $$");
+    let spill = "SET LOCAL work_mem = 64; SET LOCAL temp_file_limit = 0; SELECT FROM generate_series(1, 100000)";
+    for (statement, kind) in [
+        (spill.to_owned(), ErrorKind::Handler),
+        ("SET LOCAL work_mem = much".to_owned(), ErrorKind::Handler),
+        (raise("58P01"), ErrorKind::Unavailable),
+        (raise("XX001"), ErrorKind::Unavailable),
+        (raise("72000"), ErrorKind::Conflict),
+    ] {
+        let failed = inbox.process(id("a"), async |tx| <PgPool as Driver>::run(tx, &statement).await);
+        let error = failed.await.unwrap_err();
+        assert_eq!(error.kind(), kind, "{statement}: {error:#}");
+    }
+    assert_eq!(database.counts().await, (0, 0));
+}
 
 fn signal(name: &str, pid: i64) {
     let status = Command::new("kill")

@@ -18,6 +18,7 @@ const TEXTS: &[(&str, &str, &str)] = &[
     ("canceling statement due to lock timeout", "", "55P03"),
     ("could not obtain lock on ", "", "55P03"),
     ("canceling statement due to ", "", "57014"),
+    ("snapshot too old", "", "72000"),
     // The transaction has failed or ended.
     ("current transaction is aborted", "", "25P02"),
     ("", " can only be used in transaction blocks", "25P01"),
@@ -46,6 +47,8 @@ const TEXTS: &[(&str, &str, &str)] = &[
     ("out of shared memory", "", "53200"),
     ("could not ", "No space left on device", "53100"),
     ("could not ", "Input/output error", "58030"),
+    ("could not ", "No such file or directory", "58P01"),
+    ("invalid page in block ", "", "XX001"),
     // Poolers
     ("prepared statement \"", " does not exist", "26000"),
     ("prepared statement \"", " already exists", "42P05"),
@@ -59,7 +62,14 @@ const TEXTS: &[(&str, &str, &str)] = &[
     ("column ", " does not exist", "42703"),
     ("there is no unique or exclusion constraint ", "", "42P10"),
     ("value too long for type ", "", "22001"),
+    // Settings
     ("unrecognized configuration parameter ", "", "42704"),
+    ("invalid value for parameter ", "", "22023"),
+    (
+        "parameter \"",
+        " cannot be changed without restarting the server",
+        "55P02",
+    ),
 ];
 
 /// Returns the error's SQLSTATE, or `None` if the error didn't come from the server.
@@ -140,6 +150,8 @@ mod tests {
             ("CREATE TABLE missing.t ()", "3F000"),
             ("SELECT FROM missing", "42P01"),
             ("SELECT current_setting('missing')", "42704"),
+            ("SET work_mem = much", "22023"),
+            ("SET max_connections = 5", "55P02"),
             (&format!("{table}; INSERT INTO t (missing) VALUES (1)"), "42703"),
             (
                 &format!("{table}; INSERT INTO t VALUES (1) ON CONFLICT (b) DO NOTHING"),
