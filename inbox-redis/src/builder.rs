@@ -27,8 +27,9 @@ impl RedisInbox {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid, [`ErrorKind::Unavailable`] if the server does not
-    /// respond, and [`ErrorKind::Denied`] if it rejects the credentials.
+    /// Returns [`ErrorKind::InvalidInput`] if the URL is invalid or names a database that the server lacks,
+    /// [`ErrorKind::Unavailable`] if the server does not respond, and [`ErrorKind::Denied`] if it rejects the
+    /// credentials or is in protected mode.
     pub async fn connect(url: impl IntoServers) -> Result<Self> {
         Self::builder().connect(url).await
     }

@@ -1,4 +1,4 @@
-//! Converts driver errors to inbox errors, based on their error codes.
+//! Converts driver errors to inbox errors, based on their error codes. The codes follow Redis 8.8.
 
 use inbox_core::{Error, ErrorKind};
 use redis::{RedisError, ServerErrorKind, Value as Reply};
@@ -17,6 +17,10 @@ pub(crate) const CROSS_SLOT: &str = "CROSSSLOT";
 /// The server has discarded a transaction.
 pub(crate) const EXEC_ABORTED: &str = "EXECABORT";
 pub(crate) const NO_PERMISSION: &str = "NOPERM";
+/// The server is in protected mode: it has no password, so it closes all connections from other hosts.
+pub(crate) const PROTECTED_MODE: &str = "DENIED";
+/// The server does not speak the protocol version that the URL asks for.
+const NO_PROTOCOL: &str = "NOPROTO";
 /// The server has not cached a script.
 pub(crate) const NO_SCRIPT: &str = "NOSCRIPT";
 
@@ -49,11 +53,14 @@ pub(crate) fn kind_of(error: &RedisError) -> ErrorKind {
     use redis::ErrorKind as Driver;
     match error.kind() {
         Driver::Server(ServerErrorKind::NoPerm) | Driver::AuthenticationFailed => ErrorKind::Denied,
-        Driver::Server(ServerErrorKind::CrossSlot) | Driver::InvalidClientConfig => ErrorKind::InvalidInput,
+        Driver::Server(ServerErrorKind::CrossSlot) | Driver::InvalidClientConfig | Driver::RESP3NotSupported => {
+            ErrorKind::InvalidInput
+        }
+        _ if error.code() == Some(NO_PROTOCOL) => ErrorKind::InvalidInput,
         // The sentinels report no primary during a failover.
         Driver::Io | Driver::MasterNameNotFoundBySentinel => ErrorKind::Unavailable,
         _ if Rejection::of(error).is_some() => ErrorKind::Unavailable,
-        _ if is_auth_error(error) || error.code() == Some(NO_TIMELINE) => ErrorKind::Denied,
+        _ if is_auth_error(error) || matches!(error.code(), Some(NO_TIMELINE | PROTECTED_MODE)) => ErrorKind::Denied,
         _ => ErrorKind::Store,
     }
 }
@@ -88,7 +95,12 @@ pub(crate) fn into_connection_error(error: RedisError) -> RedisError {
 pub(crate) fn command_error(what: &str, error: RedisError) -> Error {
     let kind = kind_of(&error);
     let remedy = match kind {
+        // The server may have run the command before the connection broke.
+        ErrorKind::Unavailable if error.kind() == redis::ErrorKind::Io => "try again",
         ErrorKind::Unavailable => "nothing was written, try again",
+        ErrorKind::Denied if error.code() == Some(PROTECTED_MODE) => {
+            "give the server a password, and put it in the URL"
+        }
         ErrorKind::Denied if error.code() == Some(NO_TIMELINE) => NO_TIMELINE_REMEDY,
         ErrorKind::Denied if is_auth_error(&error) => "check the password; if it expires, use `Builder::credentials`",
         ErrorKind::Denied => "`Inbox::check` lists the commands that this user needs",

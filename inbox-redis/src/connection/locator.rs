@@ -13,12 +13,13 @@ use parking_lot::Mutex;
 use redis::aio::{MultiplexedConnection, PubSub};
 use redis::cluster_routing::Slot;
 use redis::{
-    AsyncConnectionConfig, Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError, RedisResult,
-    ServerErrorKind, Value as Reply, cmd, from_redis_value_ref,
+    Client, ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisError, RedisResult, ServerErrorKind,
+    Value as Reply, cmd, from_redis_value_ref,
 };
 use tokio::time::timeout;
 
 use super::credentials::Credentials;
+use super::handshake::open;
 use super::sentinel;
 use super::servers::{Servers, Topology};
 use crate::error::timed_out;
@@ -104,7 +105,7 @@ impl Locator {
             match sentinels.async_get_client().await {
                 // The driver's Sentinel client times out after only 500 ms. Retry until the caller's timeout fires.
                 Err(error) if error.is_timeout() => {}
-                primary => return Ok(primary?.get_connection_info().clone()),
+                primary => return Ok(primary?.get_connection_info().clone().set_redis_settings(login.clone())),
             }
         }
     }
@@ -167,15 +168,6 @@ fn install_crypto_provider(servers: &Servers) {
         // This fails if the application has already installed a provider, in which case we use that provider.
         let _ = rustls::crypto::ring::default_provider().install_default();
     }
-}
-
-/// Opens a connection with the driver's timeouts disabled, because callers apply their own.
-async fn open(address: ConnectionInfo) -> RedisResult<MultiplexedConnection> {
-    let config = AsyncConnectionConfig::new()
-        .set_connection_timeout(None)
-        .set_response_timeout(None);
-    let client = Client::open(address)?;
-    client.get_multiplexed_async_connection_with_config(&config).await
 }
 
 /// Parses a node entry from a `CLUSTER SLOTS` reply. The result inherits the credentials and TLS settings of `asked`,

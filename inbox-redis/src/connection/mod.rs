@@ -5,6 +5,7 @@ mod certificates;
 mod credentials;
 mod database;
 mod eviction;
+mod handshake;
 mod limiter;
 mod locator;
 mod pool;

@@ -6,7 +6,8 @@ use redis::{ConnectionAddr, ConnectionInfo, RedisConnectionInfo, RedisResult, Tl
 use super::servers::Servers;
 
 /// Returns a client that asks `sentinels` for the address of the primary called `name`. The client then connects to
-/// that address with the credentials in `login`, to verify that the server really is a primary.
+/// that address with the credentials in `login`, to verify that the server really is a primary. It selects no database,
+/// because it would report a wrong database number as a missing primary.
 ///
 /// We use `SentinelClientBuilder` because no other driver API applies custom TLS certificates to that second
 /// connection.
@@ -18,7 +19,6 @@ pub(super) fn client(
 ) -> RedisResult<SentinelClient> {
     let addresses = sentinels.iter().map(|sentinel| sentinel.addr().clone());
     let mut builder = SentinelClientBuilder::new(addresses, name, SentinelServerType::Master)?
-        .set_client_to_redis_db(login.db())
         .set_client_to_redis_protocol(login.protocol());
     if let Some(user) = login.username() {
         builder = builder.set_client_to_redis_username(user);

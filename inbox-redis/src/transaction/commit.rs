@@ -112,9 +112,10 @@ fn non_atomic_results(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Ve
 /// Builds the error for an `EXEC` that returned no results. `replies` holds the replies to `MULTI` and to the queued
 /// commands.
 fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Reply], exec: &Reply) -> Error {
+    const UNKNOWN_REPLY: &str = "the commit got an unknown answer";
     let error = match tx.connection.error_in(exec) {
         // The commit may have succeeded: a proxy could have lost its upstream connection after forwarding `EXEC`.
-        Some(error) if error::is_unknown(&error) => return outcome_unknown("the commit got an unknown answer", error),
+        Some(error) if error::is_unknown(&error) => return outcome_unknown(UNKNOWN_REPLY, error),
         error => error,
     };
     let is_aborted = error.as_ref().and_then(RedisError::code) == Some(error::EXEC_ABORTED);
@@ -143,7 +144,7 @@ fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[
             let message = "another client changed a key that this transaction watches; run the transaction again";
             Error::new(ErrorKind::Conflict, message)
         }
-        None => Error::new(ErrorKind::Store, "could not commit: unexpected reply to EXEC"),
+        None => outcome_unknown(UNKNOWN_REPLY, std::io::Error::other("EXEC returned no list of results")),
     }
 }
 

@@ -90,3 +90,22 @@ async fn rollback_stops_the_query_of_a_cancelled_handler() {
     database.inbox.store().rollback(tx).await.unwrap();
     tokio::time::timeout(Duration::from_secs(60), blocked(0)).await.unwrap();
 }
+
+#[tokio::test]
+async fn database_that_cannot_be_selected_is_no_outage() {
+    let server = Redis::start(&[]);
+    let url = server.url();
+    let database = Database::on(&format!("{url}15")).await;
+    assert!(database.process(&database.inbox, "a").await.is_ok());
+    assert_eq!(database.count_effects("a").await, 1);
+
+    database.run_words("ACL SETUSER user on >secret ~* +@all -select").await;
+    let failure = async |url: String| RedisInbox::connect(url.as_str()).await.unwrap_err().kind();
+    assert_eq!(failure(format!("{url}16")).await, ErrorKind::InvalidInput);
+    assert_eq!(
+        failure(url.replace("//", "//user:secret@") + "1").await,
+        ErrorKind::Denied
+    );
+    database.run_words("CONFIG SET requirepass secret").await;
+    assert_eq!(failure(format!("{url}1")).await, ErrorKind::Denied);
+}

@@ -77,6 +77,33 @@ async fn refusal_is_temporary_and_its_connection_is_not_kept() {
     .await;
 }
 
+/// Imitates the server, because protected mode never rejects a local client.
+#[tokio::test]
+async fn protected_mode_is_no_outage() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+    tokio::spawn(async move {
+        while let Ok((mut client, _)) = listener.accept().await {
+            let _ = client
+                .write_all(b"-DENIED Redis is running in protected mode\r\n")
+                .await;
+        }
+    });
+    for url in [format!("redis://{address}"), format!("redis://user:secret@{address}/1")] {
+        let error = RedisInbox::connect(url.as_str()).await.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Denied, "{error}");
+        assert!(error.to_string().contains("give the server a password"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn unsupported_protocol_is_no_outage() {
+    let (port, _) = refuser("-NOPROTO unsupported protocol version\r\n").await;
+    let url = format!("redis://127.0.0.1:{port}?protocol=resp3");
+    let error = RedisInbox::connect(url.as_str()).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error}");
+}
+
 #[tokio::test]
 async fn consumer_waits_behind_a_proxy_that_refuses() {
     join_all(REFUSALS.map(async |answer| {
@@ -113,14 +140,16 @@ async fn consumer_waits_behind_a_proxy_that_refuses() {
 /// The proxy loses its own connection after it has sent the commit.
 #[tokio::test]
 async fn unknown_error_for_a_commit_leaves_its_outcome_open() {
-    let database = Database::new().await;
-    let (proxy, url) = proxy_before(&database.url);
-    let inbox = database.inbox_with(RedisInbox::builder(), &url).await;
-    proxy.replace_in_answers(b"*2\r\n:1\r\n+OK\r\n".into(), b"-ERR closed\r\n".into());
-    let error = database.process(&inbox.with_retry(RetryPolicy::never()), "a").await;
-    let error = error.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
-    assert_eq!(database.count_effects("a").await, 1);
+    for reply in ["-ERR closed\r\n", "+closed now\r\n"] {
+        let database = Database::new().await;
+        let (proxy, url) = proxy_before(&database.url);
+        let inbox = database.inbox_with(RedisInbox::builder(), &url).await;
+        proxy.replace_in_answers(b"*2\r\n:1\r\n+OK\r\n".into(), reply.into());
+        let error = database.process(&inbox.with_retry(RetryPolicy::never()), "a").await;
+        let error = error.unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+        assert_eq!(database.count_effects("a").await, 1);
+    }
 }
 
 /// Like a variant with `#[error(transparent)]`: the wrapped error is not among its causes.
