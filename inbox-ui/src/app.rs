@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use inbox_core::operators::Hold;
 use inbox_core::{
     ConsumerGroup, ErrorGroups, GroupStats, Inbox, Pending, PendingFilter, PendingMessage, PendingState, Record,
     Result, Upkeep, input,
 };
 use tokio::sync::Mutex;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::blocked::waits_for_operator;
 use crate::options::Options;
@@ -41,7 +42,7 @@ struct CachedGroups {
     expires: Instant,
 }
 
-/// A consumer group's message counts, error breakdown and pause state.
+/// A consumer group's message counts, error breakdown, pauses and holds.
 #[derive(Clone)]
 pub(crate) struct GroupSummary {
     pub(crate) stats: GroupStats,
@@ -50,9 +51,30 @@ pub(crate) struct GroupSummary {
     pub(crate) scheduled: Option<u64>,
     /// Whether messages wait behind a dead letter with their ordering key.
     pub(crate) is_blocked: bool,
-    /// When the group was paused. `None` if it is not paused, or if the pause state cannot be read, for example because
-    /// the database is a standby replica.
+    pub(crate) stops: Stops,
+}
+
+/// The pauses and holds that keep a group's consumers from working.
+#[derive(Clone, Default)]
+pub(crate) struct Stops {
     pub(crate) paused_since: Option<SystemTime>,
+    pub(crate) timers_paused_since: Option<SystemTime>,
+    pub(crate) holds: Vec<Hold>,
+}
+
+impl Stops {
+    /// Leaves out what cannot be read, for example because the database is a standby replica.
+    async fn load<S: Pending>(inbox: &Inbox<S>) -> Self {
+        Self {
+            paused_since: inbox.paused_since().await.unwrap_or_default(),
+            timers_paused_since: inbox.timers_paused_since().await.unwrap_or_default(),
+            holds: inbox.holds().await.unwrap_or_default(),
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.paused_since.is_none() && self.timers_paused_since.is_none() && self.holds.is_empty()
+    }
 }
 
 impl GroupSummary {
@@ -62,13 +84,12 @@ impl GroupSummary {
             0 => ErrorGroups::default(),
             _ => errors(inbox, &dead_letters()).await?,
         };
-        let paused_since = inbox.paused_since().await.unwrap_or_default();
         Ok(Self {
             scheduled: scheduled(inbox, stats.pending.waiting).await?,
             is_blocked: waits_for_operator(inbox, &stats.pending).await?,
             stats,
             errors,
-            paused_since,
+            stops: Stops::load(inbox).await,
         })
     }
 
@@ -157,13 +178,15 @@ impl<S: Upkeep + Pending> App<S> {
         Ok(groups)
     }
 
-    /// Refreshes one group's cached pending counts and pause state, so that users see a change immediately.
+    /// Refreshes one group's cached pending counts, pauses and holds, so that users see a change immediately.
     pub(crate) async fn refresh_counts(&self, inbox: &Inbox<S>) -> Result<()> {
         let mut cache = self.cache.lock().await;
         let groups = cache.as_mut().and_then(|cached| cached.groups.as_mut().ok());
         let group = groups.and_then(|groups| groups.iter_mut().find(|group| group.stats.group == *inbox.group()));
         if let Some(group) = group {
-            group.paused_since = self.with_timeout(inbox.paused_since()).await.unwrap_or_default();
+            group.stops = timeout(self.options.timeout, Stops::load(inbox))
+                .await
+                .unwrap_or_default();
             group.stats.pending = self.with_timeout(inbox.count_pending()).await?;
             group.scheduled = scheduled(inbox, group.stats.pending.waiting).await?;
             group.is_blocked = waits_for_operator(inbox, &group.stats.pending).await?;

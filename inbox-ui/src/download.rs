@@ -7,9 +7,10 @@ use axum::extract::{Query, State};
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
-use inbox_core::{Pending, Result, Scan, Upkeep};
+use inbox_core::{MessageId, Pending, Result, Scan, Upkeep};
 
 use crate::app::App;
+use crate::change::Target;
 use crate::filter::Filter;
 use crate::message::MessageQuery;
 use crate::patience::with_long_timeout;
@@ -48,7 +49,28 @@ pub(crate) async fn export<S: Upkeep + Pending>(
         Some((first, scan)) => Body::from_stream(stream::iter([Ok(first)]).chain(stream::try_unfold(scan, next_line))),
         None => Body::empty(),
     };
-    Ok(file("messages.ndjson", "application/x-ndjson", body))
+    Ok(messages_file(body))
+}
+
+/// Streams the selected messages like [`export`]. Leaves out messages that are no longer in the state that was shown.
+pub(crate) async fn export_selected<S: Upkeep + Pending>(
+    State(app): State<Arc<App<S>>>,
+    target: Target,
+) -> Result<Response, Problem> {
+    let inbox = app.inbox_for(&target.group)?;
+    let ids: Vec<MessageId> = target.select(&app, &inbox).await?.ids();
+    let lines = stream::iter(ids).then(move |id| {
+        let inbox = inbox.clone();
+        async move {
+            let message = with_long_timeout(inbox.find_pending(id)).await;
+            message.map(|message| message.map(|message| message.to_json() + "\n").unwrap_or_default())
+        }
+    });
+    Ok(messages_file(Body::from_stream(lines)))
+}
+
+fn messages_file(body: Body) -> Response {
+    file("messages.ndjson", "application/x-ndjson", body)
 }
 
 async fn next_line<S: Pending>(mut scan: Scan<S>) -> Result<Option<(String, Scan<S>)>> {

@@ -1,6 +1,6 @@
 //! [`Filter`], the query string and form representation of a [`PendingFilter`].
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::{Error, ErrorKind, PendingFilter, PendingState, Result, input};
 use maud::{Markup, html};
@@ -26,6 +26,14 @@ pub(crate) struct Filter {
     pub(crate) key: String,
     pub(crate) since: String,
     pub(crate) until: String,
+}
+
+/// If `text` is a date without a time of day, returns the end of that day. "Until January 4" includes January 4.
+fn end_of_day(text: &str) -> Option<SystemTime> {
+    let text = text.trim().to_ascii_uppercase();
+    let date = text.trim_end_matches(" UTC").trim_end_matches('Z');
+    let start = input::time(&format!("{date}T00:00"), SystemTime::now()).ok()?;
+    Some(start + Duration::from_secs(24 * 60 * 60))
 }
 
 /// A text field of the form.
@@ -118,7 +126,7 @@ impl Filter {
         filter.error_group.clone_from(&self.error);
         filter.text = text(&self.text)?;
         (filter.subject, filter.ordering_key) = (exact(&self.subject), exact(&self.key));
-        (filter.since, filter.until) = (time(&self.since)?, time(&self.until)?);
+        (filter.since, filter.until) = (time(&self.since)?, end_of_day(&self.until).or(time(&self.until)?));
         Ok(filter)
     }
 

@@ -6,9 +6,9 @@ use axum::extract::State;
 use inbox_core::{Pending, RecordCounts, Upkeep};
 use maud::{Markup, html};
 
-use crate::app::{App, GroupSummary};
+use crate::app::{App, GroupSummary, Stops};
 use crate::chart::{chart, failure_rate, rate};
-use crate::html::{Page, count, link, number, relative};
+use crate::html::{Page, count, link, number, pattern_legend, relative};
 use crate::problem::Problem;
 use crate::tab::Tab;
 
@@ -19,20 +19,29 @@ pub(crate) async fn groups<S: Upkeep + Pending>(State(app): State<Arc<App<S>>>) 
     let dead = groups.iter().map(|group| group.stats.pending.dead).sum();
     let total = |tab| groups.iter().filter_map(|group| group.tab_count(tab)).sum::<u64>();
     let (waiting, scheduled) = (total(Tab::WAITING), total(Tab::Scheduled));
-    let paused = groups.iter().filter(|group| group.paused_since.is_some()).count() as u64;
-    let title = match dead {
-        0 => "No dead letters".into(),
-        dead => count(dead, "dead letter"),
+    let with = |has: fn(&Stops) -> bool| groups.iter().filter(|group| has(&group.stops)).count() as u64;
+    let stopped = with(|stops| !stops.is_empty());
+    let paused = with(|stops| stops.paused_since.is_some());
+    let timers_paused = with(|stops| stops.timers_paused_since.is_some());
+    let held = with(|stops| !stops.holds.is_empty());
+    let title = match (dead, stopped) {
+        (0, 0) => "No dead letters".into(),
+        (0, stopped) => format!("Work waits in {}", count(stopped, "group")),
+        (dead, _) => count(dead, "dead letter"),
     };
+    let is_healthy = dead == 0 && stopped == 0;
+    let errors = groups.iter().filter_map(|group| group.errors.groups.first());
     let content = html! {
         @if groups.is_empty() {
             h1 { "No messages yet" }
-            p { "The store works, but no consumer has processed a message." }
+            p { "The database works, but no consumer has processed a message." }
         } @else {
-            h1.bad[dead > 0].good[dead == 0] { (title) }
-            @if dead > 0 || paused == 0 { p { (summary(dead, waiting, scheduled)) } }
+            h1.bad[!is_healthy].good[is_healthy] { (title) }
+            @if dead > 0 || stopped == 0 { p { (summary(dead, waiting, scheduled)) } }
             @if scheduled > 0 { p { (count(scheduled, "message")) " scheduled for later." } }
             @if paused > 0 { p.bad { "Messages wait in " (count(paused, "paused group")) ". To resume a group, select it." } }
+            @if timers_paused > 0 { p.bad { "Timers are paused in " (count(timers_paused, "group")) "." } }
+            @if held > 0 { p.bad { "A handler is holding back messages in " (count(held, "group")) "." } }
             table.groups {
                 thead {
                     tr {
@@ -48,6 +57,7 @@ pub(crate) async fn groups<S: Upkeep + Pending>(State(app): State<Arc<App<S>>>) 
                 }
                 tbody { @for group in &groups { (row(group, scheduled > 0)) } }
             }
+            (pattern_legend(errors.map(|error| &error.pattern)))
         }
     };
     Ok(Page::new(title, content))
@@ -72,7 +82,11 @@ fn row(group: &GroupSummary, shows_scheduled: bool) -> Markup {
         tr id={ "group-" (name) } {
             th scope="row" {
                 a href=(link("group", &[("name", name)])) { (name) }
-                @if let Some(since) = group.paused_since { p.bad { "Paused " (relative(since)) } }
+                @if let Some(since) = group.stops.paused_since { p.bad { "Paused " (relative(since)) } }
+                @if let Some(since) = group.stops.timers_paused_since { p.bad { "Timers paused " (relative(since)) } }
+                @if let Some(until) = group.stops.holds.iter().map(|hold| hold.until).max() {
+                    p.bad { "Held back, resumes " (relative(until)) }
+                }
                 @if group.is_blocked { (crate::blocked::group_notice(name)) }
                 @if let (Some(error), Some(oldest)) = (group.errors.groups.first(), pending.oldest_dead) {
                     p.error { (error.pattern) }

@@ -7,12 +7,13 @@ use axum::Form;
 use axum::extract::State;
 use axum::response::Redirect;
 use inbox_core::operators::Hold;
-use inbox_core::{Pending, Upkeep, input};
+use inbox_core::{Fingerprint, Pending, Upkeep, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::app::App;
 use crate::html::{absolute, hidden, link, short};
+use crate::once;
 use crate::options::Mode;
 use crate::pause::change_failed;
 use crate::problem::Problem;
@@ -25,7 +26,7 @@ pub(crate) struct HoldForm {
 
 pub(crate) fn banner(group: &str, hold: &Hold, mode: Mode) -> Markup {
     html! {
-        div.state.bad {
+        div.state.bad id={ "hold-" (Fingerprint::of(&hold.id)) } {
             h2 { "Held back" }
             p {
                 "A handler has put " (short(&hold.scope)) " on hold until " (absolute(hold.until))
@@ -34,7 +35,8 @@ pub(crate) fn banner(group: &str, hold: &Hold, mode: Mode) -> Markup {
             @if !hold.reason.is_empty() { p.error { (short(&hold.reason)) } }
             @if mode == Mode::ReadWrite {
                 form method="post" action="end-hold" {
-                    (hidden(&[("group", group), ("id", &hold.id)])) button.primary { "End the hold" }
+                    (hidden(&[("group", group), ("id", &hold.id)])) (once::token())
+                    button.primary { "End the hold" }
                 }
             }
         }
@@ -50,5 +52,7 @@ pub(crate) async fn end<S: Upkeep + Pending>(
         let (group, hold) = (input::printable(&group), input::printable(&id));
         tracing::info!(%group, %hold, change = "end hold", "an operator ended a hold");
     }
+    // Ignore errors: the group list just stays stale until the cache expires.
+    let _ = app.with_timeout(app.refresh_counts(&inbox)).await;
     Ok(Redirect::to(&link("group", &[("name", &group)])))
 }

@@ -87,6 +87,21 @@ pub(crate) fn hidden(fields: &[(&str, &str)]) -> Markup {
     html! { @for (name, value) in fields { input type="hidden" name=(name) value=(value); } }
 }
 
+/// Renders a default button that does nothing. Put it first in a form with checkboxes, because Enter on a checkbox
+/// presses the form's first button. Chromium would skip a disabled button.
+pub(crate) fn ignore_enter() -> Markup {
+    html! { button hidden formmethod="dialog" formnovalidate {} }
+}
+
+/// Explains the `*` in error patterns, if any of `patterns` has one.
+pub(crate) fn pattern_legend<'p>(mut patterns: impl Iterator<Item = &'p String>) -> Markup {
+    html! {
+        @if patterns.any(|pattern| pattern.contains('*')) {
+            p.quiet { "In an error, " code { "*" } " stands for a value that varies by message, such as an id." }
+        }
+    }
+}
+
 /// Formats a number with thousands separators.
 pub(crate) fn number(number: u64) -> String {
     let digits = number.to_string();

@@ -49,6 +49,7 @@ mod holds;
 mod html;
 mod message;
 mod names;
+mod once;
 mod options;
 mod patience;
 mod pause;

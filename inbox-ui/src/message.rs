@@ -16,7 +16,7 @@ use crate::change::{Notice, message_buttons};
 use crate::html::{Page, absolute, count, link, relative, short};
 use crate::names::{display_name, message_url};
 use crate::options::Mode;
-use crate::payload::{PayloadText, bytes_as_text, truncate};
+use crate::payload::{Preview, bytes_as_text, truncate};
 use crate::problem::Problem;
 
 /// The query parameters that identify a message.
@@ -104,7 +104,7 @@ fn processed(record: &Record) -> Markup {
     html! {
         div.state.good {
             h2 { "Processed" }
-            p { "Its effects are stored. If the broker delivers it again, it is skipped." }
+            p { "The consumer has finished it. If the broker delivers it again, it is skipped." }
         }
         dl {
             @if let Some(at) = record.processed_at { dt { "Processed" } dd { (absolute(at)) } }
@@ -140,21 +140,28 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
         @if let Some(original) = original { (content("Original payload", original, &message_url(pending, "original"))) }
         h2 { "Details" }
         dl {
-            dt { "Attempts" } dd { (message.attempt) }
+            dt { "Attempts" }
+            dd {
+                @if message.attempt > 0 { (message.attempt) }
+                @else if pending.error.is_empty() { "None yet" }
+                @else { "None counted. The count starts again when an operator retries a message." }
+            }
             @if !message.subject.is_empty() { dt { "Subject" } dd { (message.subject) } }
             @if !message.origin.is_empty() { dt { "Position at the broker" } dd { (message.origin) } }
             @if let Some(key) = &pending.ordering_key { dt { "Ordering key" } dd { (key) } }
             @if let Some(at) = message.published_at { dt { "Published" } dd { (absolute(at)) } }
-            dt { "In this list since" } dd { (absolute(pending.created_at)) }
+            dt { "First failed or queued" } dd { (absolute(pending.created_at)) }
             dt { "Id in the database" } dd { code { (message.id) } }
         }
         @if !headers.is_empty() {
             h2 { "Headers" }
-            table {
-                thead { tr { th scope="col" { "Name" } th scope="col" { "Value" } } }
-                tbody {
-                    @for (name, value) in headers {
-                        tr { th scope="row" { (name) } td { (bytes_as_text(value)) } }
+            div.headers {
+                table {
+                    thead { tr { th scope="col" { "Name" } th scope="col" { "Value" } } }
+                    tbody {
+                        @for (name, value) in headers {
+                            tr { th scope="row" { (name) } td { (bytes_as_text(value)) } }
+                        }
                     }
                 }
             }
@@ -163,15 +170,21 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
 }
 
 fn state(pending: &PendingMessage) -> Markup {
-    let attempts = count(pending.message.attempt.into(), "attempt");
+    let after_attempts = match pending.message.attempt {
+        0 => String::new(),
+        attempts => format!(" after {}", count(attempts.into(), "attempt")),
+    };
     let now = SystemTime::now();
     let at = pending.available_at.unwrap_or(now);
     match pending.state {
         PendingState::Dead => html! {
             h2 { "Dead letter" }
-            p { "It failed after " (attempts) ", and is not retried automatically." }
+            p { "It failed" (after_attempts) ", and is not retried automatically." }
             @if pending.may_have_effects() {
-                p { "Some of its effects may be stored, and a retry would repeat them. Check them first." }
+                p {
+                    "Its work may already be done. A retry would then do it twice, such as booking a payment again. "
+                    "First check your application's data for the changes that the handler makes."
+                }
             } @else if pending.is_poison() {
                 p {
                     "The consumer cannot process this message, and a retry only helps after you fix the consumer or "
@@ -202,7 +215,10 @@ fn state(pending: &PendingMessage) -> Markup {
         },
         PendingState::Waiting if at > now => html! {
             h2 { "Waiting" }
-            p { "The next attempt starts " (relative(at)) ", after " (attempts) " so far." }
+            p {
+                "The next attempt starts " (relative(at))
+                @if !after_attempts.is_empty() { "," (after_attempts) " so far" } "."
+            }
         },
         PendingState::Waiting => html! {
             h2 { "Waiting for a consumer" }
@@ -234,7 +250,7 @@ fn state(pending: &PendingMessage) -> Markup {
 }
 
 fn content(title: &str, payload: &[u8], file: &str) -> Markup {
-    let shown = PayloadText::new(payload);
+    let shown = Preview::new(payload);
     html! {
         h2 { (title) }
         p.quiet {
@@ -242,7 +258,7 @@ fn content(title: &str, payload: &[u8], file: &str) -> Markup {
             @if shown.is_cut { "Only the beginning is shown. " }
             a href=(file) download { "Download" }
         }
-        pre.binary[shown.format == "binary"] { (shown.text) }
+        (shown.html)
     }
 }
 

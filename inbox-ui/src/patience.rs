@@ -13,7 +13,7 @@ pub(crate) fn with_long_timeout<T>(call: impl Future<Output = Result<T>>) -> imp
 
 pub(crate) async fn timeout_after<T>(limit: Duration, call: impl Future<Output = Result<T>>) -> Result<T> {
     timeout(limit, call).await.unwrap_or_else(|_| {
-        let message = format!("the store did not respond within {limit:?}; check that the database is running");
+        let message = format!("the database did not respond within {limit:?}; check that it is running");
         Err(Error::new(ErrorKind::Unavailable, message))
     })
 }
@@ -21,8 +21,8 @@ pub(crate) async fn timeout_after<T>(limit: Duration, call: impl Future<Output =
 /// Returns a spawned task's result, converting a panic or cancellation into an error.
 pub(crate) fn flatten_join<T>(task: Result<Result<T>, JoinError>) -> Result<T> {
     task.unwrap_or_else(|error| {
-        let message = "the request failed because of a bug in the store or in inbox-ui; check the log of the process \
-                       that serves the web UI";
+        let message = "the request failed because of a bug in the database adapter or in inbox-ui; check the log of \
+                       the process that serves the web UI";
         Err(Error::new(ErrorKind::Store, message).with_source(error))
     })
 }

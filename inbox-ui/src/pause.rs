@@ -12,6 +12,7 @@ use serde::Deserialize;
 
 use crate::app::App;
 use crate::html::{absolute, hidden, link};
+use crate::once;
 use crate::options::Mode;
 use crate::problem::Problem;
 
@@ -24,7 +25,7 @@ pub(crate) struct GroupForm {
 pub(crate) fn button(group: &str) -> Markup {
     html! {
         form #pause method="post" action="pause" {
-            (hidden(&[("group", group)]))
+            (hidden(&[("group", group)])) (once::token())
             button.quiet title="Its consumers take no more messages, until somebody resumes it" { "Pause the group" }
         }
     }
@@ -40,7 +41,9 @@ pub(crate) fn banner(group: &str, since: SystemTime, mode: Mode) -> Markup {
                 "until somebody resumes it."
             }
             @if mode == Mode::ReadWrite {
-                form method="post" action="resume" { (hidden(&[("group", group)])) button.primary { "Resume the group" } }
+                form method="post" action="resume" {
+                    (hidden(&[("group", group)])) (once::token()) button.primary { "Resume the group" }
+                }
             }
         }
     }
@@ -50,7 +53,7 @@ pub(crate) fn banner(group: &str, since: SystemTime, mode: Mode) -> Markup {
 pub(crate) fn timers_button(group: &str) -> Markup {
     html! {
         form #pause method="post" action="pause-timers" {
-            (hidden(&[("group", group)]))
+            (hidden(&[("group", group)])) (once::token())
             button.quiet title="No timers fire until they are resumed. Other messages continue" { "Pause the timers" }
         }
     }
@@ -64,7 +67,7 @@ pub(crate) fn timers_banner(group: &str, since: SystemTime, mode: Mode) -> Marku
             p { "Since " (absolute(since)) ", no timer fires and no schedule runs. Other messages continue." }
             @if mode == Mode::ReadWrite {
                 form method="post" action="resume-timers" {
-                    (hidden(&[("group", group)])) button.primary { "Resume the timers" }
+                    (hidden(&[("group", group)])) (once::token()) button.primary { "Resume the timers" }
                 }
             }
         }
@@ -104,6 +107,7 @@ pub(crate) async fn pause_timers<S: Upkeep + Pending>(
     if app.with_timeout(inbox.pause_timers()).await.map_err(change_failed)? {
         tracing::info!(group = %input::printable(&group), change = "pause timers", "an operator paused the timers");
     }
+    let _ = app.with_timeout(app.refresh_counts(&inbox)).await;
     Ok(Redirect::to(&link("timers", &[("group", &group)])))
 }
 
@@ -115,6 +119,7 @@ pub(crate) async fn resume_timers<S: Upkeep + Pending>(
     if app.with_timeout(inbox.resume_timers()).await.map_err(change_failed)? {
         tracing::info!(group = %input::printable(&group), change = "resume timers", "an operator resumed the timers");
     }
+    let _ = app.with_timeout(app.refresh_counts(&inbox)).await;
     Ok(Redirect::to(&link("timers", &[("group", &group)])))
 }
 

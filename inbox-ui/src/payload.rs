@@ -3,13 +3,17 @@
 use std::fmt::Write as _;
 
 use inbox_core::reading::unmarked;
+use maud::{Markup, PreEscaped, html};
 use serde::de::IgnoredAny;
 
 /// The maximum number of bytes to show. The rest can be downloaded.
 const LIMIT: usize = 64 << 10;
 const BINARY_LIMIT: usize = 512;
 
-/// A human-readable preview of a payload, as shown in the web UI.
+/// Indentation stops at this depth, so that deeply nested JSON does not fill the output with spaces.
+const MAX_INDENT_DEPTH: usize = 20;
+
+/// A human-readable preview of a payload, as shown by the CLI.
 ///
 /// JSON is indented but otherwise unchanged: long numbers stay exact, and fields keep their order. A byte order mark is
 /// omitted. Binary payloads are shown as a hex dump.
@@ -32,8 +36,12 @@ pub struct PayloadText {
 impl PayloadText {
     /// Converts a payload to text.
     pub fn new(payload: &[u8]) -> Self {
+        Self::with_json_as(payload, |json| truncate(&indented(json)))
+    }
+
+    fn with_json_as(payload: &[u8], shown: fn(&str) -> (String, bool)) -> Self {
         let (format, (text, is_cut)) = match std::str::from_utf8(&unmarked(payload)) {
-            Ok(text) if serde_json::from_str::<IgnoredAny>(text).is_ok() => ("JSON", truncate(&indented(text))),
+            Ok(text) if serde_json::from_str::<IgnoredAny>(text).is_ok() => ("JSON", shown(text)),
             Ok(text) if !text.contains(is_binary) => ("text", truncate(text)),
             _ => {
                 let shown = &payload[..payload.len().min(BINARY_LIMIT)];
@@ -42,6 +50,60 @@ impl PayloadText {
         };
         Self { format, text, is_cut }
     }
+}
+
+/// A payload as the web UI shows it. Unlike [`PayloadText`], it adds no characters to JSON, so that a search finds the
+/// text that an operator copies from it.
+pub(crate) struct Preview {
+    pub(crate) format: &'static str,
+    pub(crate) html: Markup,
+    pub(crate) is_cut: bool,
+}
+
+impl Preview {
+    pub(crate) fn new(payload: &[u8]) -> Self {
+        let PayloadText { format, text, is_cut } = PayloadText::with_json_as(payload, |json| truncate(json.trim()));
+        let html = html! {
+            pre.binary[format == "binary"] {
+                // JSON with line breaks already has its producer's layout.
+                @if format == "JSON" && !text.contains('\n') { (with_spans(&text)) } @else { (text) }
+            }
+        };
+        Self { format, html, is_cut }
+    }
+}
+
+/// Wraps each member of an object or array in a `<span>`, which the style sheet indents on a line of its own. `json`
+/// may be truncated.
+fn with_spans(json: &str) -> Markup {
+    let (mut markup, mut written) = (String::new(), 0);
+    let mut insert = |position: usize, tags: &str| {
+        markup += &html! { (json[written..position]) }.into_string();
+        markup += tags;
+        written = position;
+    };
+    let (mut depth, mut previous) = (0_usize, ' ');
+    let (mut in_string, mut is_escaped) = (false, false);
+    for (position, c) in json.char_indices() {
+        if in_string {
+            in_string = is_escaped || c != '"';
+            is_escaped = c == '\\' && !is_escaped;
+        } else if !c.is_whitespace() {
+            let (is_first, is_end) = (matches!(previous, '{' | '['), matches!(c, '}' | ']'));
+            depth += usize::from(is_first);
+            match (is_first, is_end) {
+                _ if depth > MAX_INDENT_DEPTH => {}
+                (true, false) => insert(position, "<span>"),
+                (false, true) => insert(position, "</span>"),
+                (false, false) if previous == ',' => insert(position, "</span><span>"),
+                _ => {}
+            }
+            depth = depth.saturating_sub(usize::from(is_end));
+            (previous, in_string) = (c, c == '"');
+        }
+    }
+    insert(json.len(), &"</span>".repeat(depth.min(MAX_INDENT_DEPTH)));
+    PreEscaped(markup)
 }
 
 /// Returns the bytes as a string if they are valid UTF-8, and otherwise as escaped ASCII.
@@ -65,8 +127,6 @@ pub(crate) fn truncate(text: &str) -> (String, bool) {
 /// Pretty-prints JSON by changing only whitespace, so long numbers stay exact and fields keep their order. Stops once
 /// the output exceeds [`LIMIT`] bytes.
 fn indented(json: &str) -> String {
-    // Stop indenting at this depth, so that deeply nested JSON does not fill the output with spaces.
-    const MAX_INDENT_DEPTH: usize = 20;
     let new_line = |text: &mut String, depth: usize| {
         text.push('\n');
         text.extend(std::iter::repeat_n("  ", depth.min(MAX_INDENT_DEPTH)));
@@ -155,6 +215,22 @@ mod tests {
             (shown.format, shown.text.as_str(), shown.is_cut),
             ("JSON", expected, false)
         );
+    }
+
+    #[test]
+    fn spans_add_no_text_and_are_always_closed() {
+        assert_eq!(
+            with_spans(r#"{"a": [1,{}], "<,":"\"]"}"#)
+                .into_string()
+                .replace("&quot;", "'"),
+            r"{<span>'a': [<span>1,</span><span>{}</span>], </span><span>'&lt;,':'\']'</span>}"
+        );
+        let deep = "[1,".repeat(30) + "[]" + &"]".repeat(30);
+        for json in (0..=deep.len()).map(|end| &deep[..end]) {
+            let markup = with_spans(json).into_string();
+            assert_eq!(markup.matches("<span>").count(), markup.matches("</span>").count());
+            assert_eq!(markup.replace("<span>", "").replace("</span>", ""), json);
+        }
     }
 
     #[test]

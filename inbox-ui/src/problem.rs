@@ -46,7 +46,7 @@ impl Problem {
             status: StatusCode::NOT_FOUND,
             title: "Unknown group".into(),
             details: name,
-            advice: "The store has no messages of this group. They may be purged, or the name may be different.",
+            advice: "The database has no messages of this group. They may be purged, or the name may be different.",
             live: true,
         }
     }
@@ -121,15 +121,15 @@ impl From<Error> for Problem {
                 "Grant it, or connect the web UI as the consumers' database user.",
             ),
             ErrorKind::Unsupported => (
-                "This store does not support the web UI",
-                "Update the store, or use the command-line tools of its database.",
+                "The adapter for this database does not support the web UI",
+                "Update the adapter, or use the database's own tools.",
             ),
             ErrorKind::Unavailable | ErrorKind::Busy | ErrorKind::TimedOut => (
-                "The store is not responding",
+                "The database is not responding",
                 "Check that the database is running, and that the web UI's server can reach it. No message is lost: \
                  consumers continue when the database is back.",
             ),
-            _ => ("The store failed", "Check the database's log."),
+            _ => ("The database failed", "Check the database's log."),
         };
         let is_invalid = error.kind() == ErrorKind::InvalidInput;
         if !is_invalid {

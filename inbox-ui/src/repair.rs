@@ -18,6 +18,7 @@ use crate::app::App;
 use crate::html::{Page, hidden, short};
 use crate::message::MessageQuery;
 use crate::names::{link_to, message_url};
+use crate::once;
 use crate::patience::with_long_timeout;
 use crate::problem::Problem;
 
@@ -113,7 +114,7 @@ impl Correction {
             @if let Some(error) = message.error.lines().next() { p.error { (short(error)) } }
             @if let Some(problem) = problem { p.state.bad role="alert" { "Nothing was changed: " (problem) "." } }
             form method="post" action=(message_url(message, "repair")) {
-                (hidden(&[("shown", &self.shown), ("base64", &self.base64.to_string())]))
+                (hidden(&[("shown", &self.shown), ("base64", &self.base64.to_string())])) (once::token())
                 label {
                     span.quiet {
                         "Payload" @if self.base64 { " in Base64" } ", at most " (input::MAX_PAYLOAD >> 20) " MiB"

@@ -13,7 +13,7 @@ use inbox_core::{Pending, Upkeep};
 use crate::app::App;
 use crate::options::Mode;
 use crate::problem::Problem;
-use crate::{change, download, group, groups, guard, holds, message, pause, problem, repair, search, timers};
+use crate::{change, download, group, groups, guard, holds, message, once, pause, problem, repair, search, timers};
 
 pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
     let file = |content_type, text| get(async move || ([(CONTENT_TYPE, content_type)], text));
@@ -27,6 +27,7 @@ pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
         .route("/search", get(search::search))
         .route("/original", get(download::original))
         .route("/export", get(download::export))
+        .route("/export-selected", get(download::export_selected))
         .merge(changes(app.options.mode))
         .route("/style.css", file("text/css; charset=utf-8", include_str!("style.css")))
         .route(
@@ -52,7 +53,7 @@ fn changes<S: Upkeep + Pending>(mode: Mode) -> Router<Arc<App<S>>> {
         .route("/pause", post(pause::pause))
         .route("/resume", post(pause::resume));
     match mode {
-        Mode::ReadWrite => routes,
+        Mode::ReadWrite => routes.route_layer(middleware::from_fn_with_state(Arc::default(), once::apply)),
         Mode::ReadOnly => routes.route_layer(middleware::from_fn(async |_: Request, _: Next| Problem::read_only())),
     }
 }

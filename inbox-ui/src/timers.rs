@@ -8,16 +8,17 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::Redirect;
 use inbox_core::operators::{ScheduleRuns, TimerInfo, TimerPage, TimerRequest};
-use inbox_core::{Error, Inbox, Pending, Result, Timer, Upkeep, input};
+use inbox_core::{Error, Fingerprint, Inbox, Pending, Result, Timer, Upkeep, input};
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::app::App;
 use crate::html::{Page, absolute, count, hidden, link, number, short};
+use crate::once;
 use crate::options::Mode;
 use crate::patience::with_long_timeout;
 use crate::pause;
-use crate::payload::PayloadText;
+use crate::payload::Preview;
 use crate::problem::Problem;
 
 const PAGE_SIZE: usize = 50;
@@ -94,7 +95,7 @@ pub(crate) async fn timers<S: Upkeep + Pending>(
         ul.rows {
             @for (index, timer) in timers.iter().enumerate() {
                 @let runs = timer.schedule.as_ref().and_then(|_| runs.next());
-                li {
+                li id={ "timer-" (timer.schedule.is_some()) "-" (Fingerprint::of(&timer.name)) } {
                     (summary(&group, timer, runs.as_ref(), definition.as_ref().filter(|_| index == 0)))
                     @if mode == Mode::ReadWrite { (buttons(&group, timer, request.filter(|_| exact.is_some()))) }
                 }
@@ -154,13 +155,13 @@ fn run_status(group: &str, schedule: &TimerInfo, runs: &ScheduleRuns) -> Markup 
 }
 
 fn payload(timer: &Timer) -> Markup {
-    let shown = PayloadText::new(timer.payload());
+    let shown = Preview::new(timer.payload());
     html! {
         p.quiet {
             "Payload: " (shown.format) ", " (count(timer.payload().len() as u64, "byte")) "."
             @if shown.is_cut { " Only the beginning is shown." }
         }
-        @if !timer.payload().is_empty() { pre.binary[shown.format == "binary"] { (shown.text) } }
+        @if !timer.payload().is_empty() { (shown.html) }
     }
 }
 
@@ -191,7 +192,8 @@ fn buttons(group: &str, timer: &TimerInfo, to_confirm: Option<TimerRequest>) -> 
         div.buttons {
             @if let Some(request) = to_confirm {
                 form method="post" action="request-timer" {
-                    (fields(request)) "You cannot undo this. " button.primary { (label(timer, request)) }
+                    (fields(request)) (once::token()) "You cannot undo this. "
+                    button.primary { (label(timer, request)) }
                 }
             } @else {
                 @for request in [TimerRequest::Run, TimerRequest::Cancel] {

@@ -5,8 +5,9 @@ use maud::{Markup, html};
 
 use super::target::Target;
 use crate::filter::Filter;
-use crate::html::number;
+use crate::html::{ignore_enter, number};
 use crate::names::{display_name, link_id};
+use crate::once;
 use crate::tab::Tab;
 
 pub(super) const CHANGES: [PendingChange; 3] = [PendingChange::Retry, PendingChange::Restore, PendingChange::Discard];
@@ -33,33 +34,34 @@ fn changes_from(state: PendingState) -> impl Iterator<Item = PendingChange> {
     CHANGES.into_iter().filter(move |change| change.starts_from(state))
 }
 
-/// Renders the action buttons for `amount` messages in `state`.
+/// Renders the action buttons for `amount` messages in `state`. Running scheduled messages is always confirmed, to
+/// warn that they run early.
 ///
 /// - `description` identifies the messages to screen readers.
 /// - `is_poison` means that the messages failed with a permanent error. A retry is then unlikely to help, so the
 ///   buttons are less prominent.
 pub(crate) fn buttons(target: &Target, state: PendingState, amount: u64, description: &str, is_poison: bool) -> Markup {
     // A button may skip the confirmation page only if its form identifies the exact messages, by their ids or by a
-    // checksum (`shown`). Otherwise, the confirmation page counts the messages again. A bulk change to messages that
-    // are scheduled for later is always confirmed, to warn that they will run early.
-    let is_exact = target.shown.is_some() && !target.filter.is_scheduled() || !target.messages.is_empty();
-    let amount = if target.messages.is_empty() {
-        format!(" {}", number(amount))
-    } else {
-        String::new()
+    // checksum (`shown`). Otherwise, the confirmation page counts the messages again.
+    let is_exact = target.shown.is_some() || !target.messages.is_empty();
+    let is_direct = is_exact && !target.filter.is_scheduled();
+    let object = match (target.messages.is_empty(), is_direct) {
+        (false, _) => String::new(),
+        (true, true) => format!(" {}", number(amount)),
+        (true, false) => " all".into(),
     };
     html! {
         div.buttons {
             @for change in changes_from(state) {
-                @let label = label(change, &target.filter, if is_exact { &amount } else { " all" });
+                @let label = label(change, &target.filter, &object);
                 @if change == PendingChange::Discard {
                     form action="discard" {
                         (target.inputs())
                         button.quiet aria-label={ "Discard: " (description) } { "Discard…" }
                     }
-                } @else if is_exact {
+                } @else if is_direct {
                     form method="post" action=(change.as_str()) {
-                        (target.inputs())
+                        (target.inputs()) (once::token())
                         button.quiet[is_poison] aria-label={ (label) ": " (description) } { (label) }
                     }
                 } @else {
@@ -87,12 +89,16 @@ pub(crate) fn selection_buttons(group: &str, tab: Tab, back: &str) -> Markup {
     let target = tab_target(group, tab, back);
     html! {
         form #selected .buttons method="post" {
-            (target.inputs())
+            (target.inputs()) (once::token()) (ignore_enter())
+            button.quiet formmethod="get" formaction="export-selected" { "Export selected" }
             @for change in changes_from(tab.state()) {
+                @let label = label(change, &target.filter, " selected");
                 @if change == PendingChange::Discard {
                     button.quiet formmethod="get" formaction="discard" { "Discard selected…" }
+                } @else if tab == Tab::Scheduled {
+                    button formmethod="get" formaction={ "confirm-" (change.as_str()) } { (label) "…" }
                 } @else {
-                    button formaction=(change.as_str()) { (label(change, &target.filter, " selected")) }
+                    button formaction=(change.as_str()) { (label) }
                 }
             }
         }

@@ -8,8 +8,9 @@ use maud::html;
 use super::buttons::label;
 use super::target::Target;
 use crate::app::App;
-use crate::html::{Page, count, number};
+use crate::html::{Page, count, ignore_enter, number, pattern_legend};
 use crate::names::link_to;
+use crate::once;
 
 /// Maximum number of messages that the confirmation page links to individually.
 const MAX_LISTED: usize = 10;
@@ -53,14 +54,19 @@ pub(super) async fn page<S: Pending>(
                 @if amount > MAX_LISTED { " and " (number((amount - MAX_LISTED) as u64)) " more" }
             }
         }
+        (pattern_legend(target.filter.error.iter()))
         form method="post" action=(change.as_str()) {
-            (target.inputs())
+            (target.inputs()) (once::token()) (ignore_enter())
             @if change == PendingChange::Retry && risky > 0 {
                 div.state.bad {
-                    p { "Effects of " (count(risky as u64, "message")) " may be stored, and a retry would repeat them." }
+                    p {
+                        b { "The work of " (count(risky as u64, "message")) " may already be done." }
+                        " A retry would then do it twice, such as booking a payment again. Check your application's "
+                        "data for the changes that the handler makes."
+                    }
                     label {
                         input type="checkbox" name="effects" value="checked" required[risky == amount];
-                        " I have checked that they are not stored. Without this, such messages are left out."
+                        " I have checked that these changes are not there. Without this, such messages are left out."
                     }
                 }
             }

@@ -8,6 +8,7 @@ use super::buttons::{CHANGES, tab_target};
 use super::target::{MAX_IDS, Target};
 use crate::app::App;
 use crate::html::{count, link, number};
+use crate::once;
 use crate::patience::with_long_timeout;
 use crate::recent::{Job, Stage};
 use crate::tab::Tab;
@@ -54,7 +55,10 @@ impl Notice {
                 @if let Some(changed) = self.changed {
                     p { (result(change, changed)) "." (self.next_step(change, inbox.group().as_str())) }
                 } @else {
-                    p { "Another process has started the change. If the numbers show no progress, repeat it." }
+                    p {
+                        "The progress of this change is unknown. If the web UI has restarted, the change may have "
+                        "stopped partway. Check which messages remain, and repeat the change for them."
+                    }
                 }
             }));
         };
@@ -70,7 +74,7 @@ impl Notice {
                 progress value=(job.changed) max=(job.selected) aria-label="Progress" {}
             },
             Stage::Failed(error) => html! {
-                p.bad { (so_far) ". Then the store failed: " (format!("{error:#}")) ". Repeating a change is safe." }
+                p.bad { (so_far) ". Then the database failed: " (format!("{error:#}")) ". Repeating a change is safe." }
             },
             Stage::Done(entry) => {
                 let group = inbox.group().as_str();
@@ -103,11 +107,13 @@ impl Notice {
                         }
                         @if job.changed < job.selected {
                             " Left out " (count(job.selected - job.changed, "message")) " that had changed"
-                            @if change == PendingChange::Retry { ", or whose effects may be stored" } "."
+                            @if change == PendingChange::Retry { ", or whose work may already be done" } "."
                         }
                         (self.next_step(change, group))
                     }
-                    @if let Some(undo) = undo { form method="post" action="restore" { (undo.inputs()) button { "Undo" } } }
+                    @if let Some(undo) = undo {
+                        form method="post" action="restore" { (undo.inputs()) (once::token()) button { "Undo" } }
+                    }
                 }
             }
         }))

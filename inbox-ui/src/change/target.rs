@@ -104,7 +104,7 @@ impl Target {
 
     /// Queries the messages that currently match the target. If the target is a filter and `shown` is set, leaves out
     /// messages that are newer than the newest message that the page counted.
-    pub(super) async fn select<S: Pending>(&self, app: &App<S>, inbox: &Inbox<S>) -> Result<Selection> {
+    pub(crate) async fn select<S: Pending>(&self, app: &App<S>, inbox: &Inbox<S>) -> Result<Selection> {
         let selection = self.find(app, inbox).await?;
         Ok(match self.discarded_from {
             Some(state) => selection.discarded_from(state),

@@ -6,7 +6,7 @@ use maud::{Markup, html};
 use super::view::View;
 use crate::change::buttons;
 use crate::filter::Filter;
-use crate::html::{count, relative};
+use crate::html::{count, pattern_legend, relative};
 
 /// Maximum number of error patterns to list.
 const MAX_ERRORS: usize = 20;
@@ -25,6 +25,7 @@ pub(super) fn section(errors: &ErrorGroups, view: &View) -> Markup {
                 h2 { "Errors" }
                 p.quiet { "Fix the cause, then retry. Nothing is lost: the messages stay until somebody retries or discards them." }
                 ul.rows { @for error in errors.groups.iter().take(MAX_ERRORS) { (row(error, view)) } }
+                (pattern_legend(errors.groups.iter().take(MAX_ERRORS).map(|error| &error.pattern)))
                 @if left_out > 0 {
                     p { "Not shown here: " (count(left_out, "message")) " with rarer errors. Use the filter to find them." }
                 }

@@ -1,10 +1,10 @@
 //! Renders the paginated list of messages that match the filter.
 
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::{
-    Inbox, Message, MessageId, Pending, PendingChange, PendingFilter, PendingMessage, PendingState, Result, from_ticks,
-    to_ticks,
+    Inbox, Message, MessageId, Pending, PendingChange, PendingFilter, PendingMessage, PendingState, Result, Selection,
+    from_ticks, to_ticks,
 };
 use maud::{Markup, html};
 
@@ -20,16 +20,51 @@ use crate::tab::Tab;
 /// The number of messages on a page.
 const PAGE_SIZE: u16 = 50;
 
-pub(super) async fn section<S: Pending>(
-    inbox: &Inbox<S>,
-    view: &View,
-    filter: &PendingFilter,
-    total: Total,
-) -> Result<Markup> {
-    let after = view.after.as_deref().and_then(|text| from_cursor(inbox, text));
-    let mut messages = with_long_timeout(inbox.search(filter, after.as_ref(), (PAGE_SIZE + 1).into())).await?;
-    let has_more = messages.len() > PAGE_SIZE.into();
-    messages.truncate(PAGE_SIZE.into());
+/// One page of the matching messages. Unlike the counts, it is never cached.
+pub(super) struct Listing {
+    messages: Vec<PendingMessage>,
+    is_first: bool,
+    has_more: bool,
+}
+
+impl Listing {
+    pub(super) async fn load<S: Pending>(inbox: &Inbox<S>, view: &View, filter: &PendingFilter) -> Result<Self> {
+        let after = view.after.as_deref().and_then(|text| from_cursor(inbox, text));
+        let mut messages = with_long_timeout(inbox.search(filter, after.as_ref(), (PAGE_SIZE + 1).into())).await?;
+        let has_more = messages.len() > PAGE_SIZE.into();
+        messages.truncate(PAGE_SIZE.into());
+        Ok(Self {
+            messages,
+            is_first: after.is_none(),
+            has_more,
+        })
+    }
+
+    /// Corrects a total that was counted at another time, so that it does not contradict the list.
+    pub(super) fn correct(&self, total: Total) -> Total {
+        let listed = self.messages.len() as u64 + u64::from(self.has_more);
+        if self.is_first && !self.has_more {
+            Total {
+                count: listed,
+                is_upper_bound: false,
+                shown: total
+                    .shown
+                    .map(|_| self.messages.iter().collect::<Selection>().snapshot()),
+            }
+        } else if total.count < listed {
+            Total {
+                count: listed,
+                is_upper_bound: false,
+                shown: None,
+            }
+        } else {
+            total
+        }
+    }
+}
+
+pub(super) fn section(listing: &Listing, view: &View, total: Total) -> Markup {
+    let (messages, has_more) = (&listing.messages, listing.has_more);
     let (here, is_filtered) = (view.link(), view.filter.is_search() || view.filter.error.is_some());
     let title = count(total.count, if is_filtered { "matching message" } else { "message" });
     let title = if total.is_upper_bound {
@@ -37,18 +72,24 @@ pub(super) async fn section<S: Pending>(
     } else {
         title
     };
-    Ok(html! {
+    html! {
         section #messages {
             div.heading {
                 h2 { (title) }
                 @if is_filtered { a href=(view.first_page(&Filter::default().with_tab(view.tab))) { "Clear the filter" } }
-                @if total.count > 0 { a href=(view.filter.link("export", &[("group", &view.group)])) { "Export" } }
+                @if total.count > 0 {
+                    a #export href=(view.filter.link("export", &[("group", &view.group)])) { "Export all" }
+                }
                 @if total.count > 1 && view.has_buttons() {
                     (buttons(&view.target(view.filter.clone(), total.shown), view.tab.state(), total.count, &title, false))
                 }
             }
             @if messages.is_empty() {
-                p.quiet { @if is_filtered { "Messages in the other states may match." } @else { (empty_text(view.tab)) } }
+                p #empty .quiet {
+                    @if !listing.is_first { "No messages are left on this page. Go to the first page." }
+                    @else if is_filtered { "Messages in the other states may match." }
+                    @else { (empty_text(view.tab)) }
+                }
             }
             ul.rows.messages {
                 @if view.has_buttons() && !messages.is_empty() && PendingChange::Retry.starts_from(view.tab.state()) {
@@ -57,7 +98,7 @@ pub(super) async fn section<S: Pending>(
                         (selection_buttons(&view.group, view.tab, &here))
                     }
                 }
-                @for message in &messages { (row(message, view, &here)) }
+                @for message in messages { (row(message, view, &here)) }
             }
             @if view.after.is_some() || has_more {
                 nav.pages aria-label="Pages" {
@@ -68,7 +109,7 @@ pub(super) async fn section<S: Pending>(
                 }
             }
         }
-    })
+    }
 }
 
 const fn empty_text(tab: Tab) -> &'static str {
@@ -95,9 +136,12 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
             div {
                 (link_to(message)) " "
                 span.quiet {
-                    @if !message.message.subject.is_empty() { (message.message.subject) ", " }
-                    (relative(message.created_at)) ", " (count(message.message.attempt.into(), "attempt"))
-                    @if let Some(next) = next { ", next " (relative(next)) }
+                    @if !message.message.subject.is_empty() { (short(&message.message.subject)) ", " }
+                    (relative(message.created_at))
+                    @if message.message.attempt > 0 { ", " (count(message.message.attempt.into(), "attempt")) }
+                    @if let Some(next) = next {
+                        @if next > SystemTime::now() { ", runs " (relative(next)) } @else { ", due now" }
+                    }
                 }
                 @if let Some(error) = message.error.lines().next() {
                     p.error { (short(error)) }

@@ -13,6 +13,7 @@ use inbox_core::{ErrorGroups, Inbox, Pending, PendingFilter, PendingState, Resul
 use maud::{Markup, html};
 use serde::Deserialize;
 
+use self::list::Listing;
 use self::view::{Total, View};
 use crate::app::{self, App, GroupSummary};
 use crate::change::Notice;
@@ -64,10 +65,14 @@ pub(crate) async fn group<S: Upkeep + Pending>(
         after: query.after.as_deref().map(short),
         mode: app.options.mode,
     };
-    let (status, results) = match parsed {
-        Ok(filter) => (StatusCode::OK, results(&inbox, &group, &view, &filter).await?),
+    let (status, total, results) = match parsed {
+        Ok(filter) => {
+            let (total, results) = results(&inbox, &group, &view, &filter).await?;
+            (StatusCode::OK, Some(total), results)
+        }
         Err(error) => (
             StatusCode::BAD_REQUEST,
+            None,
             html! { p.state.bad role="alert" { "Correct the filter: " (error) "." } },
         ),
     };
@@ -85,8 +90,8 @@ pub(crate) async fn group<S: Upkeep + Pending>(
         @if let Ok(Some(since)) = pause { (pause::banner(&view.group, since, view.mode)) }
         @if let Ok(Some(since)) = timers_pause { (pause::timers_banner(&view.group, since, view.mode)) }
         @for hold in &holds.unwrap_or_default() { (crate::holds::banner(&view.group, hold, view.mode)) }
-        @if group.is_blocked { (blocked::group_notice(&view.group)) }
-        (tabs(&group, &view)) (view.filter.form(&view.group)) (results)
+        @if group.is_blocked { div #has-blocked { (blocked::group_notice(&view.group)) } }
+        (tabs(&group, &view, total)) (view.filter.form(&view.group)) (results)
         (checkpoints::section(checkpoints))
     };
     let notice = notice.text(&app, &inbox, &view.link()).await?;
@@ -105,9 +110,10 @@ async fn results<S: Pending>(
     group: &GroupSummary,
     view: &View,
     filter: &PendingFilter,
-) -> Result<Markup> {
-    let errors = matching_errors(inbox, group, view, filter).await?;
-    let total = if let Some(errors) = &errors {
+) -> Result<(Total, Markup)> {
+    let listing = Listing::load(inbox, view, filter).await?;
+    let mut errors = matching_errors(inbox, group, view, filter).await?;
+    let mut total = if let Some(errors) = &errors {
         Total::of(errors)
     } else {
         Total {
@@ -116,13 +122,23 @@ async fn results<S: Pending>(
             shown: None,
         }
     };
+    // If the list disproves a cached count, count again.
+    if !view.filter.is_search() && !total.is_upper_bound && listing.correct(total).count != total.count {
+        match &mut errors {
+            Some(errors) => {
+                *errors = app::errors(inbox, filter).await?;
+                total = Total::of(errors);
+            }
+            None => total.count = with_long_timeout(inbox.count_matching(filter)).await?,
+        }
+    }
     let causes = match (view.tab, &errors) {
         (Tab::DEAD, Some(errors)) => errors::section(errors, view),
         (Tab::WAITING, _) => blocked::section(inbox, filter.ordering_key.as_deref(), &view.link(), view.mode).await?,
         _ => html! {},
     };
-    let messages = list::section(inbox, view, filter, total).await?;
-    Ok(html! { (causes) (messages) })
+    let total = listing.correct(total);
+    Ok((total, html! { (causes) (list::section(&listing, view, total)) }))
 }
 
 /// Counts the matching messages by error pattern, using the cached counts if possible.
@@ -148,7 +164,9 @@ async fn matching_errors<S: Pending>(
     }
 }
 
-fn tabs(group: &GroupSummary, view: &View) -> Markup {
+/// Renders the tabs. `total` is the count above the list, which the current tab repeats unless the list is filtered.
+fn tabs(group: &GroupSummary, view: &View, total: Option<Total>) -> Markup {
+    let total = total.filter(|total| !total.is_upper_bound && !view.filter.is_search() && view.filter.error.is_none());
     let filter = Filter {
         error: None,
         ..view.filter.clone()
@@ -156,8 +174,8 @@ fn tabs(group: &GroupSummary, view: &View) -> Markup {
     html! {
         nav.states aria-label="States" {
             @for tab in Tab::ALL {
-                @let count = group.tab_count(tab);
-                @if tab.is_always_shown() || count != Some(0) {
+                @let count = total.filter(|_| tab == view.tab).map_or(group.tab_count(tab), |total| Some(total.count));
+                @if tab.is_always_shown() || tab == view.tab || count != Some(0) {
                     a.bad[tab == Tab::DEAD && count > Some(0)] aria-current=[(tab == view.tab).then_some("page")]
                         href=(view.first_page(&filter.clone().with_tab(tab))) {
                         (tab.label()) @if let Some(count) = count { " " b { (number(count)) } }
@@ -187,7 +205,8 @@ fn history(group: &GroupSummary, can_pause: bool) -> Markup {
             figure {
                 (chart(&group.stats))
                 figcaption.quiet {
-                    "Last hour, now " (rate(&group.stats.done_per_minute)) " done"
+                    "The last hour, minute by minute." br;
+                    "Last 5 minutes: " (rate(&group.stats.done_per_minute)) " done"
                     @if let Some(rate) = failure_rate(&group.stats) { " and " span.bad { (rate) " failed" } }
                     " per minute"
                 }

@@ -124,7 +124,7 @@ async fn retry_asks_if_it_could_repeat_an_effect() {
     park(&inbox, &dead(&inbox, "risky", PendingMessage::CHECK_EFFECTS)).await;
     let (router, page) = open(&inbox).await;
     let question = press(&router, &page, "Retry 2", &[]).await;
-    question.assert_shows("Effects of 1 message may be stored");
+    question.assert_shows("The work of 1 message may already be done");
     press(&router, &question, "Retry 2 messages", &[])
         .await
         .assert_shows("Left out 1 message");

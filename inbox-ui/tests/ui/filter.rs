@@ -61,6 +61,23 @@ async fn list_export_and_changes_use_the_same_filter() {
 }
 
 #[tokio::test]
+async fn export_of_a_selection_has_only_its_messages() {
+    let inbox = billing();
+    for id in ["order-1", "order-2", "order-3"] {
+        park(&inbox, &dead(&inbox, id, "no amount")).await;
+    }
+    let router = crate::router(inbox);
+    let page = get(&router, "/group?name=billing").await;
+    let ticked = ["order-1", "order-3"].map(|id| ("message", id));
+    let export = press(&router, &page, "Export selected", &ticked).await;
+    assert_eq!(export.body.lines().count(), 2);
+    assert!(!export.body.contains("order-2"));
+    export.assert_shows(r#""payload":"{}""#);
+    let nothing = press(&router, &page, "Export selected", &[]).await;
+    assert_eq!(nothing.status, StatusCode::BAD_REQUEST);
+}
+
+#[tokio::test]
 async fn invalid_filter_is_kept_for_correction_and_selects_nothing() {
     let inbox = billing();
     park(&inbox, &dead(&inbox, "order-1", "")).await;

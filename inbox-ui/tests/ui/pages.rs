@@ -150,7 +150,7 @@ async fn message_page_explains_the_state() {
     for text in [
         "Dead letter",
         "no amount\nin line 3",
-        "{\n  &quot;customer&quot;: &quot;c-1&quot;\n}",
+        "{<span>&quot;customer&quot;:&quot;c-1&quot;</span>}",
         r"\xff",
     ] {
         assert!(dead.contains(text), "{text} is missing: {dead}");
@@ -161,6 +161,20 @@ async fn message_page_explains_the_state() {
     assert_eq!(unknown.status, StatusCode::NOT_FOUND);
     assert!(unknown.body.contains("its record is purged"), "{}", unknown.body);
     assert_eq!(page("").await.status, StatusCode::BAD_REQUEST);
+}
+
+#[tokio::test]
+async fn retried_message_is_due_and_has_no_count_of_attempts() {
+    let inbox = billing();
+    let mut message = dead(&inbox, "order-1", "no amount");
+    (message.state, message.message.attempt) = (PendingState::Waiting, 0);
+    park(&inbox, &message).await;
+    let router = crate::router(inbox);
+    let list = get(&router, "/group?name=billing").await;
+    list.assert_shows("due now");
+    assert!(!list.body.contains("0 attempts"));
+    let page = get(&router, "/message?group=billing&id=order-1").await;
+    page.assert_shows("The count starts again");
 }
 
 #[tokio::test]
@@ -264,9 +278,9 @@ async fn search_accepts_every_form_of_an_id() {
 #[tokio::test(start_paused = true)]
 async fn unusable_store_is_explained() {
     for (error, has_groups, title) in [
-        (Some(ErrorKind::Unavailable), false, "The store is not responding"),
-        (None, false, "The store is not responding"),
-        (None, true, "The store is not responding"),
+        (Some(ErrorKind::Unavailable), false, "The database is not responding"),
+        (None, false, "The database is not responding"),
+        (None, true, "The database is not responding"),
         (Some(ErrorKind::Schema), false, "The inbox's tables are missing"),
         (Some(ErrorKind::Denied), false, "The database user lacks a privilege"),
     ] {

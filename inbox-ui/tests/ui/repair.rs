@@ -64,6 +64,14 @@ async fn second_operator_does_not_overwrite_a_correction_unseen() {
 }
 
 #[tokio::test]
+async fn repeated_submission_reports_the_first_correction() {
+    let (router, form) = open(b"{}").await;
+    for _ in 0..2 {
+        submit(&router, &form, "[1]").await.assert_shows("Corrected");
+    }
+}
+
+#[tokio::test]
 async fn repair_from_text_to_json_can_be_taken_back() {
     let (router, _) = open(b"text").await;
     for typed in ["{}", "text"] {

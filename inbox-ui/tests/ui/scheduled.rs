@@ -49,7 +49,9 @@ async fn only_an_explicit_choice_runs_a_scheduled_message_early() {
     question.assert_shows("Run 3 messages now?");
     let page = get(&router, "/message?group=billing&id=reminder-0").await;
     page.assert_shows("<h2>Scheduled</h2>");
-    press(&router, &page, "Run now", &[]).await;
+    let question = press(&router, &page, "Run now…", &[]).await;
+    assert_eq!(scheduled(&inbox).await, 3);
+    press(&router, &question, "Run 1 message now", &[]).await;
     assert_eq!(scheduled(&inbox).await, 2);
 }
 
@@ -59,7 +61,10 @@ async fn large_backlog_is_not_counted_but_still_kept_apart() {
     let router = crate::router(inbox);
     let page = get(&router, "/group?name=billing").await;
     assert!(!page.body.contains("reminder"));
-    page.assert_shows("At most 10,002 messages");
+    page.assert_shows("<h2>2 messages");
+    get(&router, "/group?name=billing&state=waiting&scheduled=yes")
+        .await
+        .assert_shows("At most 10,002 messages");
     page.assert_shows("scheduled=yes");
     let question = press(&router, &page, "Retry all…", &[]).await;
     question.assert_shows("Retry 2 messages?");

@@ -41,6 +41,13 @@ async fn timer_is_found_by_its_name_and_needs_two_clicks() {
         assert_eq!(request().await, Some(expected));
     }
 
+    // A consumer may carry out a request between the two clicks of a double click. The second must not store it again.
+    let question = press(&router, &list, "Run now…", &[]).await;
+    press(&router, &question, "Run now", &[]).await;
+    inbox.request_timer("soon&\"", TimerRequest::Cancel).await.unwrap();
+    press(&router, &question, "Run now", &[]).await;
+    assert_eq!(request().await, Some(TimerRequest::Cancel));
+
     let unknown = post(&router, "/request-timer", "group=billing&name=other&request=run").await;
     assert_eq!(unknown.status, StatusCode::NOT_FOUND);
     let read_only = Ui::new(inbox).read_only().router(Access::protected_by_application());
