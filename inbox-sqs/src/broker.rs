@@ -29,7 +29,8 @@ use crate::settings::SettingsCheck;
 ///
 /// One request can receive up to ten messages, but the broker asks only for as many as the consumer has capacity for.
 /// To fill each request, set a [batch size](inbox_consumer::Consumer::batch) or
-/// [prefetch](inbox_consumer::Consumer::prefetch) of at least ten. An idle consumer sends three requests per minute.
+/// [prefetch](inbox_consumer::Consumer::prefetch) of at least ten. An idle consumer sends three requests per minute,
+/// and its shutdown waits up to 20 seconds for the last of these long polls.
 ///
 /// On a FIFO queue, a message's group is its default [ordering key](inbox_consumer::Consumer::in_order_of).
 ///

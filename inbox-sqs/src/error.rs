@@ -41,6 +41,7 @@ impl Cause {
             | "InvalidSecurity"
             | "InvalidSignatureException"
             | "MissingAuthenticationToken"
+            | "OptInRequired"
             | "SignatureDoesNotMatch"
             | "UnrecognizedClientException" => Self::Credentials,
             "NonExistentQueue" | "QueueDoesNotExist" | "InvalidAddress" | "NotFound" => Self::Missing,

@@ -1,8 +1,7 @@
 //! [`Poller`] polls SQS in background tasks, and buffers the messages until the consumer fetches them. It keeps
 //! extending the visibility timeout of buffered messages.
 //!
-//! A poll can take 20 seconds, and the consumer's shutdown waits for the current fetch. Polling in the background lets
-//! a fetch return sooner.
+//! A poll can take 20 seconds, but a fetch must return within about a second, so polls run in the background.
 //!
 //! Only a fetch starts a poll, so we receive nothing while the consumer is paused or its database is down. Every
 //! receive counts toward the queue's `maxReceiveCount`, after which SQS moves the message to a dead-letter queue.
@@ -33,9 +32,8 @@ use crate::delivery::visibility::VisibilityBatcher;
 /// Long-poll duration for an idle consumer. This is the maximum that SQS allows.
 const LONG_WAIT: Duration = Duration::from_secs(20);
 
-/// Long-poll duration for a consumer that is not idle. It is short because shutdown waits for these polls to finish. If
-/// we abandoned a poll instead, SQS could still assign messages to it, and they would stay invisible until their
-/// visibility timeout expired.
+/// Long-poll duration for a consumer that is not idle. It is short because a poll that is open during shutdown would
+/// receive the messages that we return, and keep them from other processes.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// How long a fetch waits for a message.
@@ -149,19 +147,19 @@ impl Poller {
         }
     }
 
-    /// Stops polling, and makes the buffered messages that no fetch has taken visible in the queue again.
+    /// Waits for the open polls, and makes the buffered messages that no fetch has taken visible in the queue again.
+    ///
+    /// A poll cannot be canceled. SQS keeps serving it after its connection has closed, and the messages that it gets
+    /// would stay invisible, and block their FIFO groups, until their visibility timeout expires.
     pub(crate) async fn close(&self) -> Result<()> {
         let Receiver { state, poll_done, .. } = &*self.receiver;
-        let short_polls = async {
-            loop {
-                let poll_done = poll_done.notified();
-                if state.lock().in_flight.iter().all(|poll| poll.wait == LONG_WAIT) {
-                    return;
-                }
-                poll_done.await;
+        loop {
+            let poll_done = poll_done.notified();
+            if state.lock().in_flight.is_empty() {
+                break;
             }
-        };
-        let _ = timeout(SHORT_WAIT + FETCH_WAIT, short_polls).await;
+            poll_done.await;
+        }
         let mut tasks = std::mem::take(&mut *self.tasks.lock());
         tasks.shutdown().await;
         let buffered = std::mem::take(&mut *state.lock()).buffered;

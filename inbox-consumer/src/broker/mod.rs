@@ -226,6 +226,9 @@ pub trait Broker: Send + Sync + 'static {
     /// Ends the subscription, after the consumer has acked or nacked all its messages. The default implementation does
     /// nothing.
     ///
+    /// The call gets the rest of the [shutdown timeout](crate::Consumer::shutdown_timeout). During a broker outage, or
+    /// if an error has stopped the consumer, it gets only a tenth of that timeout.
+    ///
     /// # Errors
     ///
     /// Implementations return an error if the broker did not respond. The consumer logs it.

@@ -137,14 +137,22 @@ impl Stopping {
     async fn return_messages(mut self) -> Result<ConsumerCounts> {
         let tenth_of_timeout = self.parts.options.shutdown_timeout / 10;
         let release = self.background.join_lease_holders();
+        let time_left = tenth_of_timeout.max(self.time_left);
+        // A working broker may need long to close, for example to await an SQS long poll. After a failure, waiting
+        // that long would probably only delay the exit.
+        let is_working = self.error.is_none() && !self.parts.broker_health.is_down();
+        let close_timeout = if is_working { time_left } else { tenth_of_timeout };
         let close = async {
-            if timeout(tenth_of_timeout, self.parts.acks.close()).await.is_ok() {
+            let acks = &self.parts.acks;
+            if timeout(tenth_of_timeout, acks.finish()).await.is_ok()
+                && timeout(close_timeout, acks.close_broker()).await.is_ok()
+            {
                 // Wait for the background tasks' final writes. They may have to save the progress of hundreds of
                 // partitions, so they get all that is left of the shutdown timeout.
                 self.background.join_finalizers().await;
             }
         };
-        let close = timeout(tenth_of_timeout.max(self.time_left), close);
+        let close = timeout(time_left, close);
         let _ = join(close, timeout(tenth_of_timeout, release)).await;
         self.error.map_or_else(|| Ok(self.parts.counts.get()), Err)
     }

@@ -182,8 +182,9 @@ impl Endpoint {
 
 impl HttpConnector for Endpoint {
     fn call(&self, request: HttpRequest) -> HttpConnectorFuture {
-        let answer = self.clone().answer(request);
-        HttpConnectorFuture::new(async { Ok(answer.await) })
+        // Like SQS, keep serving a request that the client has abandoned.
+        let answer = tokio::spawn(self.clone().answer(request));
+        HttpConnectorFuture::new(async { Ok(answer.await.unwrap()) })
     }
 }
 

@@ -55,6 +55,40 @@ async fn a_shutdown_returns_all_messages_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_shutdown_awaits_its_long_poll_and_returns_the_messages() {
+    // The messages arrive during the poll, or after it.
+    for (delay, receives) in [(1, 1), (15, 1), (25, 0)] {
+        let endpoint = Endpoint::default();
+        let consumer = Running::start(broker(&endpoint));
+        WAIT.until("a long poll", || endpoint.requests(RECEIVE) == 2).await;
+        let arrival = async {
+            sleep(Duration::from_secs(delay)).await;
+            endpoint.add(0..3);
+            sleep(Duration::from_secs(1)).await;
+        };
+        let (counts, ()) = tokio::join!(consumer.stop(), arrival);
+        assert_eq!((counts.processed, endpoint.requests(RECEIVE)), (0, 2));
+        let state = endpoint.state();
+        let messages = state.messages.iter();
+        let messages: Vec<_> = messages
+            .map(|it| (it.receives, it.visible_at <= Instant::now()))
+            .collect();
+        assert_eq!(messages, [(receives, true); 3], "after {delay} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_long_poll_does_not_outlast_the_shutdown_timeout() {
+    const TIMEOUT: Duration = Duration::from_secs(5);
+    let endpoint = Endpoint::default();
+    let consumer = Running::with(broker(&endpoint), Duration::ZERO, |it| it.shutdown_timeout(TIMEOUT));
+    WAIT.until("a long poll", || endpoint.requests(RECEIVE) == 2).await;
+    let start = Instant::now();
+    consumer.stop().await;
+    assert_eq!(start.elapsed().as_secs(), TIMEOUT.as_secs());
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_message_is_hidden_for_twelve_hours_and_then_has_one_effect() {
     let (warnings, _collecting) = Logs::warnings();
     let endpoint = Endpoint::default();

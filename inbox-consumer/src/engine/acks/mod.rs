@@ -274,11 +274,15 @@ impl Acknowledger {
         }
     }
 
-    /// Sends the remaining replies, nacks all unacknowledged deliveries, and closes the broker.
-    pub(crate) async fn close(&self) {
+    /// Sends the remaining replies, and nacks all unacknowledged deliveries.
+    pub(crate) async fn finish(&self) {
         let open = self.state.lock().take_open();
         let nacked = join_all(open.iter().map(|receipt| self.broker.nack(receipt, Duration::ZERO)));
         join(self.flush(), nacked).await;
+    }
+
+    /// Closes the broker. Call [`finish`](Self::finish) first.
+    pub(crate) async fn close_broker(&self) {
         if let Err(error) = self.broker.close().await {
             tracing::warn!(
                 code = "broker_close_failed",
