@@ -41,8 +41,8 @@ pub struct RabbitMq {
     ids: Option<IdSource>,
     prefetch: Option<u16>,
     is_ordered: AtomicBool,
-    /// Whether we have ever declared the queue. Until then, a missing queue or exchange is a configuration error, and
-    /// afterward an outage.
+    /// Whether we have ever declared the queue. Until then, a missing exchange or quorum queue is a configuration
+    /// error, and afterward an outage.
     is_declared: watch::Sender<bool>,
     state: Mutex<State>,
     idle_lock: Mutex<IdleLockDetector>,
@@ -80,8 +80,9 @@ impl RabbitMq {
     /// Creates a broker without connecting, so that a service can start while RabbitMQ is down. By default, message ids
     /// come from the `message_id` property.
     ///
-    /// The consumer waits for RabbitMQ, and is not [ready](inbox_consumer::Status::is_ready) in the meantime. Any other
-    /// error of [`Queue::declare`], such as a wrong password, ends [`run`](inbox_consumer::Consumer::run).
+    /// The consumer waits for RabbitMQ and the queue's node, and is not [ready](inbox_consumer::Status::is_ready) in
+    /// the meantime. It also waits for a missing [`Queue::existing`], which looks like a queue whose node is down. Any
+    /// other error of [`Queue::declare`], such as a wrong password, ends [`run`](inbox_consumer::Consumer::run).
     ///
     /// **The running consumer declares the queue and its bindings**, within seconds once RabbitMQ responds. A new queue
     /// misses the messages that are published before then. A `Service` therefore starts its relays to RabbitMQ only

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 
 // AMQP reply codes.
 const ACCESS_REFUSED: u16 = 403;
-const NOT_FOUND: u16 = 404;
+pub(crate) const NOT_FOUND: u16 = 404;
 pub(crate) const RESOURCE_LOCKED: u16 = 405;
 pub(crate) const PRECONDITION_FAILED: u16 = 406;
 const NOT_ALLOWED: u16 = 530;
@@ -47,7 +47,7 @@ pub(crate) fn cannot(action: &str, error: lapin::Error) -> Error {
     Error::new(kind, format!("cannot {action}; {advice}")).with_source(error)
 }
 
-/// Reclassifies an error from subscribing to a queue that we already declared successfully.
+/// Reclassifies an error from subscribing to a queue that may well exist, for example because we declared it before.
 ///
 /// [`ErrorKind::Broker`] stops a running consumer, whereas the consumer retries other errors. We therefore return
 /// `Broker` only for `PRECONDITION_FAILED`, which means, for example, that the queue now has different arguments.

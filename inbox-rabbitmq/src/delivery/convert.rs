@@ -9,7 +9,7 @@ use inbox_core::{Error, ErrorKind, Message};
 use lapin::types::DeliveryTag;
 
 use super::receipt::Receipt;
-use crate::message::properties::{EXCHANGE_HEADER, MESSAGE_ID_HEADER, delivery_count, to_headers};
+use crate::message::properties::{EXCHANGE_HEADER, MESSAGE_ID_HEADER, earlier_deliveries, to_headers};
 use crate::settings::queue::Kind;
 
 /// Converts a delivery to a fetched message. If `ids` is `None`, the message id comes from the `message_id` property.
@@ -43,9 +43,9 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
     }
     let delivery = &fetched.receipt.delivery;
     if delivery.redelivered {
-        // Trust `x-delivery-count` only on a redelivery from a quorum queue. In all other cases RabbitMQ does not set
-        // the header, so any value came from the producer.
-        let earlier = delivery_count(&delivery.properties).filter(|_| kind == Kind::Quorum);
+        // Trust the count only on a redelivery from a quorum queue. In all other cases RabbitMQ does not set its
+        // headers, so any value came from the producer.
+        let earlier = earlier_deliveries(&delivery.properties).filter(|_| kind == Kind::Quorum);
         fetched.deliveries = earlier.unwrap_or(1).saturating_add(1);
         fetched.is_suspect = earlier.is_none();
         if let Some(cause) = fetched.invalid.take_if(|_| !has_id) {

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::connection::wire::version::Version;
 use crate::error::{RESOURCE_LOCKED, cannot, reply_code, short_string, unavailable};
-use crate::message::properties::delivery_count;
+use crate::message::properties::earlier_deliveries;
 use crate::settings::queue::{Kind, Queue};
 
 /// After acquiring the queue's single-consumer lock, we check up to this many times whether the previous holder's
@@ -123,9 +123,9 @@ impl ReorderDetector {
         let count = match self.kind {
             _ if !delivery.redelivered => 0,
             Kind::Classic => 1,
-            // The `x-delivery-count` header might come from the producer rather than from RabbitMQ. At worst, we then
-            // wrongly report a message as out of order.
-            Kind::Quorum | Kind::Unknown => delivery_count(&delivery.properties).unwrap_or(1),
+            // The count might come from the producer rather than from RabbitMQ. At worst, we then wrongly report a
+            // message as out of order.
+            Kind::Quorum | Kind::Unknown => earlier_deliveries(&delivery.properties).unwrap_or(1),
         };
         self.lowest_count = self.lowest_count.min(count);
         count > self.lowest_count

@@ -18,7 +18,7 @@ use crate::connection::endpoint::{Endpoint, NodeConnection};
 use crate::connection::wire::version::Version;
 use crate::delivery::convert::convert;
 use crate::delivery::receipt::{Deliveries, Receipt};
-use crate::error::{cannot, unavailable};
+use crate::error::{cannot, subscribe_error, unavailable};
 use crate::settings::losses::LossWarnings;
 use crate::settings::queue::{Kind, Queue};
 
@@ -54,7 +54,12 @@ impl Standby {
     pub(crate) async fn connect(endpoint: &Endpoint, queue: &Queue) -> Result<Self> {
         let conn = endpoint.connect(&format!("inbox consumer of {}", queue.name)).await?;
         let channel = conn.channel().await?;
-        queue.declare_on(&channel).await?;
+        match queue.declare_on(&channel).await {
+            // An existing queue may be a classic queue whose node is down, which looks as if it were missing.
+            Err(error) if queue.kind == Kind::Unknown => return Err(subscribe_error(error)),
+            declared => declared?,
+        };
+        queue.bind_on(&channel).await?;
         Ok(Self {
             conn,
             channel,

@@ -20,8 +20,12 @@ pub const EXCHANGE_HEADER: &str = "Amqp-Exchange";
 const USER_ID_HEADER: &str = "Amqp-User-Id";
 const TIMESTAMP_HEADER: &str = "Amqp-Timestamp";
 
-/// The header in which a quorum queue reports how many times it delivered the message before.
+/// The header in which a quorum queue reports the earlier deliveries that count toward its delivery limit.
 const DELIVERY_COUNT_HEADER: &str = "x-delivery-count";
+
+/// The header in which a quorum queue reports all earlier deliveries, since RabbitMQ 4.3. From that version, the
+/// delivery limit ignores some of them, such as those to a consumer whose node went down.
+const ACQUIRED_COUNT_HEADER: &str = "x-acquired-count";
 
 /// The `delivery_mode` value that makes a classic queue write the message to disk.
 pub(crate) const PERSISTENT: u8 = 2;
@@ -64,13 +68,27 @@ fn is_reserved(name: &str) -> bool {
         USER_ID_HEADER,
         TIMESTAMP_HEADER,
         DELIVERY_COUNT_HEADER,
+        ACQUIRED_COUNT_HEADER,
     ];
     let mut reserved = STRING_PROPERTIES.iter().map(|(name, ..)| name).chain(&others);
     reserved.any(|reserved| reserved.eq_ignore_ascii_case(name))
 }
 
+/// Returns how many times a quorum queue delivered the message before.
+///
+/// A producer that forwards messages may have copied the header that this server does not set. We take the higher
+/// count, because a stale low one would hide a message that keeps crashing the process.
+pub(crate) fn earlier_deliveries(properties: &BasicProperties) -> Option<u32> {
+    delivery_count(properties).max(count(properties, ACQUIRED_COUNT_HEADER))
+}
+
+/// Returns how many earlier deliveries count toward a quorum queue's delivery limit.
 pub(crate) fn delivery_count(properties: &BasicProperties) -> Option<u32> {
-    let count = properties.headers().as_ref()?.inner().get(DELIVERY_COUNT_HEADER)?;
+    count(properties, DELIVERY_COUNT_HEADER)
+}
+
+fn count(properties: &BasicProperties, header: &str) -> Option<u32> {
+    let count = properties.headers().as_ref()?.inner().get(header)?;
     to_json(count).as_u64()?.try_into().ok()
 }
 

@@ -10,7 +10,9 @@ use lapin::types::{AMQPValue, FieldTable, ShortString};
 
 use super::losses::warn_about_arguments;
 use crate::connection::endpoint::Endpoint;
-use crate::error::{PRECONDITION_FAILED, cannot, reply_code, short_string, with_timeout};
+use crate::error::{
+    NOT_FOUND, PRECONDITION_FAILED, RESOURCE_LOCKED, cannot, reply_code, short_string, unavailable, with_timeout,
+};
 
 /// The `x-delivery-limit` for the quorum queues that we declare. We avoid -1 (unlimited), because RabbitMQ 3 treats it
 /// as 0, and it makes RabbitMQ 4 requeue messages out of order.
@@ -112,10 +114,12 @@ impl Queue {
     ///
     /// # Errors
     ///
-    /// - [`ErrorKind::InvalidInput`] if a name or an argument is invalid, or the queue exists with other arguments.
-    /// - [`ErrorKind::Broker`] if an exchange or an [existing](Self::existing) queue is missing.
+    /// - [`ErrorKind::InvalidInput`] if a name or an argument is invalid, or the queue exists with other arguments or
+    ///   as an exclusive queue.
+    /// - [`ErrorKind::Broker`] if an exchange is missing, or an [existing](Self::existing) queue is missing or down.
+    ///   RabbitMQ uses one code for both.
     /// - [`ErrorKind::Denied`] if the password is wrong, or the virtual host or a permission is missing.
-    /// - [`ErrorKind::Unavailable`] if the server does not respond.
+    /// - [`ErrorKind::Unavailable`] if the server does not respond, or any other queue's node is down.
     pub async fn declare(&self, endpoint: &Endpoint) -> Result<u32> {
         self.warn_about_arguments();
         let mut nodes_left = endpoint.node_count();
@@ -123,7 +127,9 @@ impl Queue {
             let conn = endpoint.connect("inbox setup").await?;
             nodes_left -= 1;
             let declared = with_timeout(async {
-                let state = self.declare_on(&conn.channel().await?).await?;
+                let channel = conn.channel().await?;
+                let state = self.declare_on(&channel).await?;
+                self.bind_on(&channel).await?;
                 conn.close().await;
                 Ok(state.message_count())
             });
@@ -150,15 +156,26 @@ impl Queue {
         let declared = channel
             .queue_declare(name.clone(), options, self.all_arguments()?)
             .await;
-        let state = declared.map_err(|error| match reply_code(&error) {
+        declared.map_err(|error| match reply_code(&error) {
             Some(PRECONDITION_FAILED) => self
                 .invalid(
                     "if it exists with other arguments, pass the same ones or use `Queue::existing`; for a quorum \
                      queue, first raise its delivery limit with a policy, or RabbitMQ can delete messages",
                 )
                 .with_source(error),
+            Some(RESOURCE_LOCKED) => self
+                .invalid("it is another connection's exclusive queue, so choose a different name")
+                .with_source(error),
+            // A declaration that would create a missing queue gets this code only if the queue is down.
+            Some(NOT_FOUND) if !self.is_existing => {
+                unavailable(format!("the queue {name} is down; start its node")).with_source(error)
+            }
             _ => cannot(&format!("declare the queue {name}"), error),
-        })?;
+        })
+    }
+
+    pub(crate) async fn bind_on(&self, channel: &Channel) -> Result<()> {
+        let name = self.short_name()?;
         for (exchange, key) in &self.bindings {
             let action = format!("bind the queue {name} to the exchange {exchange}");
             let exchange = short_string("the exchange", exchange)?;
@@ -172,7 +189,7 @@ impl Queue {
             );
             bind.await.map_err(|error| cannot(&action, error))?;
         }
-        Ok(state)
+        Ok(())
     }
 
     pub(crate) fn has_argument(&self, name: &str) -> bool {

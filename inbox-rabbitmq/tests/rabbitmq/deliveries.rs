@@ -45,6 +45,33 @@ async fn only_the_count_of_a_quorum_queue_is_trusted() {
     }
 }
 
+/// Imitates RabbitMQ 4.3 after a redelivery that it counts only in `x-acquired-count`: the producer sets that header,
+/// and a classic queue redelivers the message without adding `x-delivery-count`.
+#[tokio::test]
+async fn acquired_count_is_a_delivery_count_and_no_header() {
+    let mut orders = Orders::new(Queue::classic).await;
+    orders.queue = Queue::existing_quorum(&orders.name);
+    orders.send(header("x-acquired-count", 1_i64), b"0").await;
+    let broker = orders.broker().await;
+    for deliveries in 1..=2 {
+        let fetched = fetch(&broker, 1).await.remove(0);
+        assert_eq!((fetched.deliveries, fetched.is_suspect), (deliveries, false));
+        assert_eq!(fetched.message.headers.get_bytes("x-acquired-count"), None);
+        orders.proxy.cut();
+    }
+}
+
+#[tokio::test]
+async fn forwarded_acquired_count_hides_no_delivery() {
+    let orders = Orders::new(Queue::quorum).await;
+    orders.send(header("x-acquired-count", 1_i64), b"0").await;
+    let broker = orders.broker().await;
+    for deliveries in 1..=4 {
+        assert!(fetch(&broker, 1).await[0].deliveries >= deliveries);
+        orders.proxy.cut();
+    }
+}
+
 #[tokio::test]
 async fn nacks_wait_in_memory_and_do_not_count_towards_the_delivery_limit() {
     const DELAY: Duration = Duration::from_millis(150);

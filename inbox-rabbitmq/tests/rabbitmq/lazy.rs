@@ -2,6 +2,8 @@
 
 use inbox_consumer::{Broker, Consumer, ConsumerCounts, LiveStatus, Status};
 use inbox_core::{BoxError, ErrorKind, Inbox, MemoryInbox, Result};
+use inbox_rabbitmq::lapin::options::QueueDeclareOptions;
+use inbox_rabbitmq::lapin::types::FieldTable;
 use inbox_rabbitmq::{Endpoint, Queue, RabbitMq};
 use inbox_test_servers::{self as servers, unique_name};
 use inbox_test_support::Logs;
@@ -97,14 +99,49 @@ async fn wrong_password_ends_the_run_also_after_an_outage() {
 async fn queue_that_cannot_be_declared_ends_the_run() {
     let orders = Orders::new(Queue::classic).await;
     for (queue, kind) in [
-        (Queue::existing("missing"), ErrorKind::Broker),
+        (Queue::existing_quorum("missing"), ErrorKind::Broker),
         (Queue::classic(&orders.name).bind("missing", "#"), ErrorKind::Broker),
+        (Queue::existing(&orders.name).bind("missing", "#"), ErrorKind::Broker),
         (Queue::quorum(&orders.name), ErrorKind::InvalidInput),
         (Queue::classic(""), ErrorKind::InvalidInput),
     ] {
         let (_, run) = start(orders.endpoint.clone(), queue.clone());
         assert_eq!(run.await.unwrap().unwrap_err().kind(), kind, "{queue:?}");
     }
+}
+
+#[tokio::test]
+async fn consumer_waits_for_an_existing_queue_that_is_not_found() {
+    let mut orders = Orders::new(Queue::classic).await;
+    orders.name = unique_name();
+    let (logs, _collecting) = Logs::warnings();
+    let (status, run) = start(orders.endpoint.clone(), Queue::existing(&orders.name));
+    WAIT.until("an outage", || {
+        status.get() == Status::BrokerUnavailable && logs.count("NOT_FOUND") >= 2
+    })
+    .await;
+
+    let queue = Queue::classic(&orders.name);
+    retry(async || queue.declare(&orders.endpoint).await).await.unwrap();
+    orders.send_numbers(0..3).await;
+    assert_eq!(run.await.unwrap().unwrap().processed, 3);
+}
+
+#[tokio::test]
+async fn exclusive_queue_of_another_connection_ends_the_run() {
+    let (orders, name) = (Orders::new(Queue::classic).await, unique_name());
+    let options = QueueDeclareOptions {
+        exclusive: true,
+        ..QueueDeclareOptions::default()
+    };
+    let declared = orders
+        .channel
+        .queue_declare(name.as_str().into(), options, FieldTable::default());
+    declared.await.unwrap();
+    let (_, run) = start(orders.endpoint.clone(), Queue::existing(name));
+    let error = run.await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::InvalidInput);
+    assert_says(&error, "RESOURCE_LOCKED");
 }
 
 #[tokio::test]

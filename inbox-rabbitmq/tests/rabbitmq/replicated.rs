@@ -69,6 +69,8 @@ async fn node_that_is_down_causes_no_dead_letter_no_silent_loss_and_no_wait_for_
         brokers.push(broker);
     }
 
+    let late = Queue::classic("late").bind(EXCHANGE, "late");
+    after_outage(async || late.declare(&lost).await.map(Some)).await;
     // One of its two members is on the node that it is declared through.
     let pair = Queue::quorum("pair").argument("x-quorum-initial-group-size", 2);
     after_outage(async || pair.declare(&lost).await.map(Some)).await;
@@ -106,7 +108,22 @@ async fn node_that_is_down_causes_no_dead_letter_no_silent_loss_and_no_wait_for_
     assert_eq!(logs.count("code=rabbitmq_unsafe_version") > 0, is_old);
     assert_eq!(logs.count("upgrade to 3.11") > 0, is_old);
 
+    // Consumers that start now wait for their queue.
+    let late = [Queue::classic("late"), Queue::existing("late")];
+    let late = late.map(|queue| RabbitMq::connect_lazy(alive.clone(), queue).prefetch(1));
+    for broker in &late {
+        after_outage(async || match broker.fetch(1).await.unwrap_err() {
+            error if error.is_retryable() && error.details().contains("NOT_FOUND") => Ok(Some(())),
+            error => Err(error),
+        })
+        .await;
+    }
+
     cluster.start_again(LOST_NODE);
+    for broker in &late {
+        after_outage(async || publish(&publisher, "late").await.map(Some)).await;
+        receive(broker, "late").await;
+    }
     after_outage(async || publish(&publisher, "classic").await.map(Some)).await;
     receive(&brokers[0], "classic").await;
     after_outage(async || publish(&publisher, "quorum").await.map(Some)).await;
