@@ -117,9 +117,25 @@ pub(crate) fn from_consumer(error: &KafkaError, reason: &str) -> Failure {
         Code::InconsistentGroupProtocol
         | Code::InvalidSessionTimeout
         | Code::InvalidGroupId
+        | Code::InvalidRequest
         | Code::UnsupportedAssignor => (
             ErrorKind::InvalidInput,
             "use group settings that the server and the other members accept",
+        ),
+        Code::UnsupportedVersion | Code::UnsupportedFeature => (
+            ErrorKind::InvalidInput,
+            "remove the settings that the server lacks; `group.protocol=consumer` needs Kafka 4 with that protocol \
+             enabled",
+        ),
+        // Kafka creates a missing group, so this code means that the id belongs to a group of another type.
+        Code::GroupIdNotFound => (
+            ErrorKind::InvalidInput,
+            "use the `group.protocol` of the group's other members, or another `group.id`",
+        ),
+        // A full group is no configuration error, because a rollout frees places as it stops old instances.
+        Code::GroupMaxSizeReached => (
+            ErrorKind::Unavailable,
+            "run fewer instances, or raise the server's limit on the size of a group",
         ),
         Code::InvalidRegularExpression => (ErrorKind::InvalidInput, "correct the pattern of the topics"),
         Code::UnknownTopicOrPartition | Code::UnknownTopic => (ErrorKind::Unavailable, "create the topic"),

@@ -13,10 +13,11 @@ use crate::fetch::client_stalls::ClientStallDetector;
 use crate::fetch::fault_monitor::FaultMonitor;
 use crate::fetch::member::MemberContext;
 use crate::fetch::poller::{ClientExit, Poller};
+use crate::fetch::protocol_check::ProtocolCheck;
 use crate::fetch::state::{ConsumerState, Phase};
 use crate::log::reader::Reader;
 use crate::settings::subscription::Subscription;
-use crate::settings::{self, ConsumerSettings};
+use crate::settings::{self, ConsumerSettings, GroupProtocol};
 
 /// Delay before each attempt to recreate the consuming client.
 const RESTART_DELAY: Duration = Duration::from_secs(1);
@@ -39,12 +40,17 @@ impl Clients {
     pub(crate) fn monitor(&self) -> Result<FaultMonitor> {
         let config = settings::for_non_member(&self.settings.config);
         let client = config.create_with_context(MemberContext::new(Arc::default(), self.tokens.clone()));
+        let protocol_check = matches!(self.settings.protocol, GroupProtocol::Consumer).then(|| {
+            let topics = self.subscription.for_client(self.settings.protocol);
+            ProtocolCheck::new(&self.settings.config, topics, self.tokens.clone())
+        });
         Ok(FaultMonitor {
             client: client.map_err(error::from_settings)?,
             state: Arc::clone(&self.state),
             topics: self.subscription.names(),
             offset_reset: self.settings.offset_reset,
             max_poll_interval: self.settings.max_poll_interval,
+            protocol_check,
         })
     }
 

@@ -17,6 +17,7 @@ use rdkafka::{Offset, TopicPartitionList};
 use super::group_stalls::GroupStallDetector;
 use super::member::MemberContext;
 use super::offsets;
+use super::protocol_check::ProtocolCheck;
 use super::state::{ConsumerState, Phase};
 use crate::delivery::assignment::PartitionName;
 use crate::delivery::partition::{Gap, Partition};
@@ -42,6 +43,8 @@ pub(crate) struct FaultMonitor {
     pub(crate) offset_reset: OffsetReset,
     /// How long a lagging partition's committed offset may stay unchanged before [`GroupStallDetector`] reports it.
     pub(crate) max_poll_interval: Duration,
+    /// `None` with the classic protocol, which every server supports.
+    pub(crate) protocol_check: Option<ProtocolCheck>,
 }
 
 /// This member's partitions. Each comes with its [`Gap`], if we have yet to check whether Kafka deleted messages there.
@@ -104,7 +107,12 @@ impl FaultMonitor {
             .and_then(|()| self.update_log_ends(owned))
             .map_err(|error| failure("cannot reach all assigned partitions", error))?;
         offsets::find_coordinator(&self.client, TIMEOUT)
-            .map_err(|error| failure("cannot reach the group's coordinator", error))
+            .map_err(|error| failure("cannot reach the group's coordinator", error))?;
+        let has_worked = self.state.health.lock().has_worked();
+        match &self.protocol_check {
+            Some(check) if !has_worked => check.run().map_err(|error| failure("cannot join the group", error)),
+            _ => Ok(()),
+        }
     }
 
     fn check_topic_exists(&self, topic: &str) -> KafkaResult<()> {

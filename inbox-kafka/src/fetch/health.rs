@@ -66,6 +66,10 @@ impl Health {
         matches!(self.state, State::Working)
     }
 
+    pub(crate) const fn has_worked(&self) -> bool {
+        self.has_worked
+    }
+
     /// Returns the error that an empty fetch should fail with, or `None` if there is no outage.
     pub(crate) fn error(&self, now: Instant) -> Option<Error> {
         let State::Failing { error, began_at, .. } = &self.state else {

@@ -11,4 +11,5 @@ pub(crate) mod member;
 mod offsets;
 pub(crate) mod poller;
 mod prefetcher;
+pub(crate) mod protocol_check;
 pub(crate) mod state;

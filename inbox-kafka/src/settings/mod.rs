@@ -115,6 +115,17 @@ pub(crate) fn for_non_member(consumer: &ClientConfig) -> ClientConfig {
     config
 }
 
+/// Derives the settings for the client that checks whether the server supports `group.protocol=consumer`.
+pub(crate) fn for_protocol_check(consumer: &ClientConfig) -> ClientConfig {
+    let mut config = for_non_member(consumer);
+    // Ask for an assignor that no server has, so that the client is rejected before it can cause a rebalance.
+    config
+        .set("group.remote.assignor", "inbox-protocol-check")
+        .set("statistics.interval.ms", "100")
+        .remove("group.instance.id");
+    config
+}
+
 /// Derives the settings for the log reader, which reads short offset ranges without joining the group.
 pub(crate) fn for_reader(consumer: &ClientConfig) -> ClientConfig {
     let mut settings = Settings(for_non_member(consumer));

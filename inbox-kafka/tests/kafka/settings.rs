@@ -99,3 +99,11 @@ fn error_about_a_misspelled_setting_omits_its_value() {
     let text = format!("{error:#} {error:?}");
     assert!(text.contains("sasl.pasword") && !text.contains("secret"), "{text}");
 }
+
+/// Imitates Kafka 3. The client is told to assume an old version, so it finds no support for the protocol.
+#[tokio::test]
+async fn new_group_protocol_on_an_old_server_ends_the_run() {
+    let (_cluster, mut topic) = mock(1);
+    (topic.config.set("api.version.request", "false")).set("broker.version.fallback", "0.9.0");
+    topic.assert_new_protocol_ends_the_run().await;
+}

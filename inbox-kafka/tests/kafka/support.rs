@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use inbox_consumer::broker::LogProgress;
-use inbox_consumer::{Broker, Committed, Fetched, Publisher};
-use inbox_core::{Error, Message, MessageId, Result};
+use inbox_consumer::{Broker, Committed, Consumer, Fetched, Publisher};
+use inbox_core::{Error, ErrorKind, Inbox, MemoryInbox, Message, MessageId, Result};
 use inbox_kafka::{Kafka, KafkaPublisher, Receipt};
 use inbox_test_support::Wait;
 use rdkafka::consumer::{BaseConsumer, CommitMode, Consumer as _};
 use rdkafka::message::{Header, OwnedHeaders};
 use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
+use tokio::time::timeout;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
 pub(crate) const WAIT: Wait = Wait::seconds(PATIENCE.as_secs()).every_millis(10);
@@ -38,6 +39,18 @@ impl Topic {
 
     pub(crate) fn publisher(&self) -> KafkaPublisher {
         KafkaPublisher::new(&self.config).unwrap()
+    }
+
+    pub(crate) async fn assert_new_protocol_ends_the_run(mut self) {
+        (self.config.set("group.protocol", "consumer")).remove("heartbeat.interval.ms");
+        let consumer = Consumer::new(self.broker(), Inbox::new(MemoryInbox::new(), "billing").unwrap());
+        let run = consumer.run(async |_, _| Result::<()>::Ok(()));
+        let error = timeout(PATIENCE, Box::pin(run)).await.unwrap().unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidInput, "{error:#}");
+        assert!(
+            error.to_string().contains("`group.protocol=consumer` needs Kafka 4"),
+            "{error:#}"
+        );
     }
 
     /// Returns a message whose id is `number`.

@@ -80,3 +80,12 @@ pub(crate) fn concurrently<R: Debug + Send>(rows: impl IntoIterator<Item = R>, t
         }
     });
 }
+
+#[tokio::test]
+async fn new_protocol_on_a_server_that_has_it_disabled_ends_the_run() {
+    inbox_kafka::init_openssl();
+    let server = inbox_test_servers::Kafka::start_with("group.coordinator.rebalance.protocols=classic");
+    let topic = Topic::at(&server.address());
+    server.create_topic(&topic.name, 1, &[]);
+    topic.assert_new_protocol_ends_the_run().await;
+}
