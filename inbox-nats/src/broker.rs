@@ -35,15 +35,16 @@ pub struct JetStream {
 
 impl JetStream {
     /// Creates a broker from a pull consumer. Message ids are read from the `Nats-Msg-Id` header, which JetStream also
-    /// uses for its own deduplication.
+    /// uses for its own deduplication. The server's delete markers are acked without reaching a handler.
     ///
     /// The broker logs a warning for each consumer or stream setting that can drop messages. If JetStream stops
     /// responding, the broker forces the client to reconnect.
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if the consumer's settings would lose messages: an ack policy other than
-    /// `explicit`, `headers_only`, or a `max_deliver` [below 5](inbox_consumer::broker::MIN_DELIVERY_LIMIT).
+    /// Returns [`ErrorKind::InvalidInput`] if the consumer has priority groups, or if its settings would lose messages:
+    /// an ack policy other than `explicit`, `headers_only`, or a `max_deliver`
+    /// [below 5](inbox_consumer::broker::MIN_DELIVERY_LIMIT).
     pub fn new(consumer: PullConsumer) -> Result<Self> {
         if let Some(problem) = settings::unsuitable(consumer.cached_info()) {
             return Err(Error::new(ErrorKind::InvalidInput, problem));

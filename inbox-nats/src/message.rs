@@ -18,7 +18,23 @@ pub(crate) fn convert_stored(stored: &RawMessage, stream: &str, ids: &IdSource) 
         message.headers = headers(&parse_headers(&STANDARD.decode(encoded).ok()?)?);
     }
     message.published_at = Some(SystemTime::from(stored.time));
-    Some(ids.identify(message, stored.sequence))
+    Some(identify(message, stored.sequence, ids))
+}
+
+/// Sets the message's id, and flags a delete marker as a [control message](Fetched::is_control).
+pub(crate) fn identify<R>(message: Message, receipt: R, ids: &IdSource) -> Fetched<R> {
+    let mut fetched = ids.identify(message, receipt);
+    fetched.is_control = is_delete_marker(&fetched.message);
+    fetched
+}
+
+/// Returns whether the server wrote this message to say that a subject's last message has expired.
+///
+/// A marker has neither a payload nor an id. A message with either comes from a producer that copied the header.
+fn is_delete_marker(Message { payload, headers, .. }: &Message) -> bool {
+    payload.is_empty()
+        && headers.get_bytes("Nats-Marker-Reason").is_some()
+        && !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("Nats-Msg-Id"))
 }
 
 /// Creates a message that has no id yet, with the origin `stream/position`.

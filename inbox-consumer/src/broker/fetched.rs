@@ -11,6 +11,7 @@ use crate::broker::aliases::Aliases;
 /// One delivery of a message. Create it with [`new`](Self::new), and then set the other fields.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
+#[allow(clippy::struct_excessive_bools, reason = "the flags are independent")]
 pub struct Fetched<R> {
     /// The message.
     pub message: Message,
@@ -30,6 +31,11 @@ pub struct Fetched<R> {
     /// Whether the broker delivered this message out of [order](Broker::keep_order). The consumer then logs a warning
     /// and counts it.
     pub is_out_of_order: bool,
+    /// Whether the broker wrote this message for its own bookkeeping, like a JetStream delete marker. The consumer acks
+    /// it without running a handler or writing a record, so [`Log::read`] must omit it.
+    ///
+    /// A broker could ack such a message itself, but checkpoints would then miss its [number](Self::number).
+    pub is_control: bool,
     /// The message's partition and position in the broker's [log](Broker::log). Set it only for partitions that your
     /// [`Log::progress`] returns.
     pub position: Option<LogPosition>,
@@ -56,6 +62,7 @@ impl<R> Fetched<R> {
             invalid: None,
             is_suspect: false,
             is_out_of_order: false,
+            is_control: false,
             position: None,
             number: None,
             aliases: Aliases::NONE,
@@ -71,6 +78,7 @@ impl<R> Fetched<R> {
             invalid: self.invalid,
             is_suspect: self.is_suspect,
             is_out_of_order: self.is_out_of_order,
+            is_control: self.is_control,
             position: self.position,
             number: self.number,
             aliases: self.aliases,

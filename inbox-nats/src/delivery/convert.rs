@@ -7,7 +7,7 @@ use async_nats::{Client, jetstream};
 use inbox_consumer::{Fetched, IdSource};
 
 use super::receipt::Receipt;
-use crate::message::{headers, message_with_origin};
+use crate::message::{headers, identify, message_with_origin};
 
 /// Converts a delivery. Returns `None` if the message is not from a stream.
 pub(crate) fn convert(
@@ -26,7 +26,7 @@ pub(crate) fn convert(
     message.subject = delivery.subject.as_str().into();
     message.headers = delivery.headers.as_ref().map(headers).unwrap_or_default();
     message.published_at = Some(SystemTime::from(info.published));
-    let mut fetched = ids.identify(message, receipt);
+    let mut fetched = identify(message, receipt, ids);
     fetched.deliveries = u32::try_from(info.delivered).unwrap_or(u32::MAX);
     Some(fetched)
 }

@@ -5,6 +5,7 @@
 //! this client has every message that the server counts as unacked. It then releases them in stream order.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::mem;
 use std::time::Duration;
 
 use async_nats::jetstream::consumer::Info;
@@ -30,6 +31,8 @@ pub(crate) struct Sequencer {
     max_wait: Duration,
     /// The missing messages that we last gave up on, remembered so that we do not wait for them again.
     skipped: Option<Missing>,
+    /// Whether the next message for a handler overtakes one that we gave up on.
+    is_overtaking: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -67,6 +70,7 @@ impl Sequencer {
             is_redelivering: false,
             max_wait: 2 * ack_wait + Duration::from_secs(10),
             skipped: None,
+            is_overtaking: false,
         }
     }
 
@@ -154,9 +158,7 @@ impl Sequencer {
         } else if waited > self.max_wait {
             self.state = State::InOrder;
             self.skipped = Some(missing);
-            if let Some(first) = self.held_back.values_mut().next() {
-                first.is_out_of_order = true;
-            }
+            self.is_overtaking = true;
         }
         Recovery::Continue
     }
@@ -171,7 +173,9 @@ impl Sequencer {
                 break;
             }
             self.released.insert(*next.key());
-            messages.push(next.remove());
+            let mut fetched = next.remove();
+            fetched.is_out_of_order = !fetched.is_control && mem::take(&mut self.is_overtaking);
+            messages.push(fetched);
         }
         messages
     }
@@ -193,7 +197,7 @@ impl Sequencer {
 
     pub(crate) fn take_held_back(&mut self) -> Vec<Receipt> {
         self.record_gap();
-        std::mem::take(&mut self.held_back)
+        mem::take(&mut self.held_back)
             .into_values()
             .map(|fetched| fetched.receipt)
             .collect()

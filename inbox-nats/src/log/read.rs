@@ -62,7 +62,9 @@ pub(super) async fn read(
         excerpt.deleted += u64::from(stored.is_none());
         let is_unselected = stored.as_ref().is_some_and(|stored| !filter.selects(&stored.subject));
         let selected = stored.filter(|_| !is_unselected);
-        if let Some(fetched) = selected.and_then(|stored| convert_stored(&stored, &api.consumer.stream_name, ids)) {
+        let fetched = selected.and_then(|stored| convert_stored(&stored, &api.consumer.stream_name, ids));
+        // A delete marker has no record, so it would look like a lost message.
+        if let Some(fetched) = fetched.filter(|fetched| !fetched.is_control) {
             bytes += fetched.message.size();
             if !excerpt.messages.is_empty() && (bytes > limit.bytes || excerpt.messages.len() >= limit.messages) {
                 break;

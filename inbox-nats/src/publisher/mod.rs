@@ -2,6 +2,7 @@
 
 mod duplicate;
 mod positions;
+mod rejections;
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -14,7 +15,7 @@ use async_nats::header::NATS_MESSAGE_ID;
 use async_nats::jetstream::context::{
     GetStreamByNameError, GetStreamByNameErrorKind, PublishError, PublishErrorKind, RequestError, RequestErrorKind,
 };
-use async_nats::jetstream::{self, Context, ErrorCode};
+use async_nats::jetstream::{self, Context};
 use async_nats::{HeaderMap, HeaderName, HeaderValue};
 use async_trait::async_trait;
 use futures_util::TryStreamExt;
@@ -36,24 +37,24 @@ const MAX_SUBJECT: usize = 3_900;
 /// process logs the warnings.
 const FIRST_CHECK_WAIT: Duration = Duration::from_millis(500);
 
-/// Server errors that are specific to one message and permanent, so retrying would not help.
-const REJECTIONS: [ErrorCode; 10] = [
-    ErrorCode::STREAM_MESSAGE_EXCEEDS_MAXIMUM,
-    ErrorCode::STREAM_HEADER_EXCEEDS_MAXIMUM,
-    ErrorCode::STREAM_NOT_MATCH,
-    ErrorCode::STREAM_WRONG_LAST_MESSAGE_ID,
-    ErrorCode::STREAM_WRONG_LAST_SEQUENCE,
-    ErrorCode::STREAM_WRONG_LAST_SEQUENCE_CONSTANT,
-    ErrorCode::STREAM_SEALED,
-    ErrorCode::STREAM_ROLLUP_FAILED,
-    ErrorCode::MESSAGE_TTL_INVALID,
-    ErrorCode::MESSAGE_TTL_DISABLED,
+/// Headers that we do not copy from a message. We set the first two ourselves.
+///
+/// The others come from forwarding a received message. The server rejects `Nats-Stream-Source` from a client, and would
+/// hold a message with batch headers until the rest of its batch arrives.
+const OMITTED_HEADERS: [&str; 6] = [
+    "Nats-Msg-Id",
+    SUBJECT_HEADER,
+    "Nats-Stream-Source",
+    "Nats-Batch-Id",
+    "Nats-Batch-Sequence",
+    "Nats-Batch-Commit",
 ];
 
 /// Publishes outbox messages to JetStream, with each message's id in the `Nats-Msg-Id` header.
 ///
-/// A message becomes a dead letter if no stream covers its subject, if it is too large, or if a header value is not a
-/// single line of text.
+/// A message becomes a dead letter if no stream covers its subject, if it is too large, if a header value is not a
+/// single line of text, or if the stream rejects one of its `Nats-` headers. The publisher omits `Nats-Stream-Source`
+/// and the `Nats-Batch-` headers, which only describe how a forwarded message reached its previous stream.
 ///
 /// Publishing is retried with backoff if the stream is not accepting messages or has no leader. It is also retried if
 /// no stream is found, but one might exist behind a leaf node that is disconnected.
@@ -122,7 +123,8 @@ impl JetStreamPublisher {
         let sent = self
             .context
             .publish_with_headers(message.subject.clone(), headers, message.payload.clone().into());
-        let ack = sent.await?.await?;
+        let failure = |error| Failure::new(error, message);
+        let ack = sent.await.map_err(failure)?.await.map_err(failure)?;
         self.state().confirmations.fetch_add(1, Ordering::Relaxed);
         if let Some(check) = self.state().streams.record(&self.context, &ack.stream, &ack.domain) {
             let _ = Box::pin(timeout(FIRST_CHECK_WAIT, check)).await;
@@ -244,8 +246,8 @@ impl Publisher for JetStreamPublisher {
     }
 }
 
-impl From<PublishError> for Failure {
-    fn from(error: PublishError) -> Self {
+impl Failure {
+    fn new(error: PublishError, message: &Message) -> Self {
         let response = error
             .source()
             .and_then(|source| source.downcast_ref::<jetstream::Error>());
@@ -254,10 +256,10 @@ impl From<PublishError> for Failure {
             // responders", but not if a plain (non-JetStream) subscriber listens on the subject.
             PublishErrorKind::StreamNotFound | PublishErrorKind::TimedOut => return Self::NoResponse,
             PublishErrorKind::MaxPayloadExceeded => true,
-            _ => response.is_some_and(|response| REJECTIONS.contains(&response.error_code())),
+            _ => response.is_some_and(|response| rejections::is_permanent(response.error_code(), message)),
         };
         let explained = if is_rejected {
-            rejected("JetStream rejects the message; correct it or the server's limits, and retry it".into())
+            rejected("JetStream rejects the message; correct it or the stream's settings, and retry it".into())
         } else {
             unavailable("JetStream did not confirm the message".into())
         };
@@ -282,11 +284,8 @@ fn check_subject(subject: &str) -> Result<()> {
 
 fn headers(message: &Message) -> Result<HeaderMap> {
     let mut headers = HeaderMap::new();
-    for (name, value) in message
-        .headers
-        .iter()
-        .filter(|(name, _)| !name.eq_ignore_ascii_case("Nats-Msg-Id") && !name.eq_ignore_ascii_case(SUBJECT_HEADER))
-    {
+    let is_omitted = |name: &str| OMITTED_HEADERS.iter().any(|omitted| omitted.eq_ignore_ascii_case(name));
+    for (name, value) in message.headers.iter().filter(|(name, _)| !is_omitted(name)) {
         let value = std::str::from_utf8(value)
             .ok()
             .and_then(|text| text.parse::<HeaderValue>().ok());

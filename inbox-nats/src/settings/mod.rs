@@ -17,6 +17,8 @@ pub(crate) fn unsuitable(info: &Info) -> Option<String> {
         "does not require an acknowledgement for each message; create one with `AckPolicy::Explicit`"
     } else if info.config.headers_only {
         "delivers headers without payloads; create one without `headers_only`"
+    } else if !info.config.priority_groups.is_empty() {
+        "delivers only to clients that join a priority group; remove `priority_groups` and `priority_policy`"
     } else if (1..MIN_DELIVERY_LIMIT.into()).contains(&info.config.max_deliver) {
         &format!(
             "drops a message after {} deliveries, so restarts and crashes would lose messages that never ran; set \
@@ -64,6 +66,8 @@ pub(crate) fn stream_warnings(info: &Value) -> impl Iterator<Item = StreamRisk> 
             is_limited("max_msgs_per_subject") && (discards_old || config["discard_new_per_subject"] != true),
             StreamRisk::MaxMessagesPerSubject,
         ),
+        (config["allow_msg_ttl"] == true, StreamRisk::MessageTtl),
+        (config["allow_rollup_hdrs"] == true, StreamRisk::Rollups),
         (is_interest && !has_consumers, StreamRisk::InterestWithoutConsumers),
         (is_interest && has_consumers, StreamRisk::InterestRetention),
         (config["storage"] == "memory", StreamRisk::MemoryStorage),

@@ -36,6 +36,8 @@ pub(crate) enum StreamRisk {
     MaxMessages,
     MaxBytes,
     MaxMessagesPerSubject,
+    MessageTtl,
+    Rollups,
     InterestWithoutConsumers,
     InterestRetention,
     MemoryStorage,
@@ -65,6 +67,22 @@ impl StreamRisk {
                 help = "Set the stream's `discard` to `new`, and enable `discard_new_per_subject`.",
                 "the JetStream stream is configured to drop a subject's oldest messages, even unread ones, when it \
                  reaches `max_msgs_per_subject`"
+            ),
+            Self::MessageTtl => tracing::warn!(
+                code = "jetstream_msg_ttl",
+                stream,
+                help = "Make sure that producers set no `Nats-TTL` header, or one that outlasts your longest outage. \
+                        The server cannot turn this setting off for an existing stream.",
+                "the JetStream stream sets `allow_msg_ttl`, so it drops a message, even an unread one, when its TTL \
+                 expires"
+            ),
+            Self::Rollups => tracing::warn!(
+                code = "jetstream_rollups",
+                stream,
+                help = "Turn `allow_rollup_hdrs` off. If the stream's schedules or delete markers need it, make sure \
+                        that producers set no `Nats-Rollup` header.",
+                "the JetStream stream sets `allow_rollup_hdrs`, so one message can delete earlier ones, even unread \
+                 ones"
             ),
             Self::InterestWithoutConsumers => tracing::warn!(
                 code = "jetstream_interest_no_consumers",

@@ -75,9 +75,17 @@ impl Server {
         self.context.client().is_server_compatible(2, 14, 0)
     }
 
+    /// Returns whether the server is [recent](Self::is_recent). If not, reports that the test is skipped.
+    pub(crate) fn supports(&self, feature: &str) -> bool {
+        if !self.is_recent() {
+            inbox_test_servers::skip(&format!("this server has no {feature}"));
+        }
+        self.is_recent()
+    }
+
     /// Returns a consumer that stops when all messages are acknowledged, and its checkpoint accounts for them.
     /// It runs messages in doubt, so that the effects show each message that the checkpoint does not cover.
-    fn until_caught_up(&self, broker: JetStream, inbox: &Inbox<Store>) -> Consumer<JetStream, Store> {
+    pub(crate) fn until_caught_up(&self, broker: JetStream, inbox: &Inbox<Store>) -> Consumer<JetStream, Store> {
         let (context, seen) = (self.context.clone(), inbox.clone());
         let caught_up = async move {
             Self::drained(context.clone()).await;
@@ -100,7 +108,7 @@ impl Server {
             .until(until)
     }
 
-    async fn consume(&self, inbox: &Inbox<Store>) -> ConsumerCounts {
+    pub(crate) async fn consume(&self, inbox: &Inbox<Store>) -> ConsumerCounts {
         run(self.until_caught_up(self.broker().await, inbox)).await
     }
 
@@ -126,7 +134,7 @@ pub(crate) async fn without_context(context: &Context) -> JetStream {
     JetStream::new(durable(context).await).unwrap()
 }
 
-async fn run(consumer: Consumer<JetStream, Store>) -> ConsumerCounts {
+pub(crate) async fn run(consumer: Consumer<JetStream, Store>) -> ConsumerCounts {
     Box::pin(consumer.run(write)).await.unwrap()
 }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use inbox_consumer::{Broker, Checkpointing, Consumer, ConsumerCounts, LiveCounts};
-use inbox_core::{Checkpoint, Inbox, Result};
+use inbox_core::{Checkpoint, Inbox, PendingState, Result};
 use inbox_nats::JetStream;
 use inbox_nats::async_nats;
 use inbox_nats::async_nats::jetstream::consumer::pull::Config;
@@ -363,7 +363,8 @@ async fn replay_completes_a_database_that_has_shared_its_durable_with_another() 
     assert_orders(&databases[0], 0..200);
 }
 
-/// The durable consumer keeps its position, so the server passes the new messages up to there.
+/// On nats-server 2.9, the durable consumer keeps its position, so the server passes the new messages up to there.
+/// Newer servers rewind it and deliver them, which puts those at reused positions in doubt.
 #[tokio::test]
 async fn replay_processes_the_messages_at_positions_that_a_stream_has_lost_under_a_consumer() {
     let (mut server, inbox) = (Server::with_durable(json!({})).await, inbox());
@@ -385,8 +386,15 @@ async fn replay_processes_the_messages_at_positions_that_a_stream_has_lost_under
 
     server.create_again(json!({})).await;
     server.catch_up(&inbox).await;
-    assert_eq!(inbox.store().state(Vec::len), 350);
-    assert_orders(&inbox, 0..350);
+    let effects = inbox.store().state(Clone::clone);
+    let mut orders: Vec<u32> = effects.iter().map(|order| order.parse().unwrap()).collect();
+    for dead in inbox.list_pending(PendingState::Dead, None, 350).await.unwrap() {
+        let order = dead.message.original_id.trim_start_matches("order-").parse().unwrap();
+        assert!(server.is_recent() && (200..300).contains(&order), "{dead:?}");
+        orders.push(order);
+    }
+    orders.sort_unstable();
+    assert_eq!(orders, (0..350).collect::<Vec<_>>());
 }
 
 #[tokio::test]

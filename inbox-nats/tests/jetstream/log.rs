@@ -125,8 +125,7 @@ async fn settings_with_which_the_floor_passes_messages_turn_the_log_off() {
 #[tokio::test]
 async fn reset_under_a_running_client_begins_a_tenure() {
     let server = Server::with_durable(json!({})).await;
-    if !server.is_recent() {
-        inbox_test_servers::skip("this server cannot reset a consumer");
+    if !server.supports("consumer resets") {
         return;
     }
     server.publish_both(0..20).await;

@@ -4,6 +4,7 @@
 
 mod checkpoints;
 mod conformance;
+mod delete_markers;
 #[path = "../../../tests/log-brokers/doubts.rs"]
 mod doubts;
 #[path = "../../../tests/log-brokers/first_day.rs"]
@@ -20,6 +21,7 @@ mod permissions;
 mod power_cuts;
 mod publisher;
 mod reconnects;
+mod rejections;
 #[path = "../../../tests/delivery-limits/restarts.rs"]
 mod restarts;
 mod settings;

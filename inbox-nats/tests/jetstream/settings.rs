@@ -3,17 +3,18 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use inbox_consumer::{Broker, FetchLimit};
+use inbox_consumer::{Broker, Consumer, FetchLimit};
 use inbox_core::{ErrorKind, NewMessage};
 use inbox_nats::JetStream;
 use inbox_nats::async_nats::jetstream::consumer::pull::Config;
 use inbox_test_support::Logs;
 use serde_json::{Value, json};
 
+use crate::checkpoints::{durable as existing_durable, without_context};
 use crate::limits::next;
 use crate::publisher::publish;
 use crate::restarts::{Ending, Restarts};
-use crate::{LOG_LEVELS, Server, WAIT};
+use crate::{LOG_LEVELS, Server, WAIT, inbox, write};
 
 /// Creates a stream whose subject is its name. Returns the settings that the server has accepted.
 pub(crate) async fn create_stream(server: &Server, name: &str, mut settings: Value) -> Value {
@@ -28,13 +29,14 @@ pub(crate) async fn create_stream(server: &Server, name: &str, mut settings: Val
 async fn publisher_and_consumer_name_each_setting_of_a_stream_that_drops_messages() {
     let server = Server::start().await;
     let (logs, _collecting) = Logs::collect(LOG_LEVELS);
-    let rows = [
+    let mut rows = vec![
         (json!({"max_msgs": 10}), Some("code=jetstream_max_msgs")),
         (json!({"max_bytes": 100_000}), Some("code=jetstream_max_bytes")),
         (
             json!({"max_msgs_per_subject": 9, "discard": "new"}),
             Some("code=jetstream_max_msgs_per_subject"),
         ),
+        (json!({"allow_rollup_hdrs": true}), Some("code=jetstream_rollups")),
         (json!({"storage": "memory"}), Some("code=jetstream_memory_storage")),
         (json!({"max_msgs": 10, "max_bytes": 100_000, "discard": "new"}), None),
         (
@@ -42,6 +44,9 @@ async fn publisher_and_consumer_name_each_setting_of_a_stream_that_drops_message
             None,
         ),
     ];
+    if server.supports("per-message TTLs") {
+        rows.push((json!({"allow_msg_ttl": true}), Some("code=jetstream_msg_ttl")));
+    }
     join_all(rows.into_iter().enumerate().map(async |(row, (settings, setting))| {
         let name = format!("stream{row}");
         create_stream(&server, &name, settings).await;
@@ -124,6 +129,29 @@ async fn consumer_that_is_changed_to_headers_only_delivers_nothing() {
         }
     };
     assert_eq!(error.kind(), ErrorKind::Broker, "{error}");
+}
+
+#[tokio::test]
+async fn priority_groups_are_a_configuration_error() {
+    let server = Server::with_durable(json!({})).await;
+    if !server.supports("priority groups") {
+        return;
+    }
+    for policy in ["overflow", "pinned_client", "prioritized"] {
+        server.create_again(json!({})).await;
+        let broker = without_context(&server.context).await;
+        let groups = json!({"priority_groups": ["main"], "priority_policy": policy});
+        server.configure(groups).await;
+        let at_startup = JetStream::new(existing_durable(&server.context).await).unwrap_err();
+        let after_a_change = Box::pin(Consumer::new(broker, inbox()).run(write)).await.unwrap_err();
+        for (error, kind) in [
+            (at_startup, ErrorKind::InvalidInput),
+            (after_a_change, ErrorKind::Broker),
+        ] {
+            assert_eq!(error.kind(), kind, "{error}");
+            assert!(error.to_string().contains("`priority_groups`"), "{error}");
+        }
+    }
 }
 
 #[tokio::test]

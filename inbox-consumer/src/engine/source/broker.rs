@@ -9,6 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use inbox_core::store::internal::cut_text;
 use inbox_core::{Error, PendingMessage, PendingState, Result};
 use tokio::time::{Instant, sleep_until};
+use tracing::Span;
 
 use super::age_check::AgeCheck;
 use super::gate::{Gate, GateEvent};
@@ -17,6 +18,7 @@ use crate::broker::{DeliveryOrder, FetchLimit, Fetched};
 use crate::engine::acks::Reply;
 use crate::engine::acks::outcomes::DeliveryOutcome;
 use crate::engine::counts::Reordering;
+use crate::engine::job::log::LogContext;
 use crate::engine::job::{DeliveryNumber, Job, JobState, Origin, ParkReason, Task, Trust};
 use crate::engine::options::Sources;
 use crate::engine::options::tombstones::{is_tombstone, unknown_key_error};
@@ -174,10 +176,15 @@ impl<'p> BrokerSource<'p> {
         }
     }
 
-    fn admit(&mut self, deliveries: Deliveries, scheduler: &mut Scheduler) {
+    fn admit(&mut self, mut deliveries: Deliveries, scheduler: &mut Scheduler) {
         self.log_redelivery(&deliveries);
         let parts = self.parts;
         let arrived_at = self.gate.tracks_outcomes().then(Instant::now);
+        if deliveries.iter().any(|fetched| fetched.is_control) {
+            let control;
+            (control, deliveries) = deliveries.into_iter().partition(|fetched| fetched.is_control);
+            self.ack_control(control, arrived_at);
+        }
         let jobs = deliveries.into_iter().map(|mut fetched| {
             let outcome = arrived_at.and_then(|time| DeliveryOutcome::new(&fetched, time));
             let position = fetched.position.take();
@@ -193,6 +200,22 @@ impl<'p> BrokerSource<'p> {
         }
         let passed = self.gate.admit(jobs);
         self.schedule(passed, scheduler);
+    }
+
+    /// Acks [control messages](Fetched::is_control). They bypass the gate, because they have no effects to repeat or
+    /// lose.
+    fn ack_control(&self, deliveries: Deliveries, arrived_at: Option<Instant>) {
+        let Parts { acks, shards, .. } = self.parts;
+        let replies = deliveries.into_iter().map(|fetched| {
+            let outcome = arrived_at.and_then(|time| DeliveryOutcome::new(&fetched, time));
+            let context = LogContext {
+                span: Span::none(),
+                group: shards[0].inbox.group().clone(),
+                message_id: fetched.message.original_id,
+            };
+            (acks.open(fetched.receipt, outcome), Reply::Ack, context)
+        });
+        acks.reply(replies.collect());
     }
 
     /// Passes deliveries to the scheduler. Warns about a delivery that is older than the retention period: if it is a
