@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use super::guard::is_blocked;
 use super::{MongoTx, Usage};
 use crate::connection::Connection;
-use crate::error::{During, ErrorClass, OUTSIDE_STABLE_API, cause_of, code_of, convert};
+use crate::error::{During, OUTSIDE_STABLE_API, cause_of, code_of, convert};
 
 /// How long to wait for an abort before killing the session. An abort can hang while the session still has a running
 /// operation, or while the replica set has no majority.
@@ -37,7 +37,9 @@ impl MongoTx {
                 self.session.close();
                 Ok(())
             }
-            Err(error) if proves_abort(&error) => Err(self.explain(convert("commit", &error)).await),
+            Err(error) if error.contains_label(TRANSIENT_TRANSACTION_ERROR) => {
+                Err(self.explain(convert("commit", &error)).await)
+            }
             Err(error) => Err(unknown_outcome(&error)),
         }
     }
@@ -112,15 +114,6 @@ impl MongoTx {
         );
         Some(rolled_back(message, failure.clone()))
     }
-}
-
-/// Returns whether a commit's error shows that the transaction was aborted.
-///
-/// The label alone does not show that. The driver resends a commit whose response was lost, and an overloaded server
-/// can reject the second request without looking at the transaction that the first one has committed.
-fn proves_abort(error: &DriverError) -> bool {
-    let is_about_transaction = matches!(ErrorClass::of(error), ErrorClass::Conflict | ErrorClass::Aborted);
-    is_about_transaction && error.contains_label(TRANSIENT_TRANSACTION_ERROR)
 }
 
 fn rolled_back(message: String, failure: Error) -> Error {

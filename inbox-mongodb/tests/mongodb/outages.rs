@@ -63,8 +63,7 @@ async fn overload_leaves_the_outcome_of_a_commit_open() {
     let server = MongoDb::start();
     let place = Place::at(server.url("shop")).await;
     let inbox = place.inbox().await.with_retry(RetryPolicy::never());
-    let overload = doc! { "errorCode": 462, "errorLabels": ["TransientTransactionError"] };
-    fail(&place, "commitTransaction", i32::MAX, overload).await;
+    fail(&place, "commitTransaction", i32::MAX, doc! { "errorCode": 462 }).await;
     let error = process(&inbox, "a").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
 }
