@@ -7,6 +7,10 @@ use axum::response::Response;
 use crate::options::{KeySource, Options};
 use crate::problem;
 
+/// The maximum length of a key that a client chooses, in bytes. A webhook's id has no limit, because its provider could
+/// never deliver a rejected event.
+const MAX_KEY_BYTES: usize = 4_096;
+
 /// Returns the request's idempotency key, or a 400 response if the key is invalid, or required but missing. If an
 /// optional key is missing, generates a random key.
 pub(crate) fn find(request: &Request<Bytes>, options: &Options) -> Result<String, Response> {
@@ -15,6 +19,7 @@ pub(crate) fn find(request: &Request<Bytes>, options: &Options) -> Result<String
         KeySource::Function(key) => (key(request).filter(|key| !key.trim().is_empty()), None),
     };
     match key {
+        Some(key) if header.is_some() && key.len() > MAX_KEY_BYTES => Err(problem::key_too_long(MAX_KEY_BYTES)),
         Some(key) => Ok(key),
         None if options.requires_key && !request.method().is_idempotent() => Err(problem::missing_key(header)),
         None => Ok(random_key()),

@@ -77,7 +77,7 @@
 //! | status | reason |
 //! | --- | --- |
 //! | <span id="missing-key">400</span> | The request has no key. |
-//! | <span id="invalid-key">400</span> | The key is blank, the header appears more than once, or a quote is missing. |
+//! | <span id="invalid-key">400</span> | The key is blank or longer than 4,096 bytes, the header appears more than once, or a quote is missing. |
 //! | <span id="unreadable-body">400</span> | The request body ended prematurely. |
 //! | <span id="unknown-caller">401</span> | The application could not identify the [caller](IdempotencyLayer::per_caller). |
 //! | <span id="in-progress">409</span> | The first request is still running. `Retry-After` says when to retry. See [`IdempotencyLayer::wait`]. |

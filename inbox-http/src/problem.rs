@@ -54,6 +54,15 @@ pub(crate) fn invalid_key() -> Response {
     )
 }
 
+pub(crate) fn key_too_long(limit: usize) -> Response {
+    problem(
+        StatusCode::BAD_REQUEST,
+        "invalid-key",
+        "The idempotency key is invalid",
+        &format!("Send a key of at most {limit} bytes, such as a UUID."),
+    )
+}
+
 pub(crate) fn unknown_caller() -> Response {
     tracing::error!(
         code = "http_caller_unknown",

@@ -30,5 +30,6 @@ mod robustness;
 mod selection;
 mod store;
 mod time_limit;
+mod trace_state;
 mod traits;
 mod upkeep;

@@ -16,13 +16,23 @@ pub(crate) struct Aliases {
     /// Set while the group [switches](crate::OrderedIds::switching_at) to ordered (sortable) ids. A message then has
     /// both an ordered and an unordered id. One is its primary id, and this is the other.
     pub(crate) alternate_id: Option<MessageId>,
+    /// The unordered and the ordered id that version 0.1 derived from a structured CloudEvent's stale headers.
+    ///
+    /// Other events can have the same headers. We therefore never record these ids, and a record under one of them
+    /// counts only if it has this message's fingerprint.
+    pub(crate) former: [Option<MessageId>; 2],
 }
 
 impl Aliases {
     pub(crate) const NONE: Self = Self {
         position: None,
         alternate_id: None,
+        former: [None; 2],
     };
+
+    pub(crate) fn former_ids(self) -> impl Iterator<Item = MessageId> {
+        self.former.into_iter().flatten()
+    }
 
     pub(crate) fn count(self) -> usize {
         self.deliveries(Delivery::new).count()

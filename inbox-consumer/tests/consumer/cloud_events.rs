@@ -85,6 +85,57 @@ async fn handler_and_step_get_the_data_in_every_mode() {
     }
 }
 
+async fn subject(tx: &mut Tx, (): (), (): &(), message: &Message) -> Result {
+    text(tx, message.cloud_event_attribute("subject").unwrap_or("none".into())).await
+}
+
+#[tokio::test(start_paused = true)]
+async fn stale_headers_choose_neither_the_route_nor_the_attributes() {
+    for (more, expected) in [(r#","subject":"new""#, "new"), ("", "none")] {
+        let routes = Routes::new(())
+            .ignore(Route::cloud_event("placed"))
+            .on(Route::cloud_event("paid"), subject);
+        let headers = [STRUCTURED, ("ce_type", "placed"), ("ce_subject", "old")];
+        let read = outcome(routes, &headers, event("paid", more).as_bytes()).await;
+        assert_eq!(read.unwrap(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_values_of_hyphenated_headers_are_decoded() {
+    for (name, value, expected) in [
+        ("ce-subject", "M%C3%BCller", "Müller"),
+        ("Ce-Subject", "M%c3%bcller%20%41", "Müller A"),
+        ("ce-subject", r#""a \"b\" %25""#, r#"a "b" %"#),
+        ("ce-subject", "%2541", "%41"),
+        ("ce-subject", "%22a%22", r#""a""#),
+        ("ce-subject", r#""a" or "b""#, r#""a" or "b""#),
+        ("ce-subject", "Müller+100% %+1 %4", "Müller+100% %+1 %4"),
+        ("ce-subject", "%C0%A0", "none"),
+        ("ce_subject", "M%C3%BCller", "M%C3%BCller"),
+        ("cloudEvents:subject", r#""%41""#, r#""%41""#),
+    ] {
+        let routes = Routes::new(()).on(Route::cloud_event("bezahlt für"), subject);
+        let read = outcome(routes, &[("ce-type", "bezahlt%20f%C3%BCr"), (name, value)], b"").await;
+        assert_eq!(read.unwrap(), expected, "{value}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn unwrapped_event_keeps_its_attributes_and_its_id() {
+    async fn read(tx: &mut Tx, (): (), (): &(), message: &Message) -> Result {
+        let forwarded = IdSource::cloud_events().identify(message.clone(), ());
+        assert_eq!(forwarded.message.id, MessageId::from_parts(["/a%20b", "pay-17"])?);
+        assert_eq!(message.headers.get("ce-source"), Some("/a%20b"));
+        text(tx, message.cloud_event_attribute("source").unwrap()).await
+    }
+    let json = event("paid", "").replace("/shop", "/a%20b");
+    for headers in [&[][..], &[STRUCTURED, ("cloudEvents_id", "old")]] {
+        let routes = Routes::new(()).on(Route::cloud_event("paid"), read);
+        assert_eq!(outcome(routes, headers, json.as_bytes()).await.unwrap(), "/a%20b");
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn event_that_cannot_be_read_is_not_ignored() {
     let routes = || Routes::new(()).on(Route::cloud_event("paid"), paid).ignore_unknown();

@@ -71,6 +71,8 @@ mod shards;
 mod shutdown;
 #[cfg(all(unix, feature = "service"))]
 mod signals;
+mod size_limits;
+mod stale_headers;
 mod start;
 mod status;
 mod steps;

@@ -446,7 +446,8 @@ async fn invalid_schedules_are_refused() {
 #[cfg(feature = "cron")]
 mod cron {
     use inbox_consumer::TestKit;
-    use inbox_core::{Inbox, Message, NewMessage, Timer};
+    use inbox_core::for_consumers::timers::{Content, Slot};
+    use inbox_core::{Inbox, Message, NewMessage, Pending, Timer};
 
     use super::*;
 
@@ -544,6 +545,47 @@ mod cron {
             .set_clock(humantime::parse_rfc3339("2027-01-01T12:00:00Z").unwrap());
         let daily = |expression| Schedule::cron("job", expression, "UTC").unwrap();
         deploy(&inbox, Some(&daily("0 3 * * *")), MINUTE).await;
+        sleep(48 * HOUR).await;
+        deploy(&inbox, Some(&daily("0 2 * * *")), MINUTE).await;
+        assert_eq!(effects(&inbox), ["2027-01-02T03:00:00Z", "2027-01-03T03:00:00Z"]);
+    }
+
+    /// Returns a daily expression with this many bytes.
+    fn padded(bytes: usize) -> String {
+        format!("{:<1$}3 * * *", 0, bytes - 7)
+    }
+
+    #[test]
+    fn expression_above_the_limit_is_rejected() {
+        assert!(Schedule::cron("job", &padded(4_096), "UTC").is_ok());
+        let error = Schedule::cron("job", &padded(4_097), "UTC").unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::InvalidInput);
+        let text = error.to_string();
+        assert!(text.contains("longer than 4096 bytes") && text.len() < 300, "{text}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stored_expression_above_the_limit_keeps_its_missed_runs() {
+        let inbox = billing();
+        let time = |text| humantime::parse_rfc3339(text).unwrap();
+        inbox.store().set_clock(time("2027-01-01T12:00:00Z"));
+        let daily = |expression| Schedule::cron("job", expression, "UTC").unwrap();
+        deploy(&inbox, Some(&daily("0 3 * * *")), MINUTE).await;
+
+        let (store, key) = (inbox.store(), Slot::of_schedule(inbox.group(), "job").unwrap());
+        let mut slot = Slot::read(&store.find_pending(&key).await.unwrap().unwrap()).unwrap();
+        let Content::Schedule(stored) = &mut slot.content else {
+            panic!("{slot:?}");
+        };
+        stored.rule = format!("{} in UTC", padded(5_000));
+        let due = slot.content.due();
+        let mut tx = store.begin().await.unwrap();
+        store
+            .replace(&mut tx, &key, Some((&slot.into_row(&key), due)))
+            .await
+            .unwrap();
+        store.commit(tx).await.unwrap();
+
         sleep(48 * HOUR).await;
         deploy(&inbox, Some(&daily("0 2 * * *")), MINUTE).await;
         assert_eq!(effects(&inbox), ["2027-01-02T03:00:00Z", "2027-01-03T03:00:00Z"]);

@@ -1,10 +1,19 @@
 //! [`Headers`], the headers of a message.
 
+use std::borrow::Cow;
 use std::fmt;
 
-use serde_json::Value;
+use base64::display::Base64Display;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde::{Deserialize, Serialize, Serializer};
+use serde_json::value::RawValue;
 
 use crate::error::{Error, ErrorKind, Result};
+
+/// How many bytes of binary values a message stores as JSON arrays. An array takes up to four characters per byte, and
+/// a database makes several copies of it. Base64 is shorter, but version 0.1 cannot read it, so we use it only above
+/// the size that brokers accept by default.
+const MAX_BYTES_IN_ARRAYS: usize = 1024 * 1024;
 
 /// The headers of a message, in the broker's order. A name can occur more than once.
 ///
@@ -100,16 +109,21 @@ impl Headers {
     }
 
     /// Serializes the headers as JSON for storage: `[["Nats-Msg-Id","order-17"],...]`. Values that are not valid UTF-8
-    /// become arrays of bytes.
+    /// become arrays of bytes or, if they exceed 1 MiB together, objects such as `{"base64":"/w=="}`.
     pub fn to_json(&self) -> String {
-        if self.is_empty() {
-            return "[]".into();
-        }
-        let pairs = self.iter().map(|(name, value)| {
-            let value = std::str::from_utf8(value).map_or_else(|_| Value::from(value), Value::from);
-            Value::Array(vec![name.into(), value])
-        });
-        Value::Array(pairs.collect()).to_string()
+        let values = self.iter().map(|(_, value)| value);
+        let binary = values.filter(|value| std::str::from_utf8(value).is_err());
+        let fits_arrays = binary.map(<[u8]>::len).sum::<usize>() <= MAX_BYTES_IN_ARRAYS;
+        let stored = |value| match std::str::from_utf8(value) {
+            Ok(text) => StoredValue::Text(text),
+            Err(_) if fits_arrays => StoredValue::Bytes(value),
+            Err(_) => StoredValue::Encoded { base64: value },
+        };
+        let pairs: Vec<_> = self.iter().map(|(name, value)| (name, stored(value))).collect();
+        // Reserve enough for Base64, because growing the buffer would copy a large value.
+        let mut json = Vec::with_capacity(self.0.len() / 3 * 4 + 2);
+        let written = serde_json::to_writer(&mut json, &pairs).ok();
+        (written.and_then(|()| String::from_utf8(json).ok())).unwrap_or_else(|| unreachable!("all its keys are text"))
     }
 
     /// Parses the output of [`to_json`](Self::to_json).
@@ -119,15 +133,15 @@ impl Headers {
     /// Returns [`ErrorKind::Store`] if `json` has a different format.
     pub fn from_json(json: &str) -> Result<Self> {
         let read = |json| -> Option<Self> {
-            let pairs: Vec<(String, Value)> = serde_json::from_str(json).ok()?;
-            let pairs = pairs.into_iter().map(|(name, value)| {
-                let bytes = match value {
-                    Value::String(text) => text.into_bytes(),
-                    bytes => serde_json::from_value(bytes).ok()?,
-                };
-                Some((name, bytes))
-            });
-            pairs.collect()
+            let pairs: Vec<(String, &RawValue)> = serde_json::from_str(json).ok()?;
+            let pairs = (pairs.into_iter()).map(|(name, value)| Some((name, read_value(value.get())?)));
+            let pairs: Vec<(String, Vec<u8>)> = pairs.collect::<Option<_>>()?;
+            let bytes = (pairs.iter()).map(|(name, value)| 2 * size_of::<usize>() + name.len() + value.len());
+            let mut headers = Self(Vec::with_capacity(bytes.sum()));
+            for (name, value) in pairs {
+                headers.append(&name, &value);
+            }
+            Some(headers)
         };
         read(json).ok_or_else(|| {
             Error::new(
@@ -136,6 +150,40 @@ impl Headers {
                  whether another program has changed them",
             )
         })
+    }
+}
+
+/// A header value in the stored JSON. Not `serde_json::Value`, which takes up to 72 bytes for each element of an array.
+#[derive(Serialize)]
+#[serde(untagged)]
+enum StoredValue<'h> {
+    Text(&'h str),
+    Bytes(&'h [u8]),
+    Encoded {
+        #[serde(serialize_with = "write_base64")]
+        base64: &'h [u8],
+    },
+}
+
+fn write_base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_str(&Base64Display::new(bytes, &BASE64_STANDARD))
+}
+
+#[derive(Deserialize)]
+struct Encoded<'j> {
+    #[serde(borrow)]
+    base64: Cow<'j, str>,
+}
+
+/// Parses a [`StoredValue`]. A derived `Deserialize` would buffer each element of an array.
+fn read_value(json: &str) -> Option<Vec<u8>> {
+    match json.as_bytes().first()? {
+        b'"' => serde_json::from_str(json).ok().map(String::into_bytes),
+        b'{' => {
+            let Encoded { base64 } = serde_json::from_str(json).ok()?;
+            BASE64_STANDARD.decode(base64.as_bytes()).ok()
+        }
+        _ => serde_json::from_str(json).ok(),
     }
 }
 

@@ -60,13 +60,14 @@ impl<S: InboxStore> Inbox<S> {
     /// [`InboxStore::try_claim`], and:
     ///
     /// - [`ErrorKind::InFlight`], which is retryable, if someone else is working on a message with this id.
-    /// - [`ErrorKind::InvalidInput`] if the message is too large for the store.
+    /// - [`ErrorKind::InvalidInput`] if the message exceeds [the limits](NewMessage), or is too large for the store.
     /// - [`ErrorKind::Unsupported`] if the store does not support [pending messages](crate::Pending).
     pub async fn enqueue<T>(&self, tx: &mut T, message: NewMessage) -> Result<Enqueued>
     where
         T: Send,
         S: EnqueueIn<T>,
     {
+        message.check_size()?;
         let new = Enqueuing::new(message, self.group.clone());
         let stored = self.store.enqueue_in(tx, &new.pending, new.delay);
         let enqueued = new.finish(warn_if_dropped(&self.group, new.pending.message.id, stored).await)?;
@@ -125,8 +126,10 @@ impl<S: InboxStore> Inbox<S> {
         T: Send,
         S: EnqueueIn<T>,
     {
+        let messages: Vec<NewMessage> = messages.into();
+        messages.iter().try_for_each(NewMessage::check_size)?;
         let enqueuing = |message| Enqueuing::new(message, self.group.clone());
-        let batch: Vec<Enqueuing> = messages.into().into_iter().map(enqueuing).collect();
+        let batch: Vec<Enqueuing> = messages.into_iter().map(enqueuing).collect();
         let mut results = vec![Ok(Enqueued::Duplicate); batch.len()];
         let mut first_due = None;
         for indexes in split_by_id_occurrence(&batch) {

@@ -14,7 +14,10 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Headers, Message};
 
 /// The header name prefixes for CloudEvent attributes: `ce_` for Kafka, `ce-` for NATS, and two variants for AMQP.
-const PREFIXES: [&str; 4] = ["ce_", "ce-", "cloudEvents_", "cloudEvents:"];
+const PREFIXES: [&str; 4] = [PLAIN_PREFIX, ENCODED_PREFIX, "cloudEvents_", "cloudEvents:"];
+const PLAIN_PREFIX: &str = "ce_";
+/// Only the NATS and HTTP bindings, which share this prefix, quote and percent-encode their values.
+const ENCODED_PREFIX: &str = "ce-";
 
 /// The headers that can hold the payload's content type. `Amqp-Content-Type` carries RabbitMQ's content type property.
 const CONTENT_TYPES: [&str; 2] = ["Content-Type", "Amqp-Content-Type"];
@@ -28,6 +31,9 @@ impl Message {
     /// The attribute comes from the headers in binary mode, with any broker's naming convention, and from the JSON
     /// envelope in structured mode. Returns `None` if the message is not a CloudEvent with a `type`, or lacks the
     /// attribute.
+    ///
+    /// The value of a `ce-` header is unquoted and percent-decoded, so `M%C3%BCller` becomes `Müller`. A value that is
+    /// then not UTF-8 counts as missing.
     pub fn cloud_event_attribute(&self, name: &str) -> Option<String> {
         CloudEvent::of(self).ok()??.attribute(name)
     }
@@ -91,15 +97,19 @@ impl<'m> CloudEvent<'m> {
     pub fn attribute(&self, name: &str) -> Option<String> {
         match &self.envelope {
             Some(envelope) => envelope.attribute(name),
-            None => values(&self.message.headers, name).find_map(|value| String::from_utf8(value.into()).ok()),
+            None => values(&self.message.headers, name).find_map(|(header, value)| decode_attribute(header, value)),
         }
     }
 
-    /// Returns whether the event's type is `wanted`, according to the envelope or any of the type headers.
+    /// Returns whether the event's type is `wanted`, according to the envelope or else any of the type headers.
     pub fn has_type(&self, wanted: &str) -> bool {
-        let envelope_type = self.envelope.as_ref().and_then(|envelope| envelope.text("type"));
-        envelope_type.as_deref() == Some(wanted)
-            || values(&self.message.headers, "type").any(|value| value == wanted.as_bytes())
+        match &self.envelope {
+            Some(envelope) => envelope.text("type").as_deref() == Some(wanted),
+            // Also compare the raw value, because some producers do not encode a `%`.
+            None => values(&self.message.headers, "type").any(|(header, value)| {
+                value == wanted.as_bytes() || (is_encoded(header) && decode(value) == wanted.as_bytes())
+            }),
+        }
     }
 
     /// Returns the message as its producer would have sent it in binary mode.
@@ -111,18 +121,36 @@ impl<'m> CloudEvent<'m> {
         let Some(envelope) = &self.envelope else {
             return Ok(Cow::Borrowed(self.message));
         };
+        // In binary mode, `Content-Type` carries `datacontenttype`.
+        let needs_header =
+            |name: &&String| *name != "datacontenttype" || values(&self.message.headers, name).next().is_some();
+        let attributes: Vec<(&String, String)> = (envelope.names().filter(needs_header))
+            .filter_map(|name| Some((name, envelope.attribute(name)?)))
+            .collect();
+        // The attribute headers may be left over from an earlier event, so replace them, and keep their prefixes.
+        let (stale, others): (Vec<_>, Vec<_>) =
+            (self.message.headers.iter()).partition(|(name, _)| PREFIXES.iter().any(|known| has_prefix(name, known)));
+        // Encoding a value would change the id of a forwarded event. If decoding would alter a value, write the
+        // attributes with the plain prefix too, which comes first and so takes precedence.
+        let needs_plain = (attributes.iter()).any(|(_, value)| decode(value.as_bytes()) != value.as_bytes());
+        let prefixes = PREFIXES.into_iter().filter(|&prefix| {
+            prefix == ENCODED_PREFIX
+                || (prefix == PLAIN_PREFIX && needs_plain)
+                || stale.iter().any(|(name, _)| has_prefix(name, prefix))
+        });
+
         let mut message = self.message.clone();
         message.payload = envelope.data()?;
+        message.headers = others.into_iter().collect();
         for name in CONTENT_TYPES {
             message.headers.remove(name);
         }
-        for name in envelope.names() {
-            match envelope.attribute(name) {
-                Some(format) if name == "datacontenttype" => message.headers.push(CONTENT_TYPES[0], format),
-                Some(value) if values(&self.message.headers, name).next().is_none() => {
-                    message.headers.push(format!("ce-{name}"), value);
-                }
-                _ => {}
+        if let Some(format) = envelope.attribute("datacontenttype") {
+            message.headers.push(CONTENT_TYPES[0], format);
+        }
+        for prefix in prefixes {
+            for (name, value) in &attributes {
+                message.headers.append(&format!("{prefix}{name}"), value.as_bytes());
             }
         }
         Ok(Cow::Owned(message))
@@ -209,7 +237,7 @@ impl Envelope {
             &STANDARD,
             GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
         );
-        let decode = |name| {
+        let from_base64 = |name| {
             let bytes = self.text(name).and_then(|text| BASE64.decode(text).ok());
             bytes.ok_or_else(|| {
                 invalid(format!(
@@ -222,13 +250,13 @@ impl Envelope {
             format.ends_with("/json") || format.ends_with("+json")
         });
         // CloudEvents 0.3 marks Base64 data with `datacontentencoding` instead of using `data_base64`.
-        let is_encoded = (self.text("datacontentencoding")).is_some_and(|name| name.eq_ignore_ascii_case("base64"));
+        let is_base64 = (self.text("datacontentencoding")).is_some_and(|name| name.eq_ignore_ascii_case("base64"));
         match (self.json("data"), self.json("data_base64")) {
             (Some(_), Some(_)) => Err(invalid(
                 "this CloudEvent has both `data` and `data_base64`; let the producer set only one".into(),
             )),
-            (None, Some(_)) => decode("data_base64"),
-            (Some(_), None) if is_encoded => decode("data"),
+            (None, Some(_)) => from_base64("data_base64"),
+            (Some(_), None) if is_base64 => from_base64("data"),
             (Some(json), None) if !is_json && json.starts_with('"') => {
                 self.text("data").map(Vec::from).ok_or_else(|| {
                     invalid(
@@ -242,21 +270,74 @@ impl Envelope {
     }
 }
 
-/// Returns the values of all headers that carry `attribute`. Header names match case-insensitively, because HTTP
-/// bridges write names such as `Ce-Type`.
-fn values<'h>(headers: &'h Headers, attribute: &'h str) -> impl Iterator<Item = &'h [u8]> {
-    headers.iter().filter_map(move |(name, value)| {
-        let (prefix, suffix) = name.split_at_checked(name.len().checked_sub(attribute.len())?)?;
-        let is_known = PREFIXES.iter().any(|known| known.eq_ignore_ascii_case(prefix));
-        (is_known && suffix.eq_ignore_ascii_case(attribute)).then_some(value)
+/// Returns the names and raw values of all headers that carry `attribute`. Header names match case-insensitively,
+/// because HTTP bridges write names such as `Ce-Type`.
+fn values<'h>(headers: &'h Headers, attribute: &'h str) -> impl Iterator<Item = (&'h str, &'h [u8])> {
+    headers.iter().filter(move |(name, _)| {
+        let is_attribute =
+            |known: &&str| has_prefix(name, known) && name[known.len()..].eq_ignore_ascii_case(attribute);
+        PREFIXES.iter().any(is_attribute)
     })
+}
+
+fn has_prefix(header: &str, prefix: &str) -> bool {
+    (header.get(..prefix.len())).is_some_and(|start| start.eq_ignore_ascii_case(prefix))
+}
+
+fn is_encoded(header: &str) -> bool {
+    has_prefix(header, ENCODED_PREFIX)
+}
+
+/// Returns the attribute that a header carries, or `None` if the attribute is not UTF-8.
+pub fn decode_attribute(header: &str, value: &[u8]) -> Option<String> {
+    if is_encoded(header) {
+        return String::from_utf8(decode(value)).ok();
+    }
+    String::from_utf8(value.into()).ok()
+}
+
+/// Unquotes a header value, and then decodes one round of percent-encoding. A `%` without two hex digits stays, because
+/// some producers do not encode their values.
+fn decode(value: &[u8]) -> Vec<u8> {
+    let unquoted = unquote(value);
+    let mut rest = unquoted.as_deref().unwrap_or(value);
+    let mut decoded = Vec::with_capacity(rest.len());
+    while let [first, after @ ..] = rest {
+        let (byte, after) = percent_escape(rest).unwrap_or((*first, after));
+        decoded.push(byte);
+        rest = after;
+    }
+    decoded
+}
+
+/// Splits an escape such as `%C3` off the start of `text`.
+fn percent_escape(text: &[u8]) -> Option<(u8, &[u8])> {
+    let [b'%', high, low, rest @ ..] = text else {
+        return None;
+    };
+    let digit = |byte: u8| char::from(byte).to_digit(16);
+    Some((u8::try_from(digit(*high)? * 16 + digit(*low)?).ok()?, rest))
+}
+
+/// Returns the content of a quoted string (RFC 7230, section 3.2.6), or `None` if `value` is anything else.
+fn unquote(value: &[u8]) -> Option<Vec<u8>> {
+    let mut bytes = value.strip_prefix(b"\"")?.iter();
+    let mut content = Vec::new();
+    loop {
+        match *bytes.next()? {
+            b'"' => return bytes.next().is_none().then_some(content),
+            b'\\' => content.push(*bytes.next()?),
+            byte => content.push(byte),
+        }
+    }
 }
 
 fn mentions(payload: &[u8], word: &str) -> bool {
     std::str::from_utf8(&unmarked(payload)).is_ok_and(|text| text.contains(word))
 }
 
-fn declares_envelope(headers: &Headers) -> bool {
+/// Returns whether the content type selects structured mode.
+pub fn declares_envelope(headers: &Headers) -> bool {
     const FORMAT: &[u8] = b"application/cloudevents";
     headers.iter().any(|(name, value)| {
         CONTENT_TYPES.iter().any(|known| known.eq_ignore_ascii_case(name))

@@ -9,7 +9,7 @@ pub(crate) mod invalid_value;
 mod outline;
 mod payload;
 
-pub use cloud_event::{CloudEvent, Envelope, NoEnvelope};
+pub use cloud_event::{CloudEvent, Envelope, NoEnvelope, declares_envelope, decode_attribute};
 pub use encoding::UTF_8_MARK;
 pub use outline::{outline_of_headers, outline_of_json};
 pub use payload::{json_problem, other_format, unmarked};

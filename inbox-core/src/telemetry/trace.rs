@@ -8,6 +8,9 @@ use crate::message::headers::{TRACEPARENT, TRACESTATE};
 use crate::message::{ConsumerGroup, Headers, Message};
 use crate::reading::CloudEvent;
 
+/// The maximum length of a trace header that we write, in bytes. W3C Trace Context asks for at least this much.
+const MAX_BYTES: usize = 512;
+
 impl Message {
     /// Creates a span for everything that is logged about this attempt to process the message.
     ///
@@ -63,7 +66,25 @@ fn trace_of(message: &Message) -> Fields {
             return fields(|name| event.attribute(name));
         }
     }
-    fields(|name| text(&message.headers, name).map(Into::into))
+    fields(|name| match name {
+        TRACESTATE => combined_state(&message.headers),
+        _ => text(&message.headers, name).map(Into::into),
+    })
+}
+
+/// Joins all `tracestate` headers in order, because a sender may split the list over several.
+fn combined_state(headers: &Headers) -> Option<String> {
+    let parts = texts(headers, TRACESTATE).map(str::trim);
+    let parts: Vec<&str> = parts.filter(|part| !part.is_empty()).collect();
+    (!parts.is_empty()).then(|| parts.join(","))
+}
+
+/// Drops the last entries of a `tracestate` until it fits in [`MAX_BYTES`]. Those are the oldest.
+fn truncated(state: &str) -> Option<&str> {
+    match state.as_bytes().get(..=MAX_BYTES) {
+        Some(start) => state.get(..start.iter().rposition(|byte| *byte == b',')?),
+        None => Some(state),
+    }
 }
 
 fn fields(read: impl Fn(&str) -> Option<String>) -> Fields {
@@ -76,20 +97,26 @@ fn fields(read: impl Fn(&str) -> Option<String>) -> Fields {
 /// When an id is enqueued twice, we compare the two messages, ignoring the trace headers. Any other injected header
 /// could differ between the two calls, and make a retry look like a different message.
 fn add(headers: &mut Headers, fields: &Fields) {
-    for name in [TRACEPARENT, TRACESTATE] {
+    let parent = fields.get(TRACEPARENT).map(String::as_str);
+    let state = fields.get(TRACESTATE).and_then(|state| truncated(state));
+    for (name, value) in [(TRACEPARENT, parent), (TRACESTATE, state)] {
         // Skip a malformed value, because a broker would reject the whole message.
-        let is_valid = |value: &&String| value.len() <= 512 && !value.contains(char::is_control);
-        if let Some(value) = fields.get(name).filter(is_valid) {
-            headers.push(name, value.as_str());
+        let is_valid = |value: &&str| value.len() <= MAX_BYTES && !value.contains(char::is_control);
+        if let Some(value) = value.filter(is_valid) {
+            headers.push(name, value);
         }
     }
 }
 
-/// Returns the first UTF-8 value of the header `name`. The name is matched case-insensitively, as the W3C Trace Context
+fn text<'h>(headers: &'h Headers, name: &'h str) -> Option<&'h str> {
+    texts(headers, name).next()
+}
+
+/// Returns the UTF-8 values of the header `name`. The name is matched case-insensitively, as the W3C Trace Context
 /// specification requires.
-fn text<'h>(headers: &'h Headers, name: &str) -> Option<&'h str> {
-    let mut named = headers
+fn texts<'h>(headers: &'h Headers, name: &'h str) -> impl Iterator<Item = &'h str> {
+    let named = headers
         .iter()
-        .filter(|(header_name, _)| header_name.eq_ignore_ascii_case(name));
-    named.find_map(|(_, value)| std::str::from_utf8(value).ok())
+        .filter(move |(other, _)| other.eq_ignore_ascii_case(name));
+    named.filter_map(|(_, value)| std::str::from_utf8(value).ok())
 }

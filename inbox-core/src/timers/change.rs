@@ -38,9 +38,10 @@ impl TimerChange {
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidInput`](crate::ErrorKind::InvalidInput) if the timer has no valid id.
+    /// Returns [`InvalidInput`](crate::ErrorKind::InvalidInput) if the timer has no valid id, or is too large.
     pub fn set(group: &ConsumerGroup, timer: Timer) -> Result<Self> {
         let Timer { name, message, at, .. } = timer.with_message(Ok)?;
+        message.check_size()?;
         let mut change = Self::cancel(group, &name)?;
         let content = Content::Timer {
             message: Box::new(message),
@@ -56,7 +57,8 @@ impl TimerChange {
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidInput`](crate::ErrorKind::InvalidInput) if the timer has an id or an ordering key.
+    /// Returns [`InvalidInput`](crate::ErrorKind::InvalidInput) if the timer has an id or an ordering key, or is too
+    /// large.
     pub fn request(group: &ConsumerGroup, timer: Timer) -> Result<Self> {
         if timer.id.is_some() || timer.message.ordering_key.is_some() {
             let why =
@@ -69,6 +71,7 @@ impl TimerChange {
         let id = format!("{}@{}", timer.name, Uuid::new_v4());
         let key = timer.name.clone();
         let Timer { name, message, at, .. } = timer.id(id).ordering_key(key).with_message(Ok)?;
+        message.check_size()?;
         let slot = Slot::of_request(group, message.message.id)?;
         let message = Box::new(message);
         let row = Slot::new(name, Content::Timer { message, at }).into_row(&slot);

@@ -43,9 +43,9 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if the timer needs an [id](Timer::id), and the errors of
-    /// [`Pending::replace`](crate::Pending::replace). After an error, roll back `tx`. This method is as cancel safe as
-    /// [`enqueue`](Self::enqueue).
+    /// Returns [`ErrorKind::InvalidInput`] if the timer needs an [id](Timer::id) or exceeds [the
+    /// limits](crate::NewMessage), and the errors of [`Pending::replace`](crate::Pending::replace). After an error,
+    /// roll back `tx`. This method is as cancel safe as [`enqueue`](Self::enqueue).
     pub async fn set_timer<T: Send>(&self, tx: &mut T, timer: Timer) -> Result<()>
     where
         S: EnqueueIn<T>,

@@ -48,6 +48,26 @@ async fn request_without_a_valid_key_is_refused() {
 }
 
 #[tokio::test]
+async fn key_above_the_limit_is_refused_unless_it_is_the_id_of_a_webhook() {
+    let inbox = inbox();
+    let app = counting(IdempotencyLayer::single_caller(inbox.clone()).optional_key());
+    let longest = format!(r#""{}""#, "k".repeat(4_096));
+    assert_eq!(send(&app, request(&longest, "1")).await.status, 201);
+    let too_long = "k".repeat(4_097);
+    let refused = send(&app, request(&too_long, "2")).await;
+    assert_eq!(refused.status, 400);
+    assert!(
+        refused.body.contains("#invalid-key") && refused.body.contains("4096 bytes"),
+        "{refused:?}"
+    );
+
+    let id = inbox_http::id_in_header("idempotency-key".parse().unwrap());
+    let webhook = counting(IdempotencyLayer::webhook(inbox.clone(), id));
+    assert_eq!(send(&webhook, request(&too_long, "3")).await.status, 201);
+    assert_eq!(changes(&inbox), ["1", "3"]);
+}
+
+#[tokio::test]
 async fn key_can_be_optional() {
     let inbox = inbox();
     let app = counting(IdempotencyLayer::single_caller(inbox.clone()).optional_key());

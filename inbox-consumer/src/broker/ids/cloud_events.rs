@@ -1,8 +1,8 @@
 //! Reads the id of a CloudEvent.
 
-use inbox_core::reading::{Envelope, unmarked};
+use inbox_core::reading::{Envelope, declares_envelope, decode_attribute, unmarked};
 use inbox_core::uuid::Uuid;
-use inbox_core::{Message, MessageId, Result};
+use inbox_core::{Headers, Message, MessageId, Result};
 
 use super::header::{IdError, header, invalid};
 
@@ -14,15 +14,75 @@ const BINDINGS: [[&str; 2]; 4] = [
     ["cloudEvents:source", "cloudEvents:id"],
 ];
 
+/// What version 0.1 made of an event. That version preferred the headers even in structured mode.
+pub(super) enum Former {
+    Same,
+    /// The message id from the headers, and the text of their `id` attribute.
+    Other(MessageId, String),
+    /// The headers were unusable, so the event became a dead letter under its position.
+    Missing,
+}
+
 /// Returns the derived message id and the text of the event's `id` attribute.
 pub(super) fn read(message: &Message) -> Result<(MessageId, String), IdError> {
-    let headers = &message.headers;
-    let is_set = |wanted: &&str| headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted));
-    if let Some([source, id]) = BINDINGS.iter().find(|names| names.iter().any(is_set)) {
-        let attribute = |name| header(headers, name).map_err(|error| IdError::Malformed(error.into_error()));
-        return combine(attribute(source)?, attribute(id)?);
+    let Some(names) = binding(&message.headers) else {
+        return read_envelope(message);
+    };
+    let in_headers = values(&message.headers, names);
+    // A structured event's headers can be left over from another event. If they only repeat the envelope, keep using
+    // them, because existing ids are derived from their percent-encoded form.
+    let is_repeated = |attributes: &[String; 2]| {
+        let agrees = |values: &[&[u8]; 2]| {
+            (0..2).all(|index| decode_attribute(names[index], values[index]).as_ref() == Some(&attributes[index]))
+        };
+        in_headers.as_ref().is_ok_and(agrees)
+    };
+    if let Some([source, id]) = declared_attributes(message).filter(|attributes| !is_repeated(attributes)) {
+        return combine(source.as_bytes(), id.as_bytes());
     }
+    let [source, id] = in_headers?;
+    combine(source, id)
+}
 
+/// Returns what version 0.1 made of an event for which [`read`] has returned `current`.
+pub(super) fn former(message: &Message, current: MessageId) -> Former {
+    let headers = &message.headers;
+    let Some(names) = declares_envelope(headers).then(|| binding(headers)).flatten() else {
+        return Former::Same;
+    };
+    let Ok([source, text]) = values(headers, names) else {
+        return Former::Missing;
+    };
+    match MessageId::from_parts([source, text]) {
+        Ok(id) if id == current => Former::Same,
+        Ok(id) => Former::Other(id, String::from_utf8_lossy(text).into_owned()),
+        Err(_) => Former::Missing,
+    }
+}
+
+/// Returns the first of the [`BINDINGS`] of which the message has a header.
+fn binding(headers: &Headers) -> Option<[&'static str; 2]> {
+    let is_set = |wanted: &&str| headers.iter().any(|(name, _)| name.eq_ignore_ascii_case(wanted));
+    BINDINGS.into_iter().find(|names| names.iter().any(is_set))
+}
+
+fn values<'h>(headers: &'h Headers, [source, id]: [&str; 2]) -> Result<[&'h [u8]; 2], IdError> {
+    let value = |name| header(headers, name).map_err(|error| IdError::Malformed(error.into_error()));
+    Ok([value(source)?, value(id)?])
+}
+
+/// Returns the envelope's `source` and `id`, if the content type selects structured mode. Returns `None` if we cannot
+/// read them, as in an Avro envelope.
+fn declared_attributes(message: &Message) -> Option<[String; 2]> {
+    if !declares_envelope(&message.headers) {
+        return None;
+    }
+    let envelope = Envelope::parse(&message.payload).ok()?;
+    let attribute = |name| envelope.text(name).filter(|text| !text.trim().is_empty());
+    Some([attribute("source")?, attribute("id")?])
+}
+
+fn read_envelope(message: &Message) -> Result<(MessageId, String), IdError> {
     let not_cloud_event = |problem: &str| {
         invalid(format!(
             "the message is not a CloudEvent: it has no header such as ce_id, and {problem}; configure the producer to \

@@ -15,6 +15,7 @@ use inbox_core::for_consumers::ordered::IdOrder;
 use inbox_core::uuid::Uuid;
 use inbox_core::{BoxError, Message, MessageId, Result};
 
+use self::cloud_events::Former;
 use self::header::{IdError, header, invalid};
 use crate::broker::Fetched;
 use crate::broker::aliases::Aliases;
@@ -115,7 +116,10 @@ impl IdSource {
     /// Derives the id from a CloudEvent's `source` and `id` attributes, as `MessageId::from_parts([source, id])`.
     ///
     /// In binary mode, the attributes are headers with the prefix `ce_`, `ce-`, `cloudEvents_` or `cloudEvents:`.
-    /// Otherwise, the payload must be a single JSON event, in UTF-8 without a byte order mark.
+    /// Otherwise, the payload must be a single JSON event, in UTF-8 without a byte order mark. If the content type
+    /// starts with `application/cloudevents`, a JSON event takes precedence over headers that contradict it.
+    ///
+    /// The id is derived from the headers as they are, without percent-decoding.
     pub const fn cloud_events() -> Self {
         Self(Method::CloudEvents)
     }
@@ -263,6 +267,7 @@ impl IdSource {
         fetched.aliases = Aliases {
             position: position.filter(|id| *id != extracted.id && Some(*id) != extracted.alternate_id),
             alternate_id: extracted.alternate_id,
+            former: [extracted.former.map(|(id, _)| id), extracted.former_ordered],
         };
         fetched.is_switching = extracted.is_switching;
         message.id = extracted.id;
@@ -278,7 +283,15 @@ impl IdSource {
                 Ok((id, String::from_utf8_lossy(value).into_owned()).into())
             }
             Method::Field(field) => field::read(field, &message.payload).map(ExtractedId::from),
-            Method::CloudEvents => cloud_events::read(message).map(ExtractedId::from),
+            Method::CloudEvents => {
+                let mut extracted = ExtractedId::from(cloud_events::read(message)?);
+                match cloud_events::former(message, extracted.id) {
+                    Former::Same => {}
+                    Former::Other(id, text) => extracted.former = Some((id, text)),
+                    Former::Missing => extracted.is_fallback = true,
+                }
+                Ok(extracted)
+            }
             Method::Position if message.published_at.is_none() => {
                 let text = "the message has no timestamp, so its position may repeat; read the id from a header";
                 Err(IdError::Absent(invalid(text.into())))
@@ -326,6 +339,9 @@ struct ExtractedId {
     /// See [`Aliases::alternate_id`].
     alternate_id: Option<MessageId>,
     is_switching: bool,
+    /// The unordered one of the [former ids](Aliases::former), and its text.
+    former: Option<(MessageId, String)>,
+    former_ordered: Option<MessageId>,
 }
 
 impl From<(MessageId, String)> for ExtractedId {
@@ -337,6 +353,8 @@ impl From<(MessageId, String)> for ExtractedId {
             position_millis: None,
             alternate_id: None,
             is_switching: false,
+            former: None,
+            former_ordered: None,
         }
     }
 }

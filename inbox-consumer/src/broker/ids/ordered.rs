@@ -146,6 +146,9 @@ impl OrderedIds {
     pub(super) fn read(&self, message: &Message) -> Result<ExtractedId, IdError> {
         self.guard.call_once(warn_missing_check);
         let mut extracted = self.source.read(message)?;
+        if let Some((id, text)) = &extracted.former {
+            extracted.former_ordered = number_in(text).map(|number| with_number(*id, number));
+        }
         let Some(number) = extracted.position_millis.or_else(|| number_in(&extracted.text)) else {
             return Ok(extracted);
         };

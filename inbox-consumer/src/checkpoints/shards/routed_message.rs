@@ -17,16 +17,20 @@ impl RoutedMessage {
         self.fetched.receipt
     }
 
-    /// Returns the keys under which this message may have a record: its id, and possibly an id derived from its
-    /// position.
+    /// Returns the keys under which this message may have a record: its id, possibly an id derived from its
+    /// position, and any former ids.
     ///
     /// The second key is for a message that carries no usable id, and now gets one from a configured fallback. If the
     /// message first arrived before that fallback was configured, it was dead-lettered and recorded under the
     /// position-based id.
     pub(super) fn deliveries(&self) -> impl Iterator<Item = Delivery> {
+        let (aliases, fingerprint) = (self.fetched.aliases, self.delivery.fingerprint());
+        let former =
+            (aliases.former_ids()).filter_map(move |id| Some(Delivery::new(id).with_fingerprint(fingerprint?)));
         [self.delivery]
             .into_iter()
-            .chain(self.fetched.aliases.position.map(Delivery::new))
+            .chain(aliases.position.map(Delivery::new))
+            .chain(former)
     }
 }
 

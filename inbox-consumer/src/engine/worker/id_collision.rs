@@ -18,6 +18,7 @@ use inbox_core::{
     to_ticks,
 };
 
+use crate::broker::aliases::Aliases;
 use crate::engine::job::{BatchLimit, Job, Progress, collision_id};
 use crate::engine::parts::Shard;
 use crate::engine::parts::reused_ids::Lookups;
@@ -132,18 +133,50 @@ fn assign_collision_id(job: &mut Job) -> Result<()> {
 /// letter was stored under (its *collision id*).
 pub(super) async fn restore_collision_ids(shard: &Shard, jobs: Vec<&mut Job>) -> Result<()> {
     let ids_per_job = jobs.iter().map(|job| collision_ids(job)).collect::<Result<Vec<_>>>()?;
-    let candidates = look_up(shard, ids_per_job.concat()).await?;
-    let claims = peek(&shard.inbox, candidates.into_iter().collect()).await?;
-    if claims.values().any(Claim::is_in_flight) {
-        let text = "another transaction has a copy of this message";
-        return Err(Error::new(ErrorKind::InFlight, text));
-    }
+    let claims = find_records(shard, ids_per_job.concat()).await?;
     for (job, ids) in jobs.into_iter().zip(ids_per_job) {
         if ids.iter().any(|id| claims.get(id).is_some_and(Claim::is_duplicate)) {
             assign_collision_id(job)?;
         }
     }
     Ok(())
+}
+
+/// Recognizes duplicates of messages that were recorded under a [former id](Aliases::former), and gives each that id.
+pub(super) async fn restore_former_ids(shard: &Shard, jobs: Vec<&mut Job>) -> Result<()> {
+    let mut candidates = Vec::new();
+    for job in &jobs {
+        let payload = Fingerprint::of(&job.message().payload);
+        let mut ids = Vec::new();
+        for id in job.aliases.former_ids() {
+            ids.extend([id, collision_id(id, payload)?]);
+        }
+        candidates.push((payload, ids));
+    }
+    let all = candidates.iter().flat_map(|(_, ids)| ids).copied().collect();
+    let claims = find_records(shard, all).await?;
+    for (job, (payload, ids)) in jobs.into_iter().zip(candidates) {
+        let is_own = |id: &MessageId| match claims.get(id) {
+            Some(Claim::Duplicate(record)) => record.fingerprint == Some(payload),
+            _ => false,
+        };
+        if let Some(id) = ids.into_iter().find(is_own) {
+            job.pending.message.id = id;
+            job.aliases = Aliases::NONE;
+        }
+    }
+    Ok(())
+}
+
+/// Reads the records of `ids`, most of which have none. Fails if another transaction is writing one.
+async fn find_records(shard: &Shard, ids: Vec<MessageId>) -> Result<BTreeMap<MessageId, Claim>> {
+    let candidates = look_up(shard, ids).await?;
+    let claims = peek(&shard.inbox, candidates.into_iter().collect()).await?;
+    if claims.values().any(Claim::is_in_flight) {
+        let text = "another transaction has a copy of this message";
+        return Err(Error::new(ErrorKind::InFlight, text));
+    }
+    Ok(claims)
 }
 
 /// Returns the ids that may have a record.

@@ -11,7 +11,7 @@ use inbox_core::{Claim, Delivery, Error, ErrorKind, PendingMessage, PendingState
 
 use super::duplicates;
 use super::guard::classify;
-use super::id_collision::{resolve_mismatches, restore_collision_ids};
+use super::id_collision::{resolve_mismatches, restore_collision_ids, restore_former_ids};
 use crate::broker::aliases;
 use crate::engine::job::conflicts::is_contention;
 use crate::engine::job::decision::TxOutcome;
@@ -72,6 +72,11 @@ pub(super) async fn begin_and_claim(
     next: &NextTransactions,
     jobs: &mut [Job],
 ) -> Result<AnyTx, Abort> {
+    let has_former_id = |job: &Job| job.aliases.former_ids().next().is_some();
+    if jobs.iter().any(has_former_id) {
+        let with_former_id = jobs.iter_mut().filter(|job| has_former_id(job)).collect();
+        Box::pin(restore_former_ids(shard, with_former_id)).await?;
+    }
     let reused_ids = &shard.reused_ids;
     let is_from_broker = |job: &Job| job.origin != Origin::Store;
     if reused_ids.looks_up_collisions() && jobs.iter().any(is_from_broker) {

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
+use std::collections::HashSet;
 
 use inbox_core::reading::{CloudEvent, other_format, outline_of_headers, outline_of_json, unmarked};
 use inbox_core::{Error, Message, Result};
@@ -60,11 +61,8 @@ impl<'m> Candidate<'m> {
         let mut facts = vec![format!("the subject {:?}", self.message.subject)];
         let event_type = self.event().and_then(|event| event.attribute("type"));
         facts.extend(event_type.map(|event_type| format!("the CloudEvent type {event_type:?}")));
-        for fact in extra_facts {
-            if !facts.contains(&fact) {
-                facts.push(fact);
-            }
-        }
+        let mut seen = HashSet::new();
+        facts.extend(extra_facts.filter(|fact| seen.insert(fact.clone())));
         facts.join(" and ")
     }
 

@@ -93,10 +93,16 @@ impl Schedule {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if the expression is invalid or never matches, or if the time zone is unknown. The
-    /// name has the same rules as for [`every`](Self::every).
+    /// Returns [`ErrorKind::InvalidInput`] if the expression is invalid, is longer than 4,096 bytes or never matches,
+    /// or if the time zone is unknown. The name has the same rules as for [`every`](Self::every).
     #[cfg(feature = "cron")]
     pub fn cron(name: impl Into<String>, expression: &str, time_zone: &str) -> Result<Self> {
+        // Not in `Times::cron`, which also reads stored rules. An earlier version may have stored a longer one.
+        const MAX_BYTES: usize = 4_096;
+        if expression.len() > MAX_BYTES {
+            let why = format!("it is longer than {MAX_BYTES} bytes; use ranges and steps instead of lists");
+            return Err(inbox_core::Error::invalid("cron expression", expression, why));
+        }
         Self::new(name.into(), Times::cron(expression, time_zone)?)
     }
 

@@ -14,7 +14,18 @@ use crate::message::{ConsumerGroup, Fingerprint, Key, Message, MessageId};
 
 const CONTENT_TYPE: &str = "Content-Type";
 
+/// The maximum size of a new message's subject, header names and header values together.
+const MAX_METADATA_BYTES: usize = 1024 * 1024;
+const MAX_HEADERS: usize = 10_000;
+
+/// The prefix of the headers that this library adds. They can hold an ordering key, or the original payload of a
+/// repaired message that a handler forwards. Neither has a limit.
+const RESERVED_PREFIX: &str = "Inbox-";
+
 /// A message to [enqueue](crate::Inbox::enqueue).
+///
+/// A new message can have up to 10,000 headers, and up to 1 MiB in its subject and headers together. Reserved `Inbox-`
+/// headers do not count. Messages from a broker, and those that are already stored, have no such limit.
 ///
 /// ```
 /// use std::time::Duration;
@@ -133,6 +144,31 @@ impl NewMessage {
 
     pub(crate) const fn is_first_wins(&self) -> bool {
         self.is_first_wins
+    }
+
+    /// Checks the limits on the subject and headers. Call this only when the application hands a message over, because
+    /// larger messages may already be stored.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::InvalidInput`] if the message exceeds a limit.
+    #[doc(hidden)]
+    pub fn check_size(&self) -> Result<()> {
+        let Message { subject, headers, .. } = &self.message;
+        let (mut count, mut bytes) = (0, subject.len());
+        for (name, value) in headers.iter().filter(|(name, _)| !name.starts_with(RESERVED_PREFIX)) {
+            count += 1;
+            bytes += name.len() + value.len();
+        }
+        let problem = if count > MAX_HEADERS {
+            format!("it has {count} headers, and the limit is {MAX_HEADERS}")
+        } else if bytes > MAX_METADATA_BYTES {
+            format!("its subject and headers have {bytes} bytes, and the limit is {MAX_METADATA_BYTES}")
+        } else {
+            return Ok(());
+        };
+        let why = format!("{problem}, so it was not stored; move the data to the payload");
+        Err(Error::invalid("message", &self.message.original_id, why))
     }
 
     /// Converts this message into the pending message to store for `group`, and its delay.
