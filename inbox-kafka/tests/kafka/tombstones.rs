@@ -1,6 +1,6 @@
 //! Tombstones in a consumer that reads ids and ordering keys from payloads.
 
-use inbox_consumer::{Consumer, ConsumerCounts, IdSource, Route, Routes};
+use inbox_consumer::{Checkpointing, Consumer, ConsumerCounts, IdSource, Route, Routes};
 use inbox_core::{BoxError, Inbox, MemoryInbox, Message, MessageId};
 use inbox_kafka::Kafka;
 
@@ -54,7 +54,9 @@ fn all_routes() -> [Routes<Tx>; 3] {
 
 /// Returns a consumer that delays retries for an hour, and stops when its counts are as wanted.
 fn until(topic: &Topic, inbox: &Inbox<Store>, is_done: fn(ConsumerCounts) -> bool) -> Consumer<Kafka, Store> {
-    consumer_until(broker(topic), inbox, is_done).backoff(HOUR, HOUR)
+    let consumer = consumer_until(broker(topic), inbox, is_done).backoff(HOUR, HOUR);
+    // Some tests restart on a second cluster, whose first offsets would be dead letters for another reason.
+    consumer.checkpoints(Checkpointing::Off)
 }
 
 #[tokio::test]

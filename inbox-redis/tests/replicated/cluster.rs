@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker};
-use inbox_core::{BoxError, ConsumerGroup, ErrorKind, Inbox, Pending, Purge, Transactions, Upkeep};
+use inbox_core::{BoxError, ConsumerGroup, ErrorKind, Inbox, Purge, Transactions, Upkeep};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::RedisCluster;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use inbox_core::{BoxError, Delivery, Inbox, Message, Pending, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{BoxError, Delivery, Inbox, Message, PendingMessage, PendingState, Result, Transactions};
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, Shards};
 use inbox_test_support::OneMessage;

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use inbox::mongodb::MongoInbox;
-use inbox::{Inbox, Message, MessageId, Pending, PendingMessage, PendingState, Transactions};
+use inbox::{Inbox, Message, MessageId, PendingMessage, PendingState, Transactions};
 use inbox_test_servers::MongoDb;
 use inbox_test_support::OneMessage;
 use tokio::net::TcpSocket;
