@@ -22,12 +22,19 @@ pub(crate) struct Identity {
     /// A hash of the query and body after [normalization](content), such as sorting their fields. Stored with the
     /// response.
     pub(crate) content: Fingerprint,
+    /// Whether this is a `PUT` or `DELETE` that the layer handles only because it has a key.
+    pub(crate) has_optional_key: bool,
 }
 
 impl Identity {
     /// Computes a request's identity, or returns an error response if the caller is unknown or the key is missing or
     /// invalid. `is_truncated` means that `request` holds only a prefix of the body.
-    pub(crate) fn of(request: &Request<Bytes>, is_truncated: bool, options: &Options) -> Result<Self, Response> {
+    pub(crate) fn of(
+        request: &Request<Bytes>,
+        is_truncated: bool,
+        has_optional_key: bool,
+        options: &Options,
+    ) -> Result<Self, Response> {
         let caller = match &options.caller {
             Some(caller) => Some(caller(request).ok_or_else(problem::unknown_caller)?),
             None => None,
@@ -59,6 +66,7 @@ impl Identity {
         Ok(Self {
             delivery: Delivery::new(id).with_fingerprint(recorded),
             content: combine(canonical_query, canonical_body),
+            has_optional_key,
         })
     }
 

@@ -61,7 +61,9 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let (mut delivery, mut may_take_over) = (request.identity.delivery, true);
         let response = loop {
             let response = match self.options.lease {
-                None if request.has_optional_key => Box::pin(self.under_reservation(&request, delivery, &run)).await,
+                None if request.identity.has_optional_key => {
+                    Box::pin(self.under_reservation(&request, delivery, &run)).await
+                }
                 None => self.in_transaction(&request, delivery, &run).await,
                 // Box this large future. Otherwise every request would allocate and copy space for it, even without a
                 // lease.

@@ -44,7 +44,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if !matches!(outcome, Ok(Outcome::Processed(()))) {
             return match self.resolve_outcome(outcome, identity).await? {
                 Outcome::InFlight(in_flight) => Err(EarlyExit::InFlight(in_flight)),
-                _ => self.stored_response_if_same(identity).await,
+                _ => self.stored_response(identity).await,
             };
         }
         run.set_stage(Stage::Handling);

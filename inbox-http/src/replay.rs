@@ -35,7 +35,9 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let answer = self.inbox.find_answer(identity.id()).await?.unwrap_or_default();
         // A released reservation stands for an error that is not stored, so the client may correct its request.
         let is_released = Reservation::decode(&answer).is_some_and(|reservation| reservation.is_released());
-        if is_released || response::content_fingerprint(&answer) == Some(identity.content) {
+        if (is_released && identity.has_optional_key)
+            || response::content_fingerprint(&answer) == Some(identity.content)
+        {
             return Ok(Outcome::Duplicate(Processed::new(None, None)));
         }
         Err(mismatch)
@@ -44,27 +46,17 @@ impl<S: Transactions> IdempotencyLayer<S> {
     /// Loads the response that was stored for the original request. Fails with a 409 response if none was stored.
     pub(crate) async fn stored_response<E>(&self, identity: &Identity) -> Result<Response, EarlyExit<E>> {
         let answer = self.inbox.find_answer(identity.id()).await?.unwrap_or_default();
-        self.replay(answer, identity)
-    }
-
-    /// Like [`stored_response`](Self::stored_response), but fails with a 422 response if a corrected request has taken
-    /// the key over. The record's fingerprint is then still that of the first request.
-    pub(crate) async fn stored_response_if_same<E>(&self, identity: &Identity) -> Result<Response, EarlyExit<E>> {
-        let answer = self.inbox.find_answer(identity.id()).await?.unwrap_or_default();
-        let is_other = response::content_fingerprint(&answer).is_some_and(|content| content != identity.content);
-        if is_other && self.options.compares_bodies && Reservation::decode(&answer).is_none() {
-            return Err(problem::key_reused().into());
-        }
-        self.replay(answer, identity)
-    }
-
-    fn replay<E>(&self, answer: Vec<u8>, identity: &Identity) -> Result<Response, EarlyExit<E>> {
         match Reservation::decode(&answer) {
             Some(reservation) if reservation.has_expired() => {
                 return Err(EarlyExit::Abandoned(reservation.successor()?));
             }
             Some(_) => return Err(EarlyExit::InFlight(InFlight::new())),
             None => {}
+        }
+        // If a corrected request has taken the key over, the record still has the first request's fingerprint.
+        let is_other = response::content_fingerprint(&answer).is_some_and(|content| content != identity.content);
+        if is_other && identity.has_optional_key && self.options.compares_bodies {
+            return Err(problem::key_reused().into());
         }
         let response = response::decode(answer).ok_or_else(problem::response_not_stored)?;
         // Do not run the handler instead. An operator may have applied the request by hand since it failed.

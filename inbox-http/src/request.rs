@@ -23,8 +23,6 @@ pub(crate) struct BufferedRequest<H> {
     /// The full body as a stream if it exceeds `max_request_body`. A stream can be sent to the handler only once.
     large_body: TakeCell<Body>,
     pub(crate) is_large: bool,
-    /// Whether this is a `PUT` or `DELETE` that the layer handles only because it has a key.
-    pub(crate) has_optional_key: bool,
 }
 
 impl<H: Handler> BufferedRequest<H> {
@@ -49,10 +47,9 @@ impl<H: Handler> BufferedRequest<H> {
         let buffered = http::Request::from_parts(parts, prefix);
         Ok(Self {
             handler,
-            identity: Identity::of(&buffered, large_body.is_some(), options)?,
+            identity: Identity::of(&buffered, large_body.is_some(), has_optional_key, options)?,
             buffered,
             is_large: large_body.is_some(),
-            has_optional_key,
             large_body: TakeCell::new(large_body),
         })
     }
