@@ -145,9 +145,10 @@ async fn deletion_does_not_overtake_an_update_from_before_a_keyed_route_was_depl
     let before = until(&topic, &inbox, |counts| counts.failed > 0);
     before.run_parallel(Routes::new(()).on(">", apply)).await.unwrap();
     delete(&topic, "7").await;
-    let after = until(&topic, &inbox, |counts| counts.dead + counts.processed > 0);
+    delete(&topic, "8").await;
+    let after = until(&topic, &inbox, |counts| counts.dead + counts.processed > 1);
     assert_eq!(after.run_parallel(orders_and_updates()).await.unwrap().dead, 1);
-    assert_eq!(effects(&inbox), [""; 0]);
+    assert_eq!(effects(&inbox), ["8 deleted"]);
 }
 
 #[tokio::test]

@@ -19,6 +19,9 @@ use crate::panics::{Callback, catch_panic};
 /// Bounds the memory if subjects contain ids. Beyond this many subjects with differing keys, all count as differing.
 pub(super) const MAX_SUBJECTS: usize = 1_000;
 
+/// Bounds the memory. Beyond this many outdated keys, a further one makes its whole subject count as differing.
+const MAX_OUTDATED_KEYS: usize = 10_000;
+
 #[derive(Debug)]
 pub(crate) struct TombstoneKeys {
     /// The consumer's own key function, or else the broker's key without its scope.
@@ -28,6 +31,8 @@ pub(crate) struct TombstoneKeys {
     /// Set if the consumer's key is the broker's default, and that default differs from `assumed_key`.
     scope: Option<KeyScope>,
     differing_subjects: Mutex<HashSet<String>>,
+    /// The default keys of messages that were stored before a deployment changed their subject's keys.
+    outdated_keys: Mutex<HashSet<String>>,
 }
 
 impl TombstoneKeys {
@@ -41,6 +46,7 @@ impl TombstoneKeys {
             is_assumed,
             scope: scope.filter(|scope| *scope == KeyScope::Subject),
             differing_subjects: Mutex::default(),
+            outdated_keys: Mutex::default(),
         }
     }
 
@@ -51,7 +57,8 @@ impl TombstoneKeys {
 
     /// Returns whether [`key_of`](Self::key_of) gave a tombstone no key, or one that other messages contradict.
     pub(crate) fn is_wrong(&self, tombstone: &Message, key: Option<&str>) -> bool {
-        key.is_none() || self.have_differed(&tombstone.subject)
+        let is_outdated = |default: String| self.outdated_keys.lock().contains(&default);
+        key.is_none() || self.have_differed(&tombstone.subject) || self.default_key(tombstone).is_some_and(is_outdated)
     }
 
     pub(crate) fn has_assumed_key(&self, message: &Message) -> bool {
@@ -69,15 +76,26 @@ impl TombstoneKeys {
         }
     }
 
-    /// Records a message that was stored under `key`. A default key proves nothing, because no route has read it,
-    /// unless `current_key` now gives the message another key.
+    /// Records a message that was stored under `key`. A default key says nothing about the subject's payloads, because
+    /// no route has read it. But if `current_key` now gives the message another key, its tombstone would overtake it.
     pub(crate) fn compare_stored(&self, message: &Message, key: &str, current_key: &Selector<Option<String>>) {
-        let is_key =
-            |other: Option<String>| other.is_some_and(|other| stored_ordering_key(&other) == stored_ordering_key(key));
-        let is_default = is_key(self.scope.and_then(|scope| scope.ordering_key(message)));
-        if !is_default || catch_panic(Callback::OrderingKey, || current_key.0(message)).is_ok_and(|now| !is_key(now)) {
-            self.compare(message, key);
+        let is_key = |other: &str| stored_ordering_key(other) == stored_ordering_key(key);
+        let Some(default) = self.default_key(message).filter(|default| is_key(default)) else {
+            return self.compare(message, key);
+        };
+        let current = catch_panic(Callback::OrderingKey, || current_key.0(message));
+        if current.is_ok_and(|current| !current.as_deref().is_some_and(is_key)) {
+            let mut outdated = self.outdated_keys.lock();
+            if outdated.len() < MAX_OUTDATED_KEYS {
+                outdated.insert(default);
+            } else {
+                self.record_difference(&message.subject);
+            }
         }
+    }
+
+    fn default_key(&self, message: &Message) -> Option<String> {
+        self.scope?.ordering_key(message)
     }
 
     fn record_difference(&self, subject: &str) {
