@@ -29,8 +29,8 @@ use crate::settings::SettingsCheck;
 ///
 /// One request can receive up to ten messages, but the broker asks only for as many as the consumer has capacity for.
 /// To fill each request, set a [batch size](inbox_consumer::Consumer::batch) or
-/// [prefetch](inbox_consumer::Consumer::prefetch) of at least ten. An idle consumer sends three requests per minute,
-/// and its shutdown waits up to 20 seconds for the last of these long polls.
+/// [prefetch](inbox_consumer::Consumer::prefetch) of at least ten. An idle consumer long-polls for eight seconds at a
+/// time, and its shutdown waits for the last poll.
 ///
 /// On a FIFO queue, a message's group is its default [ordering key](inbox_consumer::Consumer::in_order_of).
 ///
@@ -51,7 +51,7 @@ impl Sqs {
     /// Creates a broker for the queue at `queue_url`. No request is sent until the consumer runs.
     ///
     /// The broker uses the client's credentials, region and retry settings. The client's timeouts do not apply to
-    /// receive requests, which long-poll for up to 20 seconds.
+    /// receive requests, which long-poll for up to eight seconds.
     ///
     /// # Errors
     ///

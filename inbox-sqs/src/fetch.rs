@@ -1,7 +1,7 @@
 //! [`Poller`] polls SQS in background tasks, and buffers the messages until the consumer fetches them. It keeps
 //! extending the visibility timeout of buffered messages.
 //!
-//! A poll can take 20 seconds, but a fetch must return within about a second, so polls run in the background.
+//! A poll can take eight seconds, but a fetch must return within about a second, so polls run in the background.
 //!
 //! Only a fetch starts a poll, so we receive nothing while the consumer is paused or its database is down. Every
 //! receive counts toward the queue's `maxReceiveCount`, after which SQS moves the message to a dead-letter queue.
@@ -29,8 +29,9 @@ use crate::delivery::convert::Delivery;
 use crate::delivery::receipt::{Receipt, ReceiptTracker};
 use crate::delivery::visibility::VisibilityBatcher;
 
-/// Long-poll duration for an idle consumer. This is the maximum that SQS allows.
-const LONG_WAIT: Duration = Duration::from_secs(20);
+/// Long-poll duration for an idle consumer. SQS allows 20 seconds, but a shutdown awaits the poll, and Docker kills a
+/// container ten seconds after asking it to stop.
+const LONG_WAIT: Duration = Duration::from_secs(8);
 
 /// Long-poll duration for a consumer that is not idle. It is short because a poll that is open during shutdown would
 /// receive the messages that we return, and keep them from other processes.

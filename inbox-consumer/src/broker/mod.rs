@@ -226,8 +226,8 @@ pub trait Broker: Send + Sync + 'static {
     /// Ends the subscription, after the consumer has acked or nacked all its messages. The default implementation does
     /// nothing.
     ///
-    /// The call gets the rest of the [shutdown timeout](crate::Consumer::shutdown_timeout). During a broker outage, or
-    /// if an error has stopped the consumer, it gets only a tenth of that timeout.
+    /// The call gets a tenth of the [shutdown timeout](crate::Consumer::shutdown_timeout). Unless the broker is down,
+    /// it gets at least ten seconds, if that much of the timeout is left.
     ///
     /// # Errors
     ///

@@ -118,6 +118,9 @@ impl Engine {
     }
 }
 
+/// How long a working broker gets to close, which includes awaiting an SQS long poll.
+const BROKER_CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A consumer whose main loop has ended, but which has not yet returned its unfinished messages.
 pub(crate) struct Stopping {
     parts: Arc<Parts>,
@@ -138,10 +141,11 @@ impl Stopping {
         let tenth_of_timeout = self.parts.options.shutdown_timeout / 10;
         let release = self.background.join_lease_holders();
         let time_left = tenth_of_timeout.max(self.time_left);
-        // A working broker may need long to close, for example to await an SQS long poll. After a failure, waiting
-        // that long would probably only delay the exit.
-        let is_working = self.error.is_none() && !self.parts.broker_health.is_down();
-        let close_timeout = if is_working { time_left } else { tenth_of_timeout };
+        let close_timeout = if self.parts.broker_health.is_down() {
+            tenth_of_timeout
+        } else {
+            tenth_of_timeout.max(BROKER_CLOSE_TIMEOUT)
+        };
         let close = async {
             let acks = &self.parts.acks;
             if timeout(tenth_of_timeout, acks.finish()).await.is_ok()

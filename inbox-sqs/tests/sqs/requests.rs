@@ -12,7 +12,7 @@ use crate::endpoint::{CHANGE, Endpoint, RECEIVE, URL};
 use crate::support::{Running, WAIT, broker, drained, fetch};
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_consumer_sends_three_requests_a_minute_and_still_reacts_at_once() {
+async fn an_idle_consumer_sends_eight_requests_a_minute_and_still_reacts_at_once() {
     let endpoint = Endpoint::default();
     endpoint.add(0..300);
     // A limit that is shorter than a long poll must not end it.
@@ -25,7 +25,7 @@ async fn an_idle_consumer_sends_three_requests_a_minute_and_still_reacts_at_once
     let before = endpoint.all_requests();
     sleep(Duration::from_mins(10)).await;
     let requests = endpoint.all_requests() - before;
-    assert!((29..=30).contains(&requests), "{requests}");
+    assert!((74..=75).contains(&requests), "{requests}");
 
     let start = Instant::now();
     endpoint.add(["late"]);

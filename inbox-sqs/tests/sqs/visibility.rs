@@ -57,7 +57,7 @@ async fn a_shutdown_returns_all_messages_at_once() {
 #[tokio::test(start_paused = true)]
 async fn a_shutdown_awaits_its_long_poll_and_returns_the_messages() {
     // The messages arrive during the poll, or after it.
-    for (delay, receives) in [(1, 1), (15, 1), (25, 0)] {
+    for (delay, receives) in [(1, 1), (6, 1), (12, 0)] {
         let endpoint = Endpoint::default();
         let consumer = Running::start(broker(&endpoint));
         WAIT.until("a long poll", || endpoint.requests(RECEIVE) == 2).await;
