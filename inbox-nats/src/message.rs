@@ -30,11 +30,13 @@ pub(crate) fn identify<R>(message: Message, receipt: R, ids: &IdSource) -> Fetch
 
 /// Returns whether the server wrote this message to say that a subject's last message has expired.
 ///
-/// A marker has neither a payload nor an id. A message with either comes from a producer that copied the header.
+/// A marker has no payload, no id and only the server's own headers. Any other message with its header comes from a
+/// producer that copied the header.
 fn is_delete_marker(Message { payload, headers, .. }: &Message) -> bool {
+    let is_from_server = |name: &str| name.starts_with("Nats-") && !name.eq_ignore_ascii_case("Nats-Msg-Id");
     payload.is_empty()
         && headers.get_bytes("Nats-Marker-Reason").is_some()
-        && !headers.iter().any(|(name, _)| name.eq_ignore_ascii_case("Nats-Msg-Id"))
+        && headers.iter().all(|(name, _)| is_from_server(name))
 }
 
 /// Creates a message that has no id yet, with the origin `stream/position`.

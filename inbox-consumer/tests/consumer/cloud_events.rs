@@ -102,6 +102,16 @@ async fn stale_headers_choose_neither_the_route_nor_the_attributes() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn attribute_that_middleware_adds_to_a_structured_event_reaches_the_handler() {
+    for (more, expected) in [(r#","subject":"own""#, "own"), ("", "added")] {
+        let routes = Routes::new(()).on(Route::cloud_event("paid"), subject);
+        let headers = [STRUCTURED, ("ce_type", "paid"), ("ce_subject", "added")];
+        let read = outcome(routes, &headers, event("paid", more).as_bytes()).await;
+        assert_eq!(read.unwrap(), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn only_the_values_of_hyphenated_headers_are_decoded() {
     for (name, value, expected) in [
         ("ce-subject", "M%C3%BCller", "Müller"),

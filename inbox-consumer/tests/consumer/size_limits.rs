@@ -146,17 +146,17 @@ async fn repeated_routing_header_is_reported_once_per_value() {
 }
 
 #[test]
-fn only_binary_headers_above_a_mebibyte_are_stored_as_base64() {
-    let mut headers = Headers::from_iter([("text", vec![b'a'; 2 * MIB]), ("a", vec![255; MIB])]);
+fn only_binary_headers_above_five_mebibytes_are_stored_as_base64() {
+    let mut headers = Headers::from_iter([("text", vec![b'a'; 2 * MIB]), ("a", vec![255; 5 * MIB])]);
     assert!(headers.to_json().ends_with("255,255]]]"));
     headers.push("b", [255]);
     let json = headers.to_json();
-    assert!(json.ends_with(r#"["b",{"base64":"/w=="}]]"#) && json.len() < 4 * MIB);
+    assert!(json.ends_with(r#"["b",{"base64":"/w=="}]]"#) && json.len() < 9 * MIB);
     assert_eq!(Headers::from_json(&json).unwrap(), headers);
 
-    let released = format!(r#"[["a",[{}255]]]"#, "255,".repeat(MIB));
+    let released = format!(r#"[["a",[{}255]]]"#, "255,".repeat(5 * MIB));
     let read = Headers::from_json(&released).unwrap();
-    assert_eq!(read, Headers::from_iter([("a", vec![255; MIB + 1])]));
+    assert_eq!(read, Headers::from_iter([("a", vec![255; 5 * MIB + 1])]));
     assert!(Headers::from_json(r#"[["a",{"base64":"?"}]]"#).is_err());
 }
 

@@ -12,8 +12,8 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// How many bytes of binary values a message stores as JSON arrays. An array takes up to four characters per byte, and
 /// a database makes several copies of it. Base64 is shorter, but version 0.1 cannot read it, so we use it only above
-/// the size that brokers accept by default.
-const MAX_BYTES_IN_ARRAYS: usize = 1024 * 1024;
+/// what brokers accept by default (1 MiB), plus the original of a repaired payload (4 MiB).
+const MAX_BYTES_IN_ARRAYS: usize = 5 * 1024 * 1024;
 
 /// The headers of a message, in the broker's order. A name can occur more than once.
 ///
@@ -109,7 +109,7 @@ impl Headers {
     }
 
     /// Serializes the headers as JSON for storage: `[["Nats-Msg-Id","order-17"],...]`. Values that are not valid UTF-8
-    /// become arrays of bytes or, if they exceed 1 MiB together, objects such as `{"base64":"/w=="}`.
+    /// become arrays of bytes or, if they exceed 5 MiB together, objects such as `{"base64":"/w=="}`.
     pub fn to_json(&self) -> String {
         let values = self.iter().map(|(_, value)| value);
         let binary = values.filter(|value| std::str::from_utf8(value).is_err());

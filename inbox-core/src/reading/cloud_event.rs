@@ -2,7 +2,7 @@
 //! mode*, the payload is a JSON envelope that contains both.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use base64::Engine as _;
 use base64::alphabet::STANDARD;
@@ -127,9 +127,19 @@ impl<'m> CloudEvent<'m> {
         let attributes: Vec<(&String, String)> = (envelope.names().filter(needs_header))
             .filter_map(|name| Some((name, envelope.attribute(name)?)))
             .collect();
-        // The attribute headers may be left over from an earlier event, so replace them, and keep their prefixes.
-        let (stale, others): (Vec<_>, Vec<_>) =
-            (self.message.headers.iter()).partition(|(name, _)| PREFIXES.iter().any(|known| has_prefix(name, known)));
+        // Headers that name another event are left over from it. Otherwise, middleware may have added an extension,
+        // such as a tenant, which we keep unless the envelope has it too.
+        let are_left_over = ["id", "source", "type"].into_iter().any(|name| {
+            let own = envelope.attribute(name);
+            values(&self.message.headers, name).any(|(header, value)| decode_attribute(header, value) != own)
+        });
+        let in_envelope: HashSet<String> = attributes.iter().map(|(name, _)| name.to_ascii_lowercase()).collect();
+        let (stale, others): (Vec<_>, Vec<_>) = self.message.headers.iter().partition(|(header, _)| {
+            let prefix = PREFIXES.iter().find(|known| has_prefix(header, known));
+            prefix.is_some_and(|prefix| {
+                are_left_over || in_envelope.contains(&header[prefix.len()..].to_ascii_lowercase())
+            })
+        });
         // Encoding a value would change the id of a forwarded event. If decoding would alter a value, write the
         // attributes with the plain prefix too, which comes first and so takes precedence.
         let needs_plain = (attributes.iter()).any(|(_, value)| decode(value.as_bytes()) != value.as_bytes());

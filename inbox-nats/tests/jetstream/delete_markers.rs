@@ -80,9 +80,10 @@ async fn message_that_copies_the_header_of_a_marker_is_not_skipped() {
     let (server, inbox) = (Server::with_durable(json!({})).await, inbox());
     server.publish(&[MARKER], "250").await;
     server.publish(&[MARKER, ("Nats-Msg-Id", "17")], "").await;
+    server.publish(&[MARKER, ("Event-Id", "18")], "").await;
     server.publish(&[], "").await;
     let consumer = server.until_caught_up(server.broker().await.ids(IdSource::position()), &inbox);
-    assert_eq!(run(consumer).await.processed, 3);
+    assert_eq!(run(consumer).await.processed, 4);
 }
 
 #[tokio::test]

@@ -118,6 +118,7 @@ impl SqliteTable {
     ///
     /// Returns the same errors as [`Inbox::enqueue`](inbox_core::Inbox::enqueue).
     pub fn enqueue_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, message: NewMessage) -> Result<Enqueued> {
+        message.check_size()?;
         self.enqueue(tx, &Enqueuing::new(message, group.clone()))
     }
 
