@@ -133,7 +133,7 @@ impl Filter {
     fn text_fields(&self) -> [Field<'_>; 5] {
         [
             ("text", "Text", "in the id, error or payload", &self.text),
-            ("subject", "Subject", "", &self.subject),
+            ("subject", "Subject", "such as mail.*", &self.subject),
             ("key", "Ordering key", "", &self.key),
             ("since", "Since (UTC)", "such as 2h", &self.since),
             ("until", "Until (UTC)", "YYYY-MM-DD", &self.until),

@@ -13,7 +13,9 @@ use inbox_core::{Pending, Upkeep};
 use crate::app::App;
 use crate::options::Mode;
 use crate::problem::Problem;
-use crate::{change, download, group, groups, guard, holds, message, once, pause, problem, repair, search, timers};
+use crate::{
+    change, download, group, groups, guard, holds, message, once, pause, problem, repair, search, subjects, timers,
+};
 
 pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
     let file = |content_type, text| get(async move || ([(CONTENT_TYPE, content_type)], text));
@@ -22,6 +24,7 @@ pub(crate) fn all<S: Upkeep + Pending>(app: App<S>) -> Router {
         .route("/groups", get(groups::groups))
         .route("/group", get(group::group))
         .route("/message", get(message::message))
+        .route("/subjects", get(subjects::subjects))
         .route("/timers", get(timers::timers))
         .route("/payload", get(download::payload))
         .route("/search", get(search::search))

@@ -142,7 +142,11 @@ fn pages(group: &str, name: &str, skip: usize, found: &TimerPage) -> Markup {
 fn run_status(group: &str, schedule: &TimerInfo, runs: &ScheduleRuns) -> Markup {
     let dead_letters = link(
         "group",
-        &[("name", group), ("state", "dead"), ("subject", &schedule.name)],
+        &[
+            ("name", group),
+            ("state", "dead"),
+            ("subject", &input::exact_subject(&schedule.name)),
+        ],
     );
     html! {
         p {

@@ -1,4 +1,4 @@
-//! `Inbox::stats`, `Inbox::group_errors`, `Inbox::scan` and `Inbox::retry_outcome`.
+//! `Inbox::stats`, `Inbox::group_errors`, `Inbox::group_subjects`, `Inbox::scan` and `Inbox::retry_outcome`.
 
 use std::time::Duration;
 
@@ -243,4 +243,27 @@ async fn failures_are_not_counted_as_done() {
     let stats = inbox.group_stats(60).await.unwrap();
     let sums = [stats.done_per_minute, stats.failed_per_minute].map(|minutes| minutes.iter().sum::<u64>());
     assert_eq!(sums, [1, 1_001]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn counts_are_exact_with_more_subjects_than_are_tracked() {
+    let inbox = Inbox::new(MemoryInbox::new(), "jobs").unwrap();
+    let store = inbox.store();
+    for (index, id) in ids(6_000).into_iter().enumerate() {
+        let mut tx = store.begin().await.unwrap();
+        assert!(inbox.try_claim(&mut tx, id).await.unwrap().is_new());
+        let mut job = PendingMessage::new(inbox.group().clone(), Message::new(id, ""), PendingState::Waiting);
+        job.message.subject = match index % 100 {
+            99 => "mail".into(),
+            _ => format!("export.{index}"),
+        };
+        assert!(store.park(&mut tx, &job, MINUTE).await.unwrap());
+        store.commit(tx).await.unwrap();
+    }
+    for (limit, left_out) in [(2, 5_939), (2_000, 3_941), (usize::MAX, 0)] {
+        let subjects = inbox.group_subjects(&PendingFilter::new(), limit).await.unwrap();
+        let mail = &subjects.groups[0];
+        assert_eq!((&*mail.subject, mail.count, mail.scheduled), ("mail", 60, 60));
+        assert_eq!((subjects.groups.len(), subjects.left_out), (limit.min(5_941), left_out));
+    }
 }

@@ -74,6 +74,7 @@ Common tasks:
   inbox stats                      Check for stuck messages. Dead letters need your attention
   inbox show order-17              See whether a message was processed, and if not, why
   inbox pending list --by-error    See why messages failed
+  inbox pending list --by-subject  See what is waiting, and for how long
   inbox pending list --text 1042   Find failed messages that contain an order number
   inbox pending retry --all        Retry all dead letters after fixing the cause
   inbox pause --group billing      Pause a group on all instances, until `inbox resume`

@@ -39,7 +39,9 @@ See `inbox --help` for the meaning of each state.
 
 JSON: id, message_id (the producer's original id), group, state, attempts, error, subject,
 available_at, created_at, is_scheduled, blocks_key. With --by-error: group, error, example, count,
-oldest, shown. With --blocked: the fields of the blocking message, ordering_key, behind";
+oldest, shown. With --by-subject: group, subject, filter (the value for --subject that selects only
+this subject), count, scheduled, oldest. With --blocked: the fields of the blocking message,
+ordering_key, behind";
 
 const RETRY: &str = "\
 Makes the messages due now, so that running consumers process them, starting again at attempt 1.
@@ -133,9 +135,10 @@ pub(crate) struct Conditions {
     #[arg(long, value_name = "ERROR")]
     error_group: Option<String>,
 
-    /// Only messages with exactly this subject, topic or routing key
-    #[arg(long)]
-    subject: Option<String>,
+    /// Only messages whose subject, topic or routing key matches PATTERN, such as 'mail.*'. `*` matches one
+    /// dot-separated segment, and a trailing `>` matches one or more. `\*` and `\>` match the characters themselves
+    #[arg(long, value_name = "PATTERN")]
+    pub(crate) subject: Option<String>,
 
     /// Only messages with exactly this ordering key
     #[arg(long, value_name = "KEY")]
@@ -199,12 +202,16 @@ pub(crate) struct List {
     #[arg(long)]
     pub(crate) by_error: bool,
 
+    /// Count waiting messages (or messages in the selected state) by subject, most common first
+    #[arg(long, conflicts_with_all = ["by_error", "blocked"])]
+    pub(crate) by_subject: bool,
+
     /// List blocked ordering keys, each with its blocking message and the number of messages behind it
     #[arg(long, conflicts_with_all = ["by_error", "state", "text", "error", "error_group", "subject"])]
     #[arg(conflicts_with_all = ["since", "until", "due_before", "discarded_at"])]
     pub(crate) blocked: bool,
 
-    /// Show at most N messages (or errors) per group
+    /// Show at most N messages (or errors or subjects) per group
     #[arg(long, value_name = "N", default_value = "100", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) limit: u32,
 

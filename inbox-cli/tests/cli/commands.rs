@@ -151,7 +151,10 @@ fn list_shows_pending_messages(store: &Store) {
     let columns: Vec<&str> = text.lines().nth(1).unwrap().split_whitespace().collect();
     assert_eq!(
         (&columns[..3], &columns[4..]),
-        (&["b", "billing", "waiting"][..], &["59m", "timeout"][..])
+        (
+            &["b", "billing", "waiting"][..],
+            &["59m", "orders.created", "timeout"][..]
+        )
     );
 
     let cut = store.run(["pending", "list", "--limit", "2", "--json"]);

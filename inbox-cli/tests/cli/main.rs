@@ -21,6 +21,7 @@ mod repair;
 mod scheduled;
 mod search;
 mod store;
+mod subjects;
 mod suggestions;
 mod terminal;
 mod timers;

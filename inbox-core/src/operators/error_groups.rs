@@ -1,8 +1,8 @@
 //! Groups and counts failed messages by the cause of their error.
 
-use std::collections::HashMap;
 use std::time::SystemTime;
 
+use super::tally::Summary;
 use super::{PendingFilter, Snapshot};
 use crate::error::Result;
 use crate::error::markers::POISON;
@@ -10,9 +10,6 @@ use crate::inbox::Inbox;
 use crate::input::short;
 use crate::store::Pending;
 use crate::store::types::PendingMessage;
-
-/// How many distinct error patterns to track in memory, unless the caller's `limit` is higher.
-const MAX_PATTERNS: usize = 5_000;
 
 /// A group of dead letters or other pending messages with similar errors.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,67 +60,29 @@ impl<S: Pending> Inbox<S> {
     ///
     /// Returns the errors of [`Scan::next`](crate::Scan::next).
     pub async fn group_errors(&self, filter: &PendingFilter, limit: usize) -> Result<ErrorGroups> {
-        let mut scan = self.scan(filter);
-        let mut tally = Tally::default();
-        let mut is_exact = true;
-        while let Some(pending) = scan.next().await? {
-            if tally.groups.len() > limit.max(MAX_PATTERNS) {
-                tally.drop_rare();
-                is_exact = false;
-            }
-            tally.add(pending.error_pattern(), &pending);
-        }
-        if !is_exact {
-            tally = self.count_again(filter, &tally.groups).await?;
-        }
-        let mut groups: Vec<ErrorCount> = tally.groups.into_values().collect();
-        groups.sort_by(|a, b| b.count.cmp(&a.count).then_with(|| a.pattern.cmp(&b.pattern)));
-        groups.truncate(limit);
-        let left_out = tally.total - groups.iter().map(|group| group.count).sum::<u64>();
+        let (groups, left_out) = self.most_common(filter, limit).await?;
         Ok(ErrorGroups { groups, left_out })
     }
+}
 
-    async fn count_again(&self, filter: &PendingFilter, frequent: &HashMap<String, ErrorCount>) -> Result<Tally> {
-        let mut scan = self.scan(filter);
-        let mut tally = Tally::default();
-        while let Some(pending) = scan.next().await? {
-            match pending.error_pattern() {
-                pattern if frequent.contains_key(&pattern) => tally.add(pattern, &pending),
-                _ => tally.total += 1,
-            }
-        }
-        Ok(tally)
+impl Summary for ErrorCount {
+    fn key(pending: &PendingMessage) -> String {
+        pending.error_pattern()
     }
-}
 
-#[derive(Default)]
-struct Tally {
-    groups: HashMap<String, ErrorCount>,
-    total: u64,
-}
-
-impl Tally {
-    fn add(&mut self, pattern: String, pending: &PendingMessage) {
-        let group = self.groups.entry(pattern).or_insert_with_key(|pattern| ErrorCount {
-            pattern: pattern.clone(),
-            example: short(pending.error_line()),
+    fn new(pattern: &str, first: &PendingMessage) -> Self {
+        Self {
+            pattern: pattern.into(),
+            example: short(first.error_line()),
             count: 0,
-            oldest: pending.created_at,
+            oldest: first.created_at,
             snapshot: Snapshot::default(),
-        });
-        group.count += 1;
-        group.oldest = group.oldest.min(pending.created_at);
-        group.snapshot = group.snapshot.merge(Snapshot::of(pending));
-        self.total += 1;
+        }
     }
 
-    /// Frees memory by forgetting rare errors: decrements every count, and drops the errors that reach zero. This is
-    /// the Misra-Gries heavy hitters algorithm. The remaining counts are too low afterward, so the caller must recount
-    /// them.
-    fn drop_rare(&mut self) {
-        self.groups.retain(|_, group| {
-            group.count -= 1;
-            group.count > 0
-        });
+    fn add(&mut self, pending: &PendingMessage) {
+        self.count += 1;
+        self.oldest = self.oldest.min(pending.created_at);
+        self.snapshot = self.snapshot.merge(Snapshot::of(pending));
     }
 }

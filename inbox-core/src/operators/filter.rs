@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::time::SystemTime;
 
-use crate::input::{printable, unescaped};
+use crate::input::{matches_subject_filter, printable, unescaped};
 use crate::reading::unmarked;
 use crate::store::stored_ordering_key;
 use crate::store::types::{PendingMessage, PendingState};
@@ -41,7 +41,11 @@ pub struct PendingFilter {
     /// Matches messages whose error contains this text. The text can also be a whole [error
     /// pattern](PendingMessage::error_pattern), in which values such as ids are replaced by `*`.
     pub error: Option<String>,
-    /// Matches messages with exactly this subject.
+    /// Matches messages whose subject matches this pattern. As in a route, `*` matches exactly one dot-separated
+    /// segment, and a trailing `>` matches one or more. The segments `\*` and `\>` match the characters themselves.
+    ///
+    /// To select by a subject that you read from a message, pass it through
+    /// [`exact_subject`](crate::input::exact_subject).
     pub subject: Option<String>,
     /// Matches messages with exactly this ordering key.
     pub ordering_key: Option<String>,
@@ -153,7 +157,7 @@ impl PendingFilter {
             let stored = pending.ordering_key.as_deref().map(stored_ordering_key);
             interpretations(key).any(|key| stored == Some(stored_ordering_key(&key)))
         };
-        let has_subject = |subject| interpretations(subject).any(|subject| subject == pending.message.subject);
+        let has_subject = |subject| matches_subject_filter(subject, &pending.message.subject);
         let has_id = |id| interpretations(id).any(|id| id == pending.message.original_id);
         let is_in_group = |group| pattern(pending) == printable(group);
         let was_discarded = |period: &Range<SystemTime>| {

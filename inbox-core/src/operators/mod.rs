@@ -18,6 +18,8 @@ mod retry_outcome;
 mod search;
 mod selection;
 mod stats;
+mod subject_groups;
+mod tally;
 
 pub use self::blocked::BlockedKey;
 pub use self::error_groups::{ErrorCount, ErrorGroups};
@@ -26,6 +28,7 @@ pub use self::retry_outcome::RetryOutcome;
 pub use self::search::Scan;
 pub use self::selection::{Selection, Snapshot};
 pub use self::stats::GroupStats;
+pub use self::subject_groups::{SubjectCount, SubjectGroups};
 pub use crate::checkpoints::{Anchor, Checkpoint, FormerFilter, Ranges, Sharding, Unsurveyed};
 pub use crate::group_state::Hold;
 pub use crate::store::types::Revision;

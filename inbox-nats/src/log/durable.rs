@@ -1,5 +1,6 @@
 //! [`DurableInfo`] interprets the server's consumer info response. Does no I/O.
 
+use inbox_core::input::matches_pattern;
 use serde_json::{Value, json};
 
 /// The JetStream API level of nats-server 2.14, the first version that can reset a consumer.
@@ -156,18 +157,6 @@ impl Filter {
     }
 
     pub(super) fn selects(&self, subject: &str) -> bool {
-        self.patterns().any(|pattern| matches(pattern, subject))
+        self.patterns().any(|pattern| matches_pattern(pattern, subject))
     }
-}
-
-fn matches(pattern: &str, subject: &str) -> bool {
-    let mut tokens = subject.split('.');
-    for wanted in pattern.split('.') {
-        match tokens.next() {
-            Some(_) if wanted == ">" => return true,
-            Some(token) if wanted == "*" || wanted == token => {}
-            _ => return false,
-        }
-    }
-    tokens.next().is_none()
 }

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::{
     Inbox, Message, MessageId, Pending, PendingChange, PendingFilter, PendingMessage, PendingState, Result, Selection,
-    from_ticks, to_ticks,
+    from_ticks, input, to_ticks,
 };
 use maud::{Markup, html};
 
@@ -78,6 +78,7 @@ pub(super) fn section(listing: &Listing, view: &View, total: Total) -> Markup {
                 h2 { (title) }
                 @if is_filtered { a href=(view.first_page(&Filter::default().with_tab(view.tab))) { "Clear the filter" } }
                 @if total.count > 0 {
+                    a #subjects href=(view.filter.link("subjects", &[("group", &view.group)])) { "Count by subject" }
                     a #export href=(view.filter.link("export", &[("group", &view.group)])) { "Export all" }
                 }
                 @if total.count > 1 && view.has_buttons() {
@@ -87,6 +88,7 @@ pub(super) fn section(listing: &Listing, view: &View, total: Total) -> Markup {
             @if messages.is_empty() {
                 p #empty .quiet {
                     @if !listing.is_first { "No messages are left on this page. Go to the first page." }
+                    @else if let Some(hint) = input::wildcard_hint(&view.filter.subject) { "Check the filter: " (hint) "." }
                     @else if is_filtered { "Messages in the other states may match." }
                     @else { (empty_text(view.tab)) }
                 }
@@ -136,7 +138,7 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
             div {
                 (link_to(message)) " "
                 span.quiet {
-                    @if !message.message.subject.is_empty() { (short(&message.message.subject)) ", " }
+                    @if !message.message.subject.is_empty() { (input::exact_subject(&short(&message.message.subject))) ", " }
                     (relative(message.created_at))
                     @if message.message.attempt > 0 { ", " (count(message.message.attempt.into(), "attempt")) }
                     @if let Some(next) = next {

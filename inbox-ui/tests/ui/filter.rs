@@ -15,6 +15,7 @@ async fn list_export_and_changes_use_the_same_filter() {
         ("text", "SECOND", "second"),
         ("error", r"error\u000dof first", "first"),
         ("subject", "orders.second", "second"),
+        ("subject", "*.second", "second"),
         ("key", "key of first", "first"),
         ("since", "2200-01-01", "second"),
         ("until", "2200-01-01", "first"),
@@ -118,4 +119,39 @@ async fn blocked_key_names_its_first_message() {
             .await
             .assert_shows("order-1</a> blocks 2 later messages with the ordering key <b>c-1");
     }
+}
+
+/// Returns the address of the link with this text.
+fn link_to(page: &crate::Answer, text: &str) -> String {
+    let (before, _) = page.body.split_once(&format!("\">{text}</a>")).unwrap();
+    format!("/{}", before.rsplit('"').next().unwrap().replace("&amp;", "&"))
+}
+
+#[tokio::test]
+async fn subjects_are_counted_and_each_links_to_only_its_messages() {
+    let inbox = billing();
+    let common = ["mail.welcome", "mail.welcome", "mail.welcome", "mail.*", "mail.*", ""].map(String::from);
+    let rare = (0..100).map(|index| format!("sms.{index}"));
+    for (index, subject) in common.into_iter().chain(rare).enumerate() {
+        let mut message = dead(&inbox, &format!("job-{index}"), "timeout");
+        (message.state, message.message.subject) = (PendingState::Waiting, subject);
+        park(&inbox, &message).await;
+    }
+    park(&inbox, &dead(&inbox, "other", "timeout")).await;
+    let router = crate::router(inbox);
+
+    let waiting = get(&router, "/group?name=billing&state=waiting").await;
+    let page = get(&router, &link_to(&waiting, "Count by subject")).await;
+    page.assert_shows(r#"mail.welcome</a></th><td class="number">3</td><td class="number"><time"#);
+    page.assert_shows(r#"No subject</span></th><td class="number">1</td>"#);
+    page.assert_shows("Not shown here: 3 messages");
+    get(&router, &link_to(&page, r"mail.\*"))
+        .await
+        .assert_shows("2 matching messages");
+    press(&router, &waiting, "Filter", &[("subject", "mail.*")])
+        .await
+        .assert_shows("5 matching messages");
+    press(&router, &waiting, "Filter", &[("subject", "mail*")])
+        .await
+        .assert_shows("is a wildcard only alone");
 }

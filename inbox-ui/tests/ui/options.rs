@@ -97,7 +97,7 @@ async fn page_of_one_group_neither_shows_nor_changes_others() {
             page.body
         );
     }
-    for path in ["group", "message", "payload", "original", "export"] {
+    for path in ["group", "message", "payload", "original", "export", "subjects"] {
         let page = get(&router, &format!("/{path}?name=shipping&group=shipping&id=order-1")).await;
         assert_eq!(page.status, StatusCode::NOT_FOUND, "{path}");
     }

@@ -291,6 +291,7 @@ async fn unusable_store_is_explained() {
             "/message?group=billing&id=1",
             "/search?id=1",
             "/export?group=billing",
+            "/subjects?group=billing",
             "/discard?group=billing&all=dead",
         ] {
             let answer = get(&router, page).await;

@@ -1,8 +1,8 @@
 //! Resolves ids and filter options to the pending messages that a command should act on. This module only reads.
 
-use inbox::{Inbox, PendingChange, PendingFilter, PendingMessage, PendingState, Selection, Snapshot};
+use inbox::{Inbox, PendingChange, PendingFilter, PendingMessage, PendingState, Selection, Snapshot, input};
 
-use crate::args::{Choice, Id};
+use crate::args::{Choice, Filter, Id};
 use crate::failure::{Failure, Result, code};
 use crate::session::{Session, Store, id_in_group, note, print};
 use crate::text::{clean, count, echo, time};
@@ -63,6 +63,7 @@ async fn by_ids<S: Store>(session: &Session<S>, ids: &[Id], change: PendingChang
 }
 
 async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: PendingChange) -> Result<Chosen<S>> {
+    mention_misplaced_wildcard(&choice.filter);
     let mut filter = choice.filter.with_default_states(match change {
         PendingChange::Retry | PendingChange::Discard => &[PendingState::Dead],
         PendingChange::Restore => &[PendingState::Discarded],
@@ -91,6 +92,13 @@ async fn by_filter<S: Store>(session: &Session<S>, choice: &Choice, change: Pend
         report_no_match(session, filter, state).await?;
     }
     Ok(chosen)
+}
+
+/// Explains why a filter such as `--subject 'mail*'` is unlikely to match anything.
+pub(super) fn mention_misplaced_wildcard(filter: &Filter) {
+    if let Some(hint) = filter.conditions.subject.as_deref().and_then(input::wildcard_hint) {
+        note(hint);
+    }
 }
 
 /// Tells the user how many scheduled messages `retry --waiting` skips. A scheduled message, such as a reminder, has

@@ -15,6 +15,10 @@ use crate::text::{self, clean};
 const UNFINISHED_STATES: &[PendingState] = &[Waiting, Running, Dead, Leased];
 
 pub(crate) async fn list<S: Store>(session: &Session<S>, options: &List) -> Result<()> {
+    choose::mention_misplaced_wildcard(&options.filter);
+    if options.by_subject {
+        return summaries::by_subject(session, options).await;
+    }
     if options.by_error {
         return summaries::by_error(session, options).await;
     }
@@ -45,6 +49,7 @@ pub(crate) async fn list<S: Store>(session: &Session<S>, options: &List) -> Resu
 }
 
 pub(super) async fn count<S: Store>(session: &Session<S>, filter: &Filter) -> Result<()> {
+    choose::mention_misplaced_wildcard(filter);
     for inbox in session.inboxes().await? {
         let (group, count) = (
             inbox.group().as_str(),
@@ -61,6 +66,7 @@ pub(super) async fn count<S: Store>(session: &Session<S>, filter: &Filter) -> Re
 }
 
 pub(super) async fn export<S: Store>(session: &Session<S>, options: &Export) -> Result<()> {
+    choose::mention_misplaced_wildcard(&options.filter);
     let mut output = BufWriter::new(stdout());
     for id in &options.ids {
         let (_, message) = choose::find(session, id, "exported").await?;

@@ -2,6 +2,7 @@
 
 use std::time::SystemTime;
 
+use inbox::input::{exact_subject, short};
 use inbox::store::internal::cut_error;
 use inbox::{PendingMessage, PendingState};
 use serde::Serialize;
@@ -9,7 +10,7 @@ use serde::Serialize;
 use crate::session::display_id;
 use crate::text::{age, clean, duration, fit_to_terminal, hide_if_empty, table, time};
 
-pub(super) const HEADINGS: [&str; 6] = ["ID", "GROUP", "STATE", "AGE", "NEXT", "ERROR"];
+pub(super) const HEADINGS: [&str; 7] = ["ID", "GROUP", "STATE", "AGE", "NEXT", "SUBJECT", "ERROR"];
 
 /// The `--json` representation of a pending message.
 #[derive(Serialize)]
@@ -65,9 +66,18 @@ pub(super) fn blocking_hint<'m>(mut messages: impl Iterator<Item = &'m PendingMe
 pub(super) fn table_of(messages: &[PendingMessage]) -> String {
     let mut rows = vec![HEADINGS.map(str::to_owned).to_vec()];
     rows.extend(messages.iter().map(row));
+    hide_if_empty(&mut rows, 5, "-");
     // Hide the NEXT column if no message is waiting, because only waiting messages have a next attempt.
     hide_if_empty(&mut rows, 4, "-");
     fit_to_terminal(&table(&rows)) + blocking_hint(messages.iter())
+}
+
+/// Formats a subject so that the user can copy it into `--subject`, unless it is empty or very long.
+pub(super) fn subject_cell(subject: &str) -> String {
+    match subject {
+        "" => "-".into(),
+        subject => exact_subject(&short(subject)),
+    }
 }
 
 pub(super) fn row(message: &PendingMessage) -> Vec<String> {
@@ -90,6 +100,7 @@ pub(super) fn row(message: &PendingMessage) -> Vec<String> {
         .into(),
         age(message.created_at),
         next,
+        subject_cell(&message.message.subject),
         clean(&cut_error(message.error.lines().next().unwrap_or_default())),
     ]
 }

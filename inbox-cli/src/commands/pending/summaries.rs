@@ -1,15 +1,16 @@
-//! `inbox pending list --by-error` and `--blocked`
+//! `inbox pending list --by-error`, `--by-subject` and `--blocked`
 
+use inbox::input::exact_subject;
 use inbox::{ConsumerGroup, ErrorCount, PendingFilter, PendingState};
 use serde_json::json;
 
-use super::rows::{HEADINGS, Json, blocking_hint, row};
+use super::rows::{HEADINGS, Json, blocking_hint, row, subject_cell};
 use crate::args::List;
 use crate::failure::Result;
 use crate::session::{Session, Store, note, print, print_json};
 use crate::shell::flag;
 use crate::suggest::Suggester;
-use crate::text::{age, clean, count, exact_time, fit_to_terminal, table, time};
+use crate::text::{age, clean, count, exact_time, fit_to_terminal, hide_if_empty, table, time};
 
 pub(super) async fn by_error<S: Store>(session: &Session<S>, options: &List) -> Result<()> {
     let filter = options.filter.with_default_states(&[PendingState::Dead]);
@@ -82,6 +83,51 @@ fn retry_hint(
         .collect();
     let command = suggest.in_group(group, &format!("pending retry {}", options.join(" ")));
     Some(format!("To retry one kind of failure: {command}\n"))
+}
+
+pub(super) async fn by_subject<S: Store>(session: &Session<S>, options: &List) -> Result<()> {
+    let filter = options.filter.with_default_states(&[PendingState::Waiting]);
+    let mut rows = vec![
+        ["COUNT", "SCHEDULED", "OLDEST", "GROUP", "SUBJECT"]
+            .map(str::to_owned)
+            .to_vec(),
+    ];
+    let mut left_out = 0;
+    for inbox in session.inboxes().await? {
+        let group = inbox.group().as_str();
+        let subjects = inbox.group_subjects(&filter, options.limit as usize).await?;
+        left_out += subjects.left_out;
+        for counted in &subjects.groups {
+            let (subject, count, scheduled) = (&counted.subject, counted.count, counted.scheduled);
+            if session.json {
+                print_json(&json!({
+                    "group": group, "subject": subject, "filter": exact_subject(subject), "count": count,
+                    "scheduled": scheduled, "oldest": time(counted.oldest),
+                }))?;
+            }
+            rows.push(vec![
+                count.to_string(),
+                scheduled.to_string(),
+                age(counted.oldest),
+                clean(group),
+                subject_cell(subject),
+            ]);
+        }
+    }
+    hide_if_empty(&mut rows, 1, "0");
+    match (rows.len(), &filter.states[..]) {
+        _ if session.json => {}
+        (1, [PendingState::Waiting]) => print("No waiting messages.\n")?,
+        (1, _) => print("No messages.\n")?,
+        _ => print(table(&rows))?,
+    }
+    if left_out > 0 {
+        note(&format!(
+            "not shown: {} with other subjects; use --limit",
+            count(left_out, "message")
+        ));
+    }
+    Ok(())
 }
 
 pub(super) async fn blocked<S: Store>(session: &Session<S>, options: &List) -> Result<()> {

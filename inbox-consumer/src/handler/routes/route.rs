@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use inbox_core::input::matches_pattern;
 use inbox_core::reading::CloudEvent;
 use inbox_core::{Message, Result};
 
@@ -391,18 +392,6 @@ impl Route {
             format!("the route {self} is invalid; write `*` alone between dots, and `>` alone after the last dot")
         })
     }
-}
-
-fn matches_pattern(pattern: &str, subject: &str) -> bool {
-    let mut parts = subject.split('.');
-    for wanted in pattern.split('.') {
-        match (wanted, parts.next()) {
-            (">", Some(_)) => return true,
-            (wanted, Some(part)) if wanted == "*" || wanted == part => {}
-            _ => return false,
-        }
-    }
-    parts.next().is_none()
 }
 
 impl From<&str> for Route {
