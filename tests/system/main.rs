@@ -47,6 +47,7 @@ mod time;
 mod timers;
 #[cfg(all(feature = "nats", feature = "postgres"))]
 mod two_primaries;
+mod until_drained;
 
 #[cfg(all(
     feature = "kafka",

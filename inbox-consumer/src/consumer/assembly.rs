@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 use inbox_core::Result;
 
+use super::drain::DrainTask;
 use crate::checkpoints;
 use crate::engine::extension::Extension;
 use crate::engine::options::GroupKind;
@@ -30,16 +31,25 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
     if parts.options.group == GroupKind::Handlers {
         parts.check_taken = outbox_mark::reject_outbox_message;
     }
+    let timers = TimerTasks {
+        home: Arc::clone(&home),
+        schedules,
+    };
+    let timers: Box<dyn Extension> = match parts.drain.clone() {
+        Some(drain) => Box::new(DrainTask {
+            drain,
+            timers,
+            limits: limits.clone(),
+        }),
+        None => Box::new(timers),
+    };
     // Extensions run their startup checks on each shard in this order. Two constraints apply:
     // - `KeepRecords` sets the TTL of new records, so it must precede `OutboxGuard`, which may write a record.
     // - `PurgeTasks` must come last. It measures how long the group has been idle, and the first purges keep records
     //   for that much longer.
     let extensions: Vec<Box<dyn Extension>> = vec![
         Box::new(KeepRecords::new(&parts)),
-        Box::new(TimerTasks {
-            home: Arc::clone(&home),
-            schedules,
-        }),
+        timers,
         Box::new(LimitTasks { home, limits }),
         Box::new(OutboxGuard),
         Box::new(IdGuard::new(&parts)?),

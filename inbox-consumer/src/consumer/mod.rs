@@ -1,6 +1,7 @@
 //! [`Consumer`] and its options.
 
 mod assembly;
+mod drain;
 mod prepared;
 
 use std::fmt;
@@ -19,7 +20,7 @@ use crate::broker::erased::erase;
 use crate::broker::none::NoBroker;
 use crate::engine::counts::{ConsumerCounts, LiveCounts};
 use crate::engine::options::rate::Rate;
-use crate::engine::options::{Checkpointing, Comparison, HandlerInput, Options, Selector, Sources, YEAR};
+use crate::engine::options::{Checkpointing, Comparison, HandlerInput, Options, Selector, Sources, Until, YEAR};
 use crate::engine::parts::{Parts, ShardStore};
 use crate::engine::run::Engine;
 use crate::engine::status::LiveStatus;
@@ -114,6 +115,41 @@ impl<S: Transactions> Consumer<NoBroker, S> {
         let mut consumer = Self::new(NoBroker, inbox);
         consumer.options.sources = Sources::Store;
         consumer
+    }
+
+    /// Runs the jobs, timers and schedules that are due, and then stops. Use this for a worker that cron or a serverless
+    /// platform launches.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use inbox_consumer::Consumer;
+    /// use inbox_core::{BoxError, Inbox, MemoryInbox, NewMessage, Transactions};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")] async fn main() -> inbox_core::Result<()> {
+    /// let jobs = Inbox::new(MemoryInbox::new(), "jobs")?;
+    /// let mut tx = jobs.store().begin().await?;
+    /// jobs.enqueue(&mut tx, NewMessage::new("today", "")?).await?;
+    /// jobs.enqueue(&mut tx, NewMessage::new("tomorrow", "")?.delay(Duration::from_secs(24 * 3600))).await?;
+    /// jobs.store().commit(tx).await?;
+    ///
+    /// let worker = Consumer::from_store(jobs).until_drained();
+    /// let counts = worker.run(async |_, _| Ok::<_, BoxError>(())).await?;
+    /// assert_eq!(counts.processed, 1);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// The consumer also runs jobs and timers that become due while it works, such as those that its handlers create.
+    /// It enqueues the runs of its schedules only once, at startup. It does not wait for:
+    ///
+    /// - delayed jobs, retries and later timers, or the jobs behind them or behind a dead letter with their key;
+    /// - jobs that another consumer has dequeued or that match no route, and timers while another consumer fires them;
+    /// - a pause, a hold, or a rate limit whose next run is more than about a second away.
+    ///
+    /// It does wait through an outage of the store. To set a deadline or stop on a signal, also call
+    /// [`until`](Self::until).
+    pub const fn until_drained(mut self) -> Self {
+        self.options.until = Until::Drained;
+        self
     }
 }
 

@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use crate::engine::job::{Job, Task, WaitLocation};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
+use crate::engine::parts::drain::Drain;
 use crate::engine::scheduler::{Batch, Scheduler};
 use crate::engine::source::broker::BrokerSource;
 use crate::engine::source::standby::Role;
@@ -119,7 +120,9 @@ impl<'p> Dispatcher<'p> {
         }
         let expects_suspects = is_active && self.broker.expects_suspects(&self.scheduler, now);
         self.scheduler.delay_isolated(expects_suspects);
-        let next_take = self.store.start_take(&mut self.scheduler, is_active, now);
+        let drain = parts.drain.as_deref();
+        let may_take = drain.is_none_or(|drain| self.report_to(drain, activity == Status::Paused, now));
+        let next_take = self.store.start_take(&mut self.scheduler, is_active && may_take, now);
         // An operator can pause the group. During a pause:
         // - Broker deliveries stay in memory, because a nack would raise their delivery count and could reorder them.
         // - Messages that came from the store go back to it, where operators can change them.
@@ -153,6 +156,20 @@ impl<'p> Dispatcher<'p> {
         self.broker.start_fetch(&self.scheduler, is_active);
         let times = next_take.into_iter().chain(self.scheduler.next_wake());
         times.fold(now + TICK, Instant::min)
+    }
+
+    /// Tells `drain` if no due message is left. Returns whether to keep dequeuing.
+    fn report_to(&mut self, drain: &Drain, is_paused: bool, now: Instant) -> bool {
+        let is_available = self.parts.shards.iter().all(|shard| shard.health.is_available());
+        if drain.needs_poll(is_available, now) {
+            self.store.poll_now(now);
+        }
+        let has_cycle = drain.has_cycle();
+        let is_at_rest = self.scheduler.is_empty() && !self.store.has_requests();
+        if is_at_rest && (is_paused || has_cycle || self.store.is_drained(now)) {
+            drain.report_idle(is_paused);
+        }
+        !has_cycle
     }
 
     /// Returns [`Status::Working`] if the consumer may request messages, or else the status that explains why not.

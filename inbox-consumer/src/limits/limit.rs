@@ -178,6 +178,11 @@ impl RateLimit {
         Some(run_at)
     }
 
+    /// Returns whether the limit is known to allow no run within [`MAX_WAIT`].
+    pub(super) async fn has_long_wait(&self) -> bool {
+        Instant::now() + MAX_WAIT < self.state.lock().await.next_acquire
+    }
+
     /// Returns an unused permit to this process's local supply.
     pub(super) async fn refund(&self) {
         let mut state = self.state.lock().await;

@@ -21,7 +21,7 @@ use self::limit::{MAX_HOLD_FALLBACK, RateLimit, Wait, Waited};
 use crate::engine::job::decision::{Decision, Requeue};
 use crate::engine::job::{Job, WaitLocation};
 use crate::engine::options::policy::Policy;
-use crate::engine::options::{Options, StepMode, TimeSource};
+use crate::engine::options::{Options, StepMode, TimeSource, Until};
 use crate::engine::parts::rate_limiter::RateLimiter;
 use crate::engine::store::AnyInbox;
 use crate::group::home::Home;
@@ -32,6 +32,7 @@ pub(crate) struct RateLimits {
     consumer_limit: Option<RateLimit>,
     route_limits: Vec<RateLimit>,
     has_steps: bool,
+    until: Until,
 }
 
 impl RateLimits {
@@ -60,6 +61,7 @@ impl RateLimits {
             consumer_limit,
             route_limits,
             has_steps: options.step != StepMode::None,
+            until: options.until,
         }))
     }
 
@@ -77,6 +79,11 @@ impl RateLimits {
 
     fn all(&self) -> impl Iterator<Item = &RateLimit> {
         self.route_limits.iter().chain(&self.consumer_limit)
+    }
+
+    /// Returns the wait reasons of the limits' [backlogs](crate::engine::backlog).
+    pub(crate) fn reasons(&self) -> impl Iterator<Item = &str> {
+        self.all().map(|limit| limit.reason.as_str())
     }
 
     fn route_limit(&self, policy: Option<&Policy>) -> Option<&RateLimit> {
@@ -104,9 +111,14 @@ impl RateLimits {
     ///
     /// The job normally waits in memory, since any other message that we could fetch would be throttled too. The
     /// exception is a leased job on its last attempt. A crash while it waits in memory would use up that attempt, so it
-    /// waits in the store.
+    /// waits in the store. So does a job whose long wait would keep a draining consumer from stopping.
     async fn check_consumer_limit(&self, limit: &RateLimit, job: &Job) -> Option<Decision> {
-        if job.effective_wait_location() == WaitLocation::Store {
+        let may_wait_in_store = match job.effective_wait_location() {
+            WaitLocation::Store => true,
+            WaitLocation::Any => self.until == Until::Drained && limit.has_long_wait().await,
+            WaitLocation::Process => false,
+        };
+        if may_wait_in_store {
             return self.check_route_limit(limit, job).await;
         }
         let run_at = limit.check_in_process(self.inbox()).await?;

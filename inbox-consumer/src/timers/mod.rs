@@ -37,7 +37,7 @@ use self::schedule::Schedule;
 use self::schedule::plan::GRACE_PERIOD;
 pub(crate) use self::slots::Slots;
 use crate::engine::extension::{Background, Extension};
-use crate::engine::options::TimeSource;
+use crate::engine::options::{TimeSource, Until};
 use crate::engine::parts::Parts;
 use crate::engine::store::with_store_timeout;
 use crate::group::home::{Home, HomeLookup, HomeShard};
@@ -70,6 +70,20 @@ pub(crate) struct TimerTasks {
     pub(crate) schedules: Vec<Schedule>,
 }
 
+impl TimerTasks {
+    pub(crate) fn timers(&self, parts: &Arc<Parts>) -> Arc<Timers> {
+        Arc::new(Timers {
+            home: Arc::clone(&self.home),
+            schedules: self.schedules.clone(),
+            parts: Arc::clone(parts),
+            lateness: Lateness::default(),
+            evaluation_requested: Notify::new(),
+            evaluation_lock: Mutex::new(()),
+            unreachable_shard: parking_lot::Mutex::new(UnreachableShard::None),
+        })
+    }
+}
+
 impl Extension for TimerTasks {
     fn check_settings(&self, parts: &Parts) -> Result<()> {
         let inbox = &parts.shards[0].inbox;
@@ -97,15 +111,7 @@ impl Extension for TimerTasks {
         if parts.options.time == TimeSource::Manual {
             return Ok(());
         }
-        let timers = Arc::new(Timers {
-            home: Arc::clone(&self.home),
-            schedules: self.schedules.clone(),
-            parts: Arc::clone(parts),
-            lateness: Lateness::default(),
-            evaluation_requested: Notify::new(),
-            evaluation_lock: Mutex::new(()),
-            unreachable_shard: parking_lot::Mutex::new(UnreachableShard::None),
-        });
+        let timers = self.timers(parts);
         for shard_index in 0..parts.shards.len() {
             let firing = Arc::clone(&timers).fire_loop(shard_index, background.shutdown.clone());
             background.spawn_lease_holder(Box::pin(firing));
@@ -119,7 +125,7 @@ impl Extension for TimerTasks {
 }
 
 /// The timers and schedules of a running consumer.
-struct Timers {
+pub(crate) struct Timers {
     home: Arc<Home>,
     schedules: Vec<Schedule>,
     parts: Arc<Parts>,
@@ -148,6 +154,17 @@ struct ShardTimerState<'a> {
     paused_gauge: Option<meter::Outage>,
 }
 
+impl<'a> ShardTimerState<'a> {
+    fn new(leadership: Leadership<'a>) -> Self {
+        Self {
+            leadership,
+            clock: StoreClock::default(),
+            has_timers: false,
+            paused_gauge: None,
+        }
+    }
+}
+
 /// This process's state for a schedule that it declares.
 struct ScheduleState<'a> {
     schedule: &'a Schedule,
@@ -160,7 +177,10 @@ struct ScheduleState<'a> {
 }
 
 enum NextEvaluation {
+    /// No run is left to enqueue for now.
     After(Duration),
+    /// Runs may still be due.
+    Again(Duration),
     /// The schedules have moved to another shard.
     HomeMoved,
 }
@@ -180,23 +200,14 @@ impl Timers {
             return;
         };
         let mut timer_set = for_consumers::wakeups(&slots_inbox);
-        let mut state = ShardTimerState {
-            leadership,
-            clock: StoreClock::default(),
-            has_timers: false,
-            paused_gauge: None,
-        };
+        let mut state = ShardTimerState::new(leadership);
         stop.run_until_cancelled(shard.started()).await;
         while let Some(may_fire) = stop
             .run_until_cancelled(self.may_fire(shard_index, &slots, &mut state))
             .await
         {
             let delay = match may_fire {
-                Ok(true) => tokio::select! {
-                    biased;
-                    delay = self.fire(shard_index, &slots) => delay,
-                    never = state.leadership.renew_loop() => match never {},
-                },
+                Ok(true) => self.fire(shard_index, &slots, &mut state.leadership).await,
                 Ok(false) if state.has_timers => Ok(MAX_POLL_INTERVAL),
                 Ok(false) => Ok(poll_interval.max(IDLE_POLL_INTERVAL)),
                 Err(error) => Err(error),
@@ -215,6 +226,41 @@ impl Timers {
             }
         }
         state.leadership.resign().await;
+    }
+
+    /// Fires the timers that are due in all shards, unless they are paused or another process is the leader. Waits
+    /// through outages. Like [`fire_loop`](Self::fire_loop), finishes a batch even if `stop` is cancelled.
+    pub(crate) async fn fire_all_due(&self, stop: &CancellationToken) {
+        for (shard_index, shard) in self.parts.shards.iter().enumerate() {
+            let Some(slots) = Slots::of(&shard.inbox, &self.schedules) else {
+                continue;
+            };
+            let Ok(mut state) = Leadership::new(&slots).map(ShardTimerState::new) else {
+                continue;
+            };
+            stop.run_until_cancelled(shard.started()).await;
+            while let Some(may_fire) = stop
+                .run_until_cancelled(self.may_fire(shard_index, &slots, &mut state))
+                .await
+            {
+                let delay = match may_fire {
+                    Ok(true) => self.fire(shard_index, &slots, &mut state.leadership).await,
+                    Ok(false) if shard.health.is_available() => break,
+                    Ok(false) => Ok(MAX_POLL_INTERVAL),
+                    Err(error) => Err(error),
+                };
+                match delay {
+                    Ok(delay) if delay.is_zero() => tokio::task::yield_now().await,
+                    Ok(_) if shard.health.is_available() => break,
+                    Err(error) if !error.is_retryable() => {
+                        warn_poll_failed(shard.inbox.group(), &error);
+                        break;
+                    }
+                    _ => drop(stop.run_until_cancelled(sleep(MAX_POLL_INTERVAL)).await),
+                }
+            }
+            state.leadership.resign().await;
+        }
     }
 
     async fn may_fire(&self, shard_index: usize, slots: &Slots<'_>, state: &mut ShardTimerState<'_>) -> Result<bool> {
@@ -254,14 +300,18 @@ impl Timers {
     }
 
     /// Fires one batch of due timers, and returns the delay before the next batch.
-    async fn fire(&self, shard_index: usize, slots: &Slots<'_>) -> Result<Duration> {
+    async fn fire(&self, shard_index: usize, slots: &Slots<'_>, leadership: &mut Leadership<'_>) -> Result<Duration> {
         let Parts { options, shards, .. } = &*self.parts;
         let location = match self.home.known() {
             _ if shards.iter().any(|shard| !shard.health.is_available()) => ScheduleLocation::Unknown,
             Some(home) if home != shard_index => ScheduleLocation::OtherShard,
             Some(_) | None => ScheduleLocation::ThisShard,
         };
-        let batch = slots.fire_due(location).await?;
+        let batch = tokio::select! {
+            biased;
+            batch = slots.fire_due(location) => batch?,
+            never = leadership.renew_loop() => match never {},
+        };
         self.lateness.record(batch.lateness);
         if batch.needs_evaluation {
             self.evaluation_requested.notify_one();
@@ -273,11 +323,12 @@ impl Timers {
         })
     }
 
-    /// Enqueues the due runs of this consumer's schedules until `stop` is cancelled.
+    /// Enqueues the due runs of this consumer's schedules until `stop` is cancelled. A consumer that stops when it is
+    /// drained returns as soon as each schedule is up to date.
     ///
     /// An evaluation in progress is finished first. An evaluation logs the runs that it skips only after its commit, so
     /// cancelling it could lose that log entry.
-    async fn run_schedules(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn run_schedules(self: Arc<Self>, stop: CancellationToken) {
         let stopped = async {
             stop.cancelled().await;
             self.evaluation_lock.lock().await
@@ -310,7 +361,7 @@ impl Timers {
             wait: None,
         };
         let mut states: Vec<ScheduleState<'_>> = self.schedules.iter().map(new_state).collect();
-        loop {
+        while !states.is_empty() {
             let shard_index = match self.find_home().await {
                 Ok(Some(home)) => home.shard_index,
                 Ok(None) => {
@@ -318,7 +369,11 @@ impl Timers {
                     continue;
                 }
                 Err(error) => {
-                    sleep(delay_after_error(group, &error, EVALUATION_BACKOFF.pause_after(1) * 3)).await;
+                    let delay = delay_after_error(group, &error, EVALUATION_BACKOFF.pause_after(1) * 3);
+                    if self.is_draining() && !error.is_retryable() {
+                        return;
+                    }
+                    sleep(delay).await;
                     continue;
                 }
             };
@@ -328,6 +383,10 @@ impl Timers {
             };
             self.evaluate_while_home(shard_index, &slots, &mut states).await;
         }
+    }
+
+    fn is_draining(&self) -> bool {
+        self.parts.options.until == Until::Drained
     }
 
     /// Returns the [home shard](HomeShard). Returns `None` if a shard is unreachable, or if the shards do not yet agree
@@ -368,11 +427,12 @@ impl Timers {
         }
     }
 
-    /// Evaluates the schedules in this shard until they move to another shard.
-    async fn evaluate_while_home(&self, shard_index: usize, slots: &Slots<'_>, states: &mut [ScheduleState<'_>]) {
+    /// Evaluates the schedules in this shard until they move to another shard, or none is left in `states`.
+    async fn evaluate_while_home(&self, shard_index: usize, slots: &Slots<'_>, states: &mut Vec<ScheduleState<'_>>) {
         let (shard, group) = (&self.parts.shards[shard_index], slots.inbox.group());
         let mut clock = StoreClock::default();
-        while let Some(state) = states.iter_mut().min_by_key(|state| state.next_evaluation) {
+        while let Some((index, state)) = (states.iter_mut().enumerate()).min_by_key(|(_, state)| state.next_evaluation)
+        {
             if timeout_at(state.next_evaluation, self.evaluation_requested.notified())
                 .await
                 .is_ok()
@@ -382,18 +442,25 @@ impl Timers {
                 }
                 continue;
             }
-            let delay = if shard.health.is_available() {
+            let (delay, is_done) = if shard.health.is_available() {
                 match self.evaluate(shard_index, slots, state, &mut clock).await {
-                    Ok(NextEvaluation::After(delay)) => delay,
+                    Ok(NextEvaluation::After(delay)) => (delay, true),
+                    Ok(NextEvaluation::Again(delay)) => (delay, false),
                     Ok(NextEvaluation::HomeMoved) => return,
-                    Err(error) => delay_after_error(group, &error, EVALUATION_BACKOFF.pause_after(1)),
+                    Err(error) => (
+                        delay_after_error(group, &error, EVALUATION_BACKOFF.pause_after(1)),
+                        !error.is_retryable(),
+                    ),
                 }
             } else {
                 state.wait = None;
                 state.last_evaluated = None;
-                EVALUATION_BACKOFF.pause_after(1)
+                (EVALUATION_BACKOFF.pause_after(1), false)
             };
             state.next_evaluation = Instant::now() + delay;
+            if is_done && self.is_draining() {
+                states.remove(index);
+            }
         }
     }
 
@@ -418,7 +485,7 @@ impl Timers {
         match self.find_home().await? {
             Some(home) if home.shard_index == shard_index => context.home_since = home.since,
             Some(_) => return Ok(NextEvaluation::HomeMoved),
-            None => return Ok(NextEvaluation::After(EVALUATION_BACKOFF.pause_after(1) * 3)),
+            None => return Ok(NextEvaluation::Again(EVALUATION_BACKOFF.pause_after(1) * 3)),
         }
         context.is_paused |= self.parts.shards[shard_index].pause.is_on();
         if context.is_paused {
@@ -426,7 +493,7 @@ impl Timers {
         }
         let _guard = self.evaluation_lock.lock().await;
         let Some(evaluation) = slots.evaluate(state.schedule, context, state.last_evaluated).await? else {
-            return Ok(NextEvaluation::After(MIN_EVALUATION_INTERVAL));
+            return Ok(NextEvaluation::Again(MIN_EVALUATION_INTERVAL));
         };
         state.wait = None;
         if context.is_paused {
@@ -435,7 +502,7 @@ impl Timers {
         state.last_evaluated = Some(context.now);
         self.lateness.record(evaluation.lateness);
         if evaluation.due <= context.now {
-            return Ok(NextEvaluation::After(Duration::ZERO));
+            return Ok(NextEvaluation::Again(Duration::ZERO));
         }
         let remaining = since(context.now, evaluation.due).saturating_sub(read_at.elapsed());
         Ok(NextEvaluation::After(
@@ -449,11 +516,15 @@ fn delay_after_error(group: &ConsumerGroup, error: &Error, default: Duration) ->
     if error.is_retryable() {
         return default;
     }
+    warn_poll_failed(group, error);
+    PERMANENT_ERROR_DELAY
+}
+
+fn warn_poll_failed(group: &ConsumerGroup, error: &Error) {
     tracing::warn!(
         code = "timer_poll_failed",
         %group, error = format!("{error:#}"),
         help = "Fix the cause in `error`. Timers and schedules are late until then.",
         "could not fire this group's timers; they are not lost, and will be retried later"
     );
-    PERMANENT_ERROR_DELAY
 }

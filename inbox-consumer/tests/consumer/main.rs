@@ -84,6 +84,7 @@ mod test_kit;
 mod timers;
 mod troubles;
 mod unknown_types;
+mod until_drained;
 mod upgrade_recipes;
 mod waits;
 mod workers;

@@ -8,9 +8,10 @@ use inbox_core::{
     BoxError, Cancellation, Error, ErrorKind, Inbox, MemoryInbox, Message, MessageId, NewMessage, PendingState, Timer,
     Transactions, Upkeep,
 };
-use inbox_test_support::warnings;
+use inbox_test_support::{Logs, warnings};
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
+use tracing::Level;
 
 use crate::store::{Effects, Setup, Store, Tx, handle};
 
@@ -328,4 +329,40 @@ async fn paused_timers_wait_for_the_messages_that_cancel_them() {
         tokio::join!(consumer.run(handler), operator).0.unwrap();
         assert_eq!(effects(&inbox), ["remind-0"]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancel_stops_a_running_step_and_logs_that() {
+    async fn export(name: String, inbox: &Billing) -> Result<(), BoxError> {
+        sleep(20 * SECOND).await;
+        let mut tx = inbox.store().begin().await?;
+        tx.apply(move |effects| effects.push(name));
+        Ok(inbox.store().commit(tx).await?)
+    }
+    let (logs, _collecting) = Logs::collect(&[("", Level::INFO)]);
+    let inbox = billing();
+    let mut tx = inbox.store().begin().await.unwrap();
+    let job = NewMessage::new("job", "job").unwrap().subject("export");
+    inbox.enqueue(&mut tx, job).await.unwrap();
+    inbox.store().commit(tx).await.unwrap();
+    set(&inbox, timer("timer", "timer", Duration::ZERO).subject("export")).await;
+
+    let operator = async {
+        sleep(5 * SECOND).await;
+        let mut tx = inbox.store().begin().await.unwrap();
+        let result = inbox.cancel(&mut tx, MessageId::new("job").unwrap()).await;
+        inbox.store().commit(tx).await.unwrap();
+        assert_eq!(
+            [result.unwrap(), cancel(&inbox, "timer").await],
+            [Cancellation::Interrupted; 2]
+        );
+    };
+    let consumer = Consumer::from_store(inbox.clone()).concurrency(2).until_drained();
+    let run = consumer.run_parallel(Routes::new(inbox.clone()).on_step("export", export));
+    let (counts, ()) = tokio::join!(Box::pin(run), operator);
+    assert_eq!((counts.unwrap().lost_leases, effects(&inbox).len()), (0, 0));
+    for id in ["message_id=\"job\"", "message_id=\"timer\""] {
+        assert_eq!(logs.count_lines(&["INFO", "stopped a running step", id]), 1);
+    }
+    assert_eq!(logs.count_lines(&["WARN"]), 0);
 }

@@ -90,6 +90,15 @@ pub(crate) struct Options {
     pub(crate) rate: Option<Rate>,
     pub(crate) policies: Policies,
     pub(crate) time: TimeSource,
+    pub(crate) until: Until,
+}
+
+/// When the consumer stops.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Until {
+    Shutdown,
+    /// Also stop when nothing is due any more.
+    Drained,
 }
 
 /// The clock that drives timers and rate limits.
@@ -184,6 +193,7 @@ impl Default for Options {
             rate: None,
             policies: Policies::default(),
             time: TimeSource::Store,
+            until: Until::Shutdown,
         }
     }
 }

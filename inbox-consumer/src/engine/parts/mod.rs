@@ -1,6 +1,7 @@
 //! [`Parts`]: the state that the sources and workers of a running consumer share.
 
 pub(crate) mod commits;
+pub(crate) mod drain;
 pub(crate) mod gap_check;
 mod leases;
 mod lock_timeouts;
@@ -18,6 +19,7 @@ use inbox_core::{Error, ErrorKind, Inbox, InboxStore, PendingMessage, Result, Sc
 use tokio::sync::{Mutex, Notify, watch};
 use tokio_util::sync::CancellationToken;
 
+use self::drain::Drain;
 use self::gap_check::GapCheckStatus;
 use self::lock_timeouts::LockTimeouts;
 use self::lookup_batcher::LookupBatcher;
@@ -27,7 +29,7 @@ use self::throttle::Throttle;
 use crate::broker::erased::AnyBroker;
 use crate::engine::acks::Acknowledger;
 use crate::engine::counts::LiveCounts;
-use crate::engine::options::{Checkpointing, Options};
+use crate::engine::options::{Checkpointing, Options, Until};
 use crate::engine::outage::{BrokerHealth, StoreHealth};
 use crate::engine::parts::commits::Commits;
 use crate::engine::parts::leases::Leases;
@@ -52,6 +54,8 @@ pub(crate) struct Parts {
     /// Validates each dequeued message. An error means that the message is not meant for this consumer, and stops the
     /// consumer.
     pub(crate) check_taken: fn(&PendingMessage) -> Result<()>,
+    /// Set if the consumer stops when nothing is due any more.
+    pub(crate) drain: Option<Arc<Drain>>,
     pub(crate) counts: LiveCounts,
     pub(crate) status: LiveStatus,
     /// Cancelled when the shutdown begins.
@@ -174,6 +178,7 @@ impl Parts {
         Ok(Self {
             rate_limiter: None,
             check_taken: |_| Ok(()),
+            drain: (options.until == Until::Drained).then(Arc::default),
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
             shards: stores.into_iter().map(shard).collect(),
             commits,

@@ -17,6 +17,7 @@ use crate::engine::job::late_id::{error_to_store, id_marker_to_keep};
 use crate::engine::job::log::{self, LogContext};
 use crate::engine::job::{BatchLimit, DeliveryNumber, Job, Origin, ParkReason, Prefetch, Progress, Task, WaitingFor};
 use crate::engine::options::{TimeSource, YEAR};
+use crate::engine::parts::drain::Turn;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::{FinishedBatch, KeyPosition, Reservation};
 use crate::engine::store::with_store_timeout;
@@ -117,6 +118,12 @@ impl<'p> ResultCollector<'p> {
     }
 
     pub(crate) async fn apply(&mut self, job: Job, decision: Decision) -> Result<()> {
+        let turn = match decision {
+            Decision::Done(_) | Decision::Dead(_) => Some(Turn::Finished),
+            Decision::Retry(..) | Decision::Postpone(..) => Some(Turn::Returned(job.message().id)),
+            Decision::DelayInStore(_, delay) => Some(Turn::Reserved(delay)),
+            _ => None,
+        };
         // Box the rare cases to keep this future small, since every message goes through it.
         match decision {
             Decision::Done(done @ Done::Parked(ParkReason::Dead | ParkReason::InDoubt)) => {
@@ -156,6 +163,9 @@ impl<'p> ResultCollector<'p> {
                 }
                 self.finish_job(job, Reply::None);
             }
+        }
+        if let (Some(drain), Some(turn)) = (&self.parts.drain, turn) {
+            drain.record(turn);
         }
         Ok(())
     }

@@ -15,10 +15,11 @@ use tracing::Span;
 use super::blocking;
 use super::idle::IdleTime;
 use super::transaction::{Abort, claimed};
-use crate::engine::job::{Job, Origin, Progress, Stepped};
+use crate::engine::job::{Job, Origin, Progress, Stepped, log};
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 use crate::engine::worker::guard::{TIMEOUT_HINT, classify, guarded};
+use crate::engine::worker::transaction::is_processed;
 
 /// The application's code: its handlers, and its steps (hooks that run before the transaction).
 ///
@@ -71,8 +72,7 @@ async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
         job.may_start_step = false;
         shard.leases.mark_spent(lease);
     }
-    let _time = meter::time(shard.inbox.group(), "prepare");
-    let _running = parts.status.track_call();
+    let measured = (meter::time(shard.inbox.group(), "prepare"), parts.status.track_call());
     let timeout = job.timeout(parts.options.handler_timeout);
     tokio::select! {
         biased;
@@ -81,6 +81,15 @@ async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
             Err(error) => job.progress = Progress::Failed(classify(&shard.inbox, error)),
         },
         () = shard.leases.lost(lease), if is_leased => job.progress = Progress::LeaseLost,
+    }
+    drop(measured);
+    // If the message is still pending, we warn about the lost lease later.
+    if matches!(job.progress, Progress::LeaseLost) && matches!(Box::pin(is_processed(shard, job)).await, Ok(true)) {
+        log::event!(
+            INFO,
+            job,
+            "stopped a running step, because its message was canceled or another instance has finished it"
+        );
     }
 }
 

@@ -144,7 +144,16 @@ impl<'p> StoreSource<'p> {
 
     /// Returns whether the store had no due message, and none is known to have become due since.
     pub(crate) fn is_drained(&self, now: Instant) -> bool {
-        self.requests.is_empty() && self.polling.is_idle(now)
+        !self.has_requests() && self.polling.is_idle(now)
+    }
+
+    pub(crate) fn has_requests(&self) -> bool {
+        !self.requests.is_empty()
+    }
+
+    /// Asks for a dequeue. We are not [drained](Self::is_drained) until that dequeue has finished.
+    pub(crate) fn poll_now(&mut self, now: Instant) {
+        self.polling.add_due_times(DueTimes::now(), now);
     }
 
     /// Starts a dequeue if there is capacity. If it is too early to poll, returns when to try again.

@@ -1,0 +1,103 @@
+//! [`Drain`]: tells a consumer that runs [until drained](crate::Consumer::until_drained) when no due message is left.
+//!
+//! An empty dequeue is the usual sign. It may never come if messages keep failing, because one can be due again by the
+//! time another has failed. We therefore also watch for a *cycle*: a message returns to the store twice, and none has
+//! finished in between. Messages are dequeued in the order of their due times, so all others have then had their turn.
+
+use std::time::Duration;
+
+use foldhash::HashMap;
+use inbox_core::MessageId;
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+use tokio::time::Instant;
+
+#[derive(Default)]
+pub(crate) struct Drain(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    /// Increases when a message finishes, and when we begin to look for due messages. Either can reveal new work.
+    epoch: u64,
+    finished: u64,
+    /// The messages that failed or were postponed, each with the `epoch` in which that last happened.
+    returned: HashMap<MessageId, u64>,
+    /// The latest `epoch` that had a cycle.
+    cycle: Option<u64>,
+    /// The latest start time that a rate limit has reserved for a message that waits in the store.
+    reserved_until: Option<Instant>,
+    waiter: Option<oneshot::Sender<()>>,
+    /// Whether we have asked for a dequeue on behalf of the `waiter`. An earlier dequeue proves nothing.
+    has_polled: bool,
+}
+
+/// What has become of a message.
+#[derive(Clone, Copy)]
+pub(crate) enum Turn {
+    /// It is processed or a dead letter.
+    Finished,
+    /// It failed or was postponed, and will be due again.
+    Returned(MessageId),
+    /// It waits in the store for this long, until the start time that a rate limit has reserved for it.
+    Reserved(Duration),
+}
+
+impl Drain {
+    pub(crate) fn record(&self, turn: Turn) {
+        let state = &mut *self.0.lock();
+        match turn {
+            Turn::Finished => {
+                state.finished += 1;
+                state.epoch += 1;
+            }
+            Turn::Returned(id) => {
+                if state.returned.insert(id, state.epoch) == Some(state.epoch) {
+                    state.cycle = Some(state.epoch);
+                }
+            }
+            Turn::Reserved(delay) => state.reserved_until = state.reserved_until.max(Some(Instant::now() + delay)),
+        }
+    }
+
+    /// Returns a number that grows when a message finishes, or returns to the store for the first time.
+    pub(crate) fn progress(&self) -> u64 {
+        let state = self.0.lock();
+        state.finished + state.returned.len() as u64
+    }
+
+    /// Returns a future that completes once every message that is due has had its turn, or the group is paused.
+    pub(crate) fn wait(&self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        let state = &mut *self.0.lock();
+        (state.waiter, state.has_polled) = (Some(sender), false);
+        receiver
+    }
+
+    /// Returns whether the main loop must ask for a dequeue now. A dequeue skips unavailable shards, so we need another
+    /// one after an outage.
+    pub(crate) fn needs_poll(&self, is_available: bool, now: Instant) -> bool {
+        let state = &mut *self.0.lock();
+        if !is_available || state.reserved_until.is_some_and(|time| now < time) {
+            state.has_polled = false;
+        } else if state.waiter.is_some() && !state.has_polled {
+            state.has_polled = true;
+            state.epoch += 1;
+            return true;
+        }
+        false
+    }
+
+    /// Returns whether only messages that have had their turn are due. The main loop then stops dequeuing.
+    pub(crate) fn has_cycle(&self) -> bool {
+        let state = self.0.lock();
+        state.cycle == Some(state.epoch)
+    }
+
+    /// Ends the [`wait`](Self::wait), unless it still needs a dequeue. Call this while no message is in progress.
+    pub(crate) fn report_idle(&self, is_paused: bool) {
+        let state = &mut *self.0.lock();
+        if let Some(waiter) = state.waiter.take_if(|_| state.has_polled || is_paused) {
+            let _ = waiter.send(());
+        }
+    }
+}
