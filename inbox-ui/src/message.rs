@@ -146,7 +146,7 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
                 @else if pending.error.is_empty() { "None yet" }
                 @else { "None counted. The count starts again when an operator retries a message." }
             }
-            @if !message.subject.is_empty() { dt { "Subject" } dd { (message.subject) } }
+            @if !message.subject.is_empty() { dt { "Subject" } dd { (input::exact_subject(&message.subject)) } }
             @if !message.origin.is_empty() { dt { "Position at the broker" } dd { (message.origin) } }
             @if let Some(key) = &pending.ordering_key { dt { "Ordering key" } dd { (key) } }
             @if let Some(at) = message.published_at { dt { "Published" } dd { (absolute(at)) } }

@@ -4,6 +4,7 @@ use std::borrow::Cow;
 use std::io::{IsTerminal, stdout};
 use std::time::SystemTime;
 
+use inbox::input::exact_subject;
 use inbox::ui::PayloadText;
 use inbox::{BlockedKey, Inbox, Key, MessageId, PendingMessage, PendingState, Record};
 use serde_json::{Value, json};
@@ -253,7 +254,7 @@ fn message(pending: &PendingMessage) -> Option<String> {
     let mut text = [
         field("message id", &message.original_id),
         field("id", &message.id.to_string()),
-        field("subject", &message.subject),
+        field("subject", &exact_subject(&message.subject)),
         field("key", pending.ordering_key.as_deref().unwrap_or_default()),
         field("origin", &message.origin),
         field("published", &message.published_at.map(time).unwrap_or_default()),

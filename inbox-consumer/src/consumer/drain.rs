@@ -81,7 +81,11 @@ impl Task {
         for shard in self.parts.shards.iter().filter(|shard| !shard.pause.is_on()) {
             for reason in &self.reasons {
                 let mut backlog = Backlog::new(shard, reason);
-                while backlog.search(1).await.is_err_and(|error| error.is_retryable()) {
+                while let Err(error) = backlog.search(1).await {
+                    if !error.is_retryable() {
+                        self.drain.fail(error);
+                        break;
+                    }
                     sleep(RETRY_DELAY).await;
                 }
             }

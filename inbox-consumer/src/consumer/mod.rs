@@ -138,15 +138,17 @@ impl<S: Transactions> Consumer<NoBroker, S> {
     /// # Ok(()) }
     /// ```
     ///
-    /// The consumer also runs jobs and timers that become due while it works, such as those that its handlers create.
-    /// It enqueues the runs of its schedules only once, at startup. It does not wait for:
+    /// The consumer also runs jobs that become due while it works, such as those that its handlers create. It fires
+    /// timers at startup and whenever no job is due, and enqueues the runs of its schedules only at startup. It does not
+    /// wait for:
     ///
     /// - delayed jobs, retries and later timers, or the jobs behind them or behind a dead letter with their key;
     /// - jobs that another consumer has dequeued or that match no route, and timers while another consumer fires them;
     /// - a pause, a hold, or a rate limit whose next run is more than about a second away.
     ///
     /// It does wait through an outage of the store. To set a deadline or stop on a signal, also call
-    /// [`until`](Self::until).
+    /// [`until`](Self::until). The run fails if it is stopped during an outage, or if a permanent error keeps a timer
+    /// or schedule from running.
     pub const fn until_drained(mut self) -> Self {
         self.options.until = Until::Drained;
         self

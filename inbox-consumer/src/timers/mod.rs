@@ -37,7 +37,7 @@ use self::schedule::Schedule;
 use self::schedule::plan::GRACE_PERIOD;
 pub(crate) use self::slots::Slots;
 use crate::engine::extension::{Background, Extension};
-use crate::engine::options::{TimeSource, Until};
+use crate::engine::options::TimeSource;
 use crate::engine::parts::Parts;
 use crate::engine::store::with_store_timeout;
 use crate::group::home::{Home, HomeLookup, HomeShard};
@@ -254,6 +254,7 @@ impl Timers {
                     Ok(_) if shard.health.is_available() => break,
                     Err(error) if !error.is_retryable() => {
                         warn_poll_failed(shard.inbox.group(), &error);
+                        self.end_drain(error);
                         break;
                     }
                     _ => drop(stop.run_until_cancelled(sleep(MAX_POLL_INTERVAL)).await),
@@ -370,7 +371,7 @@ impl Timers {
                 }
                 Err(error) => {
                     let delay = delay_after_error(group, &error, EVALUATION_BACKOFF.pause_after(1) * 3);
-                    if self.is_draining() && !error.is_retryable() {
+                    if self.end_drain(error) {
                         return;
                     }
                     sleep(delay).await;
@@ -385,8 +386,10 @@ impl Timers {
         }
     }
 
-    fn is_draining(&self) -> bool {
-        self.parts.options.until == Until::Drained
+    /// Makes a consumer that stops when it is drained end with `error`, if that is permanent. Returns whether it will.
+    fn end_drain(&self, error: Error) -> bool {
+        let drain = self.parts.drain.as_ref().filter(|_| !error.is_retryable());
+        drain.map(|drain| drain.fail(error)).is_some()
     }
 
     /// Returns the [home shard](HomeShard). Returns `None` if a shard is unreachable, or if the shards do not yet agree
@@ -449,7 +452,7 @@ impl Timers {
                     Ok(NextEvaluation::HomeMoved) => return,
                     Err(error) => (
                         delay_after_error(group, &error, EVALUATION_BACKOFF.pause_after(1)),
-                        !error.is_retryable(),
+                        self.end_drain(error),
                     ),
                 }
             } else {
@@ -458,7 +461,7 @@ impl Timers {
                 (EVALUATION_BACKOFF.pause_after(1), false)
             };
             state.next_evaluation = Instant::now() + delay;
-            if is_done && self.is_draining() {
+            if is_done && self.parts.drain.is_some() {
                 states.remove(index);
             }
         }

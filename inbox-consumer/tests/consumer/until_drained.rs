@@ -1,9 +1,11 @@
 //! Workers that run what is due and exit.
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use inbox_consumer::{Consumer, ConsumerCounts, Missed, NoBroker, Route, Routes, Schedule};
-use inbox_core::{BoxError, Error, Inbox, MemoryInbox, NewMessage, Pending, Take, Timer, Transactions};
+use inbox_core::{BoxError, Error, ErrorKind, Inbox, MemoryInbox, NewMessage, Pending, Take, Timer, Transactions};
+use inbox_test_support::Logs;
 use tokio::time::{sleep, timeout};
 
 use crate::store::{Effects, Store, Tx, handle};
@@ -288,10 +290,35 @@ async fn outage_is_not_mistaken_for_an_empty_queue() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn until_sets_a_deadline() {
+async fn deadline_during_an_outage_fails_the_run() {
     let store = Store::new();
     store.set_down(true);
     let worker = Consumer::from_store(Inbox::new(store, "billing").unwrap()).until_drained();
     let run = worker.until(sleep(MINUTE)).run(handle);
-    assert_eq!(timeout(HOUR, Box::pin(run)).await.unwrap().unwrap().processed, 0);
+    let error = timeout(HOUR, Box::pin(run)).await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Unavailable);
+}
+
+#[tokio::test(start_paused = true)]
+async fn timer_that_cannot_fire_fails_the_run() {
+    let store = Store::with_checkpoints();
+    add(
+        &Inbox::new(store.memory.clone(), "billing").unwrap(),
+        [],
+        [timer("timer")],
+    )
+    .await;
+    store.denies_leases.store(true, Ordering::Relaxed);
+    let worker = Consumer::from_store(Inbox::new(store, "billing").unwrap()).until_drained();
+    let error = timeout(HOUR, Box::pin(worker.run(handle))).await.unwrap().unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Denied);
+}
+
+#[tokio::test(start_paused = true)]
+async fn job_without_a_route_is_reported_by_each_launch() {
+    let inbox = billing();
+    add(&inbox, jobs("mistyped", 3), []).await;
+    let (logs, _collecting) = Logs::warnings();
+    launch(worker(&inbox), routes()).await;
+    assert_eq!(logs.count("enqueued_type_unknown"), 1);
 }

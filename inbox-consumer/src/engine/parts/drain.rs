@@ -7,7 +7,7 @@
 use std::time::Duration;
 
 use foldhash::HashMap;
-use inbox_core::MessageId;
+use inbox_core::{Error, ErrorKind, MessageId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
@@ -29,6 +29,8 @@ struct State {
     waiter: Option<oneshot::Sender<()>>,
     /// Whether we have asked for a dequeue on behalf of the `waiter`. An earlier dequeue proves nothing.
     has_polled: bool,
+    /// The first error that has left due work undone.
+    error: Option<Error>,
 }
 
 /// What has become of a message.
@@ -57,6 +59,20 @@ impl Drain {
             }
             Turn::Reserved(delay) => state.reserved_until = state.reserved_until.max(Some(Instant::now() + delay)),
         }
+    }
+
+    /// Records that `error` keeps some due work from running. The consumer finishes the rest, and then fails.
+    pub(crate) fn fail(&self, error: Error) {
+        self.0.lock().error.get_or_insert(error);
+    }
+
+    /// Returns the error with which a stopped consumer must end. Its launcher sees only the result, and would otherwise
+    /// take the run for a success.
+    pub(crate) fn take_error(&self, is_available: bool) -> Option<Error> {
+        let outage = "the worker was stopped while its store was unavailable, so due work may be left; nothing is lost, \
+                      and the next launch runs it";
+        let error = self.0.lock().error.take();
+        error.or_else(|| (!is_available).then(|| Error::new(ErrorKind::Unavailable, outage)))
     }
 
     /// Returns a number that grows when a message finishes, or returns to the store for the first time.

@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::job::{Job, Task, log};
-use crate::engine::options::{Options, Sources};
+use crate::engine::options::{Options, Sources, Until};
 use crate::engine::outage::LogThrottle;
 use crate::stored_texts::StoredError;
 
@@ -70,7 +70,9 @@ impl UnknownTypes {
             let text = format!("{problem}; add one and retry it, or ignore its type with `Routes::ignore`");
             return Some(Task::Fail(Error::poison(text)));
         }
-        if waited >= WARN_THRESHOLD && self.warnings.allows(WARN_THRESHOLD) {
+        // A consumer that stops when it is drained never runs long enough to reach the threshold.
+        let is_overdue = waited >= WARN_THRESHOLD || options.until == Until::Drained;
+        if is_overdue && self.warnings.allows(WARN_THRESHOLD) {
             log::warn!(
                 job,
                 code = "enqueued_type_unknown",
