@@ -66,6 +66,11 @@ macro_rules! event {
     };
 }
 
+/// Logs an expected event about the job in its first argument.
+macro_rules! info {
+    ($($all:tt)+) => { $crate::engine::job::log::event!(INFO, $($all)+) };
+}
+
 /// Logs a warning about the job in its first argument.
 macro_rules! warning {
     ($($all:tt)+) => { $crate::engine::job::log::event!(WARN, $($all)+) };
@@ -77,7 +82,7 @@ macro_rules! error {
 }
 
 // The macro is defined as `warning` because `use warn` would be ambiguous with the built-in `#[warn]` attribute.
-pub(crate) use {error, event, warning as warn};
+pub(crate) use {error, event, info, warning as warn};
 
 /// Identifies a message in log events after its job has been dropped.
 #[derive(Clone)]

@@ -85,8 +85,7 @@ async fn run_step(step: &impl Step, StepCall { parts, job }: StepCall<'_>) {
     drop(measured);
     // If the message is still pending, we warn about the lost lease later.
     if matches!(job.progress, Progress::LeaseLost) && matches!(Box::pin(is_processed(shard, job)).await, Ok(true)) {
-        log::event!(
-            INFO,
+        log::info!(
             job,
             "stopped a running step, because its message was canceled or another instance has finished it"
         );
