@@ -122,6 +122,8 @@ async fn consume<L: Ledger>(
             serde_json::from_slice(&message.payload).map_or(0, |order: Payload| shard_of(&order.customer_id))
         })
         .shard_version(0)
+        // Invoices are independent, so a dead letter need not stop the others with its Kafka key.
+        .unordered()
         .batch(args.batch.map_or(100, usize::from))
         .concurrency(args.workers.get())
         // Short pauses, so that the example ends soon. The defaults suit most services.

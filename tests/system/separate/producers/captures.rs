@@ -31,6 +31,10 @@ impl Capture {
         subjects.dedup();
         subjects
     }
+
+    pub(crate) fn tombstones(&self) -> usize {
+        self.messages.iter().filter(|message| message.payload.is_none()).count()
+    }
 }
 
 #[derive(Deserialize)]

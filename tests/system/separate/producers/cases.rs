@@ -142,7 +142,9 @@ fn the_defaults_give_the_right_effects_or_dead_letters() {
             Repeats => assert_eq!(seen.effects.len(), effects.len() + 1),
             DeadLetters => {
                 assert!(seen.effects.is_empty(), "{seen:?}");
-                assert_eq!(seen.dead_letters.len(), CAPTURES[capture].messages.len());
+                // A tombstone's position serves as its id.
+                let without_id = CAPTURES[capture].messages.len() - CAPTURES[capture].tombstones();
+                assert_eq!(seen.dead_letters.len(), without_id);
                 for error in &seen.dead_letters {
                     assert_leads_to_the_id(error, capture);
                 }

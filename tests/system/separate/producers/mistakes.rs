@@ -20,7 +20,7 @@ fn messages_without_a_readable_type_become_dead_letters() {
     let field = |name| Route::json_field(name, "paid");
     let header = |name| Route::header(name, "paid");
     for (capture, recipe, route, found) in [
-        ("confluent-json", recipes::confluent_json(), field("type"), "five bytes"),
+        ("confluent-json", recipes::confluent_json(), field("type"), "not UTF-8"),
         ("masstransit", recipes::masstransit(), field("messageType"), "sentTime"),
         ("debezium-cdc", recipes::debezium_changes(), field("op"), "schema"),
         ("spring-kafka", recipes::spring(), header("__typeid__"), "__TypeId__"),
