@@ -102,6 +102,8 @@ async fn consume(broker: impl Broker, database: &str, killer: &str) {
         .batch(10)
         .concurrency(3)
         .attempts(3)
+        // The tests expect an effect for every other message, including those with a dead letter's Kafka key.
+        .dead_letters_release_keys()
         .shutdown_timeout(Duration::from_secs(1))
         .until(async { drop(closed.await) })
         .run(async |tx, message| {

@@ -27,7 +27,9 @@ fn messages_without_a_readable_type_become_dead_letters() {
         ("nest-amqp", recipes::nest(), Route::cloud_event("paid"), "pattern"),
     ] {
         let routes = Routes::new(()).on("timer", note).on(route, note).ignore_unknown();
-        let seen = Replay::new(capture, recipe.ids, routes).run();
+        let mut replay = Replay::new(capture, recipe.ids, routes);
+        replay.ignores_payloads = recipe.ignores_payloads;
+        let seen = replay.run();
         assert!(seen.effects.is_empty(), "{seen:?}");
         let is_untyped = |error: &String| error.contains("cannot read the type");
         assert!(seen.dead_letters.iter().all(is_untyped), "{capture}: {seen:?}");
