@@ -6,7 +6,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 #[cfg(doc)]
 use inbox_core::ErrorKind;
-use inbox_core::{Message, Result};
+use inbox_core::{Message, MessageId, Result};
 
 use super::{FetchLimit, Fetched};
 
@@ -172,6 +172,11 @@ pub struct LogProgress {
     /// The position up to which messages were acked by clients that [use a different database](Log::work_for) than this
     /// client. Zero if the broker knows of no such client.
     pub foreign_until: u64,
+    /// The highest position that the partition's previous owner acked, and the id that it derived for that message.
+    /// `None` if unknown. Report it if you report [`own_since`](Self::own_since).
+    ///
+    /// If the consumer derives another id, it cannot find that owner's records, and does not rerun its messages.
+    pub inherited_ack: Option<(u64, MessageId)>,
     /// An opaque epoch, which tells the consumer when its earlier observations of the partition no longer hold.
     ///
     /// Change it whenever the [floor](Self::floor) (the committed offset) may have jumped, or the log may have been
@@ -199,6 +204,7 @@ impl LogProgress {
             last_number: None,
             own_since: None,
             foreign_until: 0,
+            inherited_ack: None,
             tenure: tenure.into(),
             filter: String::new(),
             is_over: false,

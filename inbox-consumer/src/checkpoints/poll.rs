@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::evidence::{CommitTicket, Seal, notes, required_seal_time};
 use super::servers::{Failure, ShardContext};
-use super::shards::PeerCheck;
+use super::shards::PeerCheckpoints;
 use crate::broker::LogProgress;
 
 pub(super) struct ShardPoll<'s> {
@@ -30,7 +30,7 @@ pub(super) struct ShardPoll<'s> {
     /// [`advance_seal`](Self::advance_seal).
     pub(super) commit_ticket: CommitTicket,
     pub(super) progress: BTreeMap<Arc<str>, LogProgress>,
-    pub(super) peer_check: PeerCheck<'s>,
+    pub(super) peers: Mutex<PeerCheckpoints<'s>>,
     /// The stored checkpoints, by partition.
     stored: BTreeMap<String, Vec<Checkpoint>>,
     sealed_at: Option<SystemTime>,
@@ -51,7 +51,7 @@ impl<'s> ShardPoll<'s> {
         table: CheckpointTable<'s>,
         progress: Vec<LogProgress>,
         broker_timeouts: u64,
-        peer_check: PeerCheck<'s>,
+        peers: PeerCheckpoints<'s>,
     ) -> Result<Self> {
         let (checkpoints, mut stored) = (table.checkpoints()?, BTreeMap::<_, Vec<_>>::new());
         let sealed_at = required_seal_time(&checkpoints);
@@ -70,7 +70,7 @@ impl<'s> ShardPoll<'s> {
             database_name: table.database_name()?,
             commit_ticket: seal.ticket(),
             progress: progress.into_iter().map(by_name).collect(),
-            peer_check,
+            peers: Mutex::new(peers),
             stored,
             sealed_at,
             kept_since: OnceCell::new(),

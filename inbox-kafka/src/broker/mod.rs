@@ -156,8 +156,9 @@ impl Kafka {
         }
         drop(assignment);
         let fetched = deliveries.into_iter().map(|(tenure, log_position, delivery)| {
-            let position = delivery.position;
-            let mut fetched = delivery.received.identify(&self.ids, Receipt { tenure, position });
+            let (position, id) = (delivery.position, None);
+            let mut fetched = delivery.received.identify(&self.ids, Receipt { tenure, position, id });
+            fetched.receipt.id = Some(fetched.message.id);
             fetched.deliveries = delivery.count;
             fetched.is_suspect = delivery.is_suspect;
             fetched.position = log_position;
@@ -316,7 +317,7 @@ fn ack(assignment: &mut Assignment, delivery: &Committed<Receipt>) -> Result<()>
         let text = "Kafka has revoked the partition; its next owner will skip the message as a duplicate";
         return Err(Error::new(ErrorKind::Unavailable, text));
     };
-    partition.ack(receipt.position, database);
+    partition.ack(receipt.position, receipt.id, database);
     Ok(())
 }
 

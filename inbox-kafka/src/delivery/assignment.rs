@@ -8,6 +8,7 @@ use std::time::Instant;
 
 use inbox_consumer::FetchLimit;
 use inbox_consumer::broker::{LogPosition, LogProgress};
+use inbox_core::MessageId;
 
 use super::commit::Commit;
 use super::database_tag::DatabaseName;
@@ -24,6 +25,8 @@ const BUFFER_BYTES: usize = 8 << 20;
 pub struct Receipt {
     pub(crate) tenure: Tenure,
     pub(crate) position: Position,
+    /// Set once the id source has run.
+    pub(crate) id: Option<MessageId>,
 }
 
 /// Identifies one period of owning a partition, from assignment to revocation. Unique within this process.

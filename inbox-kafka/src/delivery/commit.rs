@@ -1,9 +1,12 @@
 //! [`Commit`] is a committed offset together with the state that we store in its metadata string.
 
+use inbox_core::MessageId;
+
 use super::crashes::CrashMarker;
 use super::database_tag::DatabaseTag;
 
 const SINCE_PREFIX: &str = "inbox-since:";
+const ACK_PREFIX: &str = "inbox-ack:";
 
 /// A partition's committed offset and metadata, which Kafka stores for the partition's next owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,6 +17,9 @@ pub(crate) struct Commit {
     /// operator reset the offset or because Kafka deleted them before we read them.
     pub(crate) since: i64,
     pub(crate) tag: Option<DatabaseTag>,
+    /// The highest offset that the last owner acked, and the id that it derived for that message. It shows the next
+    /// owner whether they derive ids in the same way. Older versions ignore this field, and do not write it.
+    pub(crate) last_ack: Option<(i64, MessageId)>,
     pub(crate) marker: Option<CrashMarker>,
 }
 
@@ -32,10 +38,16 @@ impl Commit {
         };
         let since = metadata.split(' ').find_map(since);
         let fits = |tag: &DatabaseTag| since.is_some_and(|since| tag.clamped(since, offset) == *tag);
+        let last_ack = |word: &str| {
+            let (acked, id) = word.strip_prefix(ACK_PREFIX)?.split_once(':')?;
+            let acked = acked.parse().ok().filter(|acked| *acked >= 0)?;
+            Some((acked, MessageId::from_uuid(id.parse().ok()?).ok()?))
+        };
         Self {
             offset,
             since: since.unwrap_or(offset),
             tag: metadata.split(' ').find_map(DatabaseTag::parse).filter(fits),
+            last_ack: since.and_then(|_| metadata.split(' ').find_map(last_ack)),
             marker: metadata.split(' ').find_map(CrashMarker::parse),
         }
     }
@@ -44,6 +56,8 @@ impl Commit {
     pub(crate) fn metadata(&self) -> String {
         let marker = self.marker.map(|marker| format!(" {marker}")).unwrap_or_default();
         let tag = self.tag.map(|word| format!(" {word}")).unwrap_or_default();
-        format!("{SINCE_PREFIX}{}..{}{marker}{tag}", self.since, self.offset)
+        let ack = self.last_ack.map(|(offset, id)| format!(" {ACK_PREFIX}{offset}:{id}"));
+        let ack = ack.unwrap_or_default();
+        format!("{SINCE_PREFIX}{}..{}{marker}{tag}{ack}", self.since, self.offset)
     }
 }

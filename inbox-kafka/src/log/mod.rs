@@ -58,6 +58,12 @@ impl Log for KafkaLog {
         let messages = (found.messages.iter()).map(|(offset, received)| received.identify(&self.ids, *offset));
         let mut excerpt = Excerpt::new(messages.collect(), found.end);
         excerpt.deleted = found.deleted;
+        let mut assignment = self.state.assignment.lock();
+        if let Some(owned) =
+            PartitionName::parse(partition).and_then(|name| assignment.by_name(&name.topic, name.number))
+        {
+            owned.progress.compare_ids(&excerpt.messages);
+        }
         Ok(excerpt)
     }
 

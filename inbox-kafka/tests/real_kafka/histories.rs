@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
-use inbox_consumer::{Broker, Consumer, ConsumerCounts};
+use inbox_consumer::{Broker, Consumer, ConsumerCounts, IdSource};
 use inbox_core::for_consumers::CheckpointTable;
-use inbox_core::{Error, MessageId, Result};
+use inbox_core::{Checkpoints, Error, MessageId, Result};
 use inbox_kafka::Kafka;
 use inbox_test_servers::Proxy;
 use rdkafka::admin::{AdminOptions, NewPartitions};
@@ -82,6 +82,42 @@ fn messages_of_a_member_with_another_database_are_not_read_again() {
         blue.assert_effects((0..100).chain(200..300));
         green.assert_effects((100..200).chain(300..400));
     });
+}
+
+/// The database ends up as after a failover during a deployment: it has the new version's records, but no checkpoint
+/// that shows the new ids. The deployment is then rolled back.
+#[tokio::test(flavor = "multi_thread")]
+async fn messages_that_were_acked_under_other_ids_are_in_doubt() {
+    let (topic, database) = (Protocol::Classic.topic(1, &[]), Database::new(Vec::new()));
+    let (store, group) = (database.0.store(), database.0.group());
+    let consume = async |prefix: &'static str, end: u64| {
+        let ids = IdSource::from_text_fn(move |message| {
+            let number = message.headers.get("id").ok_or("no id")?;
+            Ok::<_, &str>(format!("{prefix}{number}"))
+        });
+        let (stop, run) = start(&database, topic.broker().ids(ids), 3_600 * RETENTION, None);
+        WAIT.eventually("the end of the log", async || {
+            let checkpoints = database.0.checkpoints().await.unwrap();
+            checkpoints.iter().any(|one| one.is_open && one.next == end)
+        })
+        .await;
+        drop(stop);
+        run.await.unwrap().unwrap()
+    };
+    topic.fill(0..10, 1).await;
+    consume("", 10).await;
+    let replica = store.read_checkpoints(group, "").await.unwrap().rows;
+    topic.fill(10..20, 1).await;
+    consume("0", 20).await;
+    let current = store.read_checkpoints(group, "").await.unwrap();
+    for name in current.rows.keys() {
+        let swap = current.swap(name, replica.get(name).map(String::as_str));
+        assert!(store.swap_checkpoint(group, swap).await.unwrap());
+    }
+
+    assert_eq!(consume("", 20).await.reread, 0);
+    database.assert_effects(0..20);
+    assert_eq!(database.0.count_pending().await.unwrap().dead, 10);
 }
 
 #[tokio::test(flavor = "multi_thread")]

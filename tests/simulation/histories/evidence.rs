@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_consumer::Checkpointing;
 use inbox_core::Checkpoint;
 use inbox_simulation::actions::Action::{
-    ChangeIds, Compact, Crash, Cut, FailOver, Purge, Replay, Rest, RollOutIds, Start, StartGreen,
+    ChangeIds, Compact, Crash, Cut, FailOver, Outage, Purge, Replay, Rest, RollOutIds, Start, StartGreen,
 };
 use inbox_simulation::broker::Entry;
 use inbox_simulation::database::Backup;
@@ -223,23 +223,38 @@ fn repaired_dead_letter_may_run_after_its_replay_under_another_id() {
     });
 }
 
-/// A documented limit: the next consumer finds the same checkpoint, offset and missing records as after a restore.
-/// The partition has no anchor yet, so nothing shows that the ids have changed.
+/// The next consumer finds the same checkpoint and missing records as after a restore. The partition has no anchor yet,
+/// so only the offset's metadata shows that the ids have changed.
 #[test]
-#[should_panic(expected = "a false rerun")]
-fn commit_between_a_failover_and_a_crash_is_repeated_under_other_ids_with_a_warning() {
-    check(OWNED, 2, async |world| {
+fn commit_between_a_failover_and_a_crash_is_in_doubt_under_other_ids() {
+    let tally = check(OWNED, 2, async |world| {
         world.act(Rest).await;
         let replica = world.blue[0].backup();
         process(world, 0, 5).await;
         fail_over_and_commit(world, replica).await;
         world.act(Crash).await;
-        // The rerun is parked first, and the checker must still judge it by the original commit.
-        world.setting.handlers = Handlers::Failing;
         world.pass(REST).await;
         world.act(ChangeIds).await;
-        let said = warnings("code=commits_lost", world.settle()).await;
-        assert!(matches!(&said[..], [one] if one.contains("changed how message ids are derived")));
+    });
+    // In each of the two runs, the operator retries the five lost messages.
+    assert_eq!((tally.repaired, tally.retried), (0, 10), "{tally:?}");
+}
+
+/// The rollback's own acks replace the last one with other ids in the offset's metadata, and the restore erases the
+/// checkpoint in which the rollback had noted them.
+#[test]
+fn commit_under_other_ids_stays_in_doubt_after_later_acks_and_a_second_loss() {
+    check(OWNED, 2, async |world| {
+        process(world, 0, 5).await;
+        let replica = world.blue[0].backup();
+        world.act(ChangeIds).await;
+        process(world, 0, 5).await;
+        fail_over_and_commit(world, replica).await;
+        world.crash_all().await;
+        let backup = world.blue[0].backup();
+        world.act(ChangeIds).await;
+        process(world, 0, 5).await;
+        world.restore_to(&backup).await;
     });
 }
 
@@ -264,12 +279,12 @@ fn messages_finished_beyond_the_floor_are_not_repeated_under_other_ids() {
         world.cluster.lock().quirks.delivers_nothing = false;
         world.act(Rest).await;
 
-        // Only these later messages are lost.
+        // Only these later messages are lost. They were acked under other ids too, so the operator retries them.
         process(world, 0, 5).await;
         world.act(ChangeIds).await;
         world.restore_to(&backup).await;
     });
-    assert!(tally.repaired > 0 && tally.excused_losses() == 0, "{tally:?}");
+    assert_eq!((tally.retried, tally.excused_losses()), (10, 0), "{tally:?}");
 }
 
 /// Leaves finished positions to a survey, as another process does when it finds anchors deleted.
@@ -325,19 +340,59 @@ fn truncation_is_not_mistaken_for_another_database() {
     assert!(tally.retried > 0 && tally.excused_losses() == 0, "{tally:?}");
 }
 
+/// Processes 40 messages, purges their records, and compacts the log at `positions`.
+async fn purge_and_compact(world: &mut World, positions: Range<u64>) {
+    process(world, 0, 40).await;
+    world.pass(2 * RETENTION).await;
+    world.act(Purge).await;
+    for position in positions {
+        let deleted = world.cluster.lock().logs()[0].delete(position);
+        world
+            .truth
+            .lock()
+            .acted_at(Compact, 0, position, Vec::from_iter(deleted));
+    }
+}
+
+#[test]
+fn compaction_of_the_newest_anchor_leaves_earlier_messages_covered() {
+    let tally = check(OWNED, 1, async |world| purge_and_compact(world, 39..40).await);
+    assert_eq!((tally.skipped, tally.discarded), (39, 0), "{tally:?}");
+}
+
+#[test]
+fn acks_of_another_database_are_reported_and_not_in_doubt() {
+    check(OWNED, 1, async |world| {
+        process(world, 0, 5).await;
+        world.stop_all().await;
+        world.act(StartGreen).await;
+        ack_one(world).await;
+        world.stop_all().await;
+        assert_eq!(warnings("code=subscription_shared", world.settle()).await.len(), 1);
+        assert_eq!(world.truth.lock().runs(), 6);
+    });
+}
+
+#[test]
+fn purge_waits_for_a_crashed_consumer_throughout_a_broker_outage() {
+    let tally = check(OWNED, 1, async |world| {
+        process(world, 0, 5).await;
+        world.cluster.lock().quirks.delays_commits = true;
+        publish(world, 0, 5);
+        world.pass(SECOND / 10).await;
+        world.crash_all().await;
+        world.cluster.lock().quirks.delays_commits = false;
+        world.cluster.lock().quirks.delivers_nothing = true;
+        world.act(Outage).await;
+        world.cluster.lock().quirks.delivers_nothing = false;
+    });
+    assert_eq!((tally.skipped, tally.discarded), (10, 0), "{tally:?}");
+}
+
 #[test]
 fn compaction_after_a_purge_is_not_mistaken_for_another_database() {
     let tally = check(OWNED, 1, async |world| {
-        process(world, 0, 40).await;
-        world.pass(2 * RETENTION).await;
-        world.act(Purge).await;
-        for position in 20..40 {
-            let deleted = world.cluster.lock().logs()[0].delete(position);
-            world
-                .truth
-                .lock()
-                .acted_at(Compact, 0, position, Vec::from_iter(deleted));
-        }
+        purge_and_compact(world, 20..40).await;
         // An idle owner checks its anchors every ten minutes.
         world.pass(600 * SECOND).await;
         lose_messages(world).await;

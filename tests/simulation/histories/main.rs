@@ -105,6 +105,19 @@ fn rebalance_before_a_shard_has_caught_up_causes_no_dead_letter() {
     assert!(verdict.violation.is_none() && verdict.no_help.is_none(), "{verdict}");
 }
 
+/// In each history, a process with other ids commits an offset, and a crash or failover erases its checkpoint.
+#[test]
+fn offset_committed_under_other_ids_causes_no_rerun() {
+    for seed in [141_011_895, 142_000_290, 142_001_196] {
+        let verdict = simulate(seed, async {
+            let mut world = World::new(seed).await;
+            world.changes_ids = true;
+            world.run().await
+        });
+        assert!(verdict.violation.is_none() && verdict.no_help.is_none(), "{verdict}");
+    }
+}
+
 #[test]
 fn no_history_repeats_or_loses_a_timer_or_a_run() {
     for seed in seeds().take(number("INBOX_TEST_SEEDS").map_or(12, |_| usize::MAX)) {

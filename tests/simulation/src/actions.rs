@@ -73,13 +73,13 @@ pub enum Action {
 
 impl Action {
     /// Each history has these, and a few hazards. With all of them, some excuse would always hold.
-    pub fn draw_menu(setting: Setting, random: &Random) -> Vec<Self> {
+    pub fn draw_menu(setting: Setting, changes_ids: bool, random: &Random) -> Vec<Self> {
         use Action::*;
         let mut menu = vec![
             Publish, Publish, Publish, Publish, Start, Start, Stop, Crash, Rest, Purge,
         ];
         // Another source of ids excuses each replay of earlier messages, so it would hide what most hazards test.
-        if random.one_in(8) || std::env::var_os("INBOX_TEST_OTHER_IDS").is_some() {
+        if random.one_in(8) || changes_ids {
             menu.push(random.pick(&[ChangeIds, RollOutIds, RollBackIds]));
             menu.extend(random.pick::<&[Self]>(&[&[], &[Rebalance], &[BackUp, Restore], &[BackUp, FailOver]]));
             return menu;

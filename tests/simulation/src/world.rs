@@ -34,6 +34,8 @@ pub struct World {
     pub partitions: usize,
     /// Where new processes read the ids.
     pub ids: Ids,
+    /// If `true`, a random history changes the id source, whatever its seed.
+    pub changes_ids: bool,
     /// If `false`, every process runs with [`Checkpointing::Off`], as a baseline for the same history.
     pub has_checkpoints: bool,
     pub blue: Vec<Database>,
@@ -93,6 +95,7 @@ impl World {
             subscription: "billing".into(),
             partitions: usize::MAX,
             ids: Ids::First,
+            changes_ids: std::env::var_os("INBOX_TEST_OTHER_IDS").is_some(),
             has_checkpoints: true,
             backups: blue.iter().map(|database| vec![database.backup()]).collect(),
             blue,
@@ -120,7 +123,7 @@ impl World {
     }
 
     async fn act_at_random(&mut self) {
-        let menu = Action::draw_menu(self.setting, &self.random);
+        let menu = Action::draw_menu(self.setting, self.changes_ids, &self.random);
         // Most groups have had checkpoints for a while when their first backup is made.
         self.act(Action::Publish).await;
         if self.setting.kind != Kind::WorkQueue && (self.setting.hides_start || self.random.one_in(8)) {

@@ -190,7 +190,7 @@ impl<'s> ShardPoller<'s> {
             table,
             progress,
             state.broker_timeouts,
-            self.shards.peer_check(shard),
+            self.shards.peer_checkpoints(shard),
         )?)
     }
 

@@ -38,8 +38,8 @@ pub(crate) struct GapScanState {
     /// Whether we have already compared the broker's total number of deliveries with the number of acked messages, and
     /// found no sign that an offset reset skipped messages. Later batches do not repeat the comparison.
     has_enough_deliveries: bool,
-    /// Whether the messages before the gap have shown no change of ids. Later batches do not check again.
-    has_same_ids: bool,
+    /// The cached value of [`LostMessages::other_ids_until`].
+    other_ids_until: Option<u64>,
     /// When we first found that the broker has deleted messages that we need to check for lost commits. If other
     /// processes share the partition, we wait briefly before reporting that. They may yet confirm in the checkpoint
     /// that they processed those messages, which makes the check unnecessary.
@@ -66,8 +66,8 @@ pub(crate) struct LostMessages {
     pub(crate) messages: Vec<Fetched<u64>>,
     pub(crate) end: u64,
     pub(crate) seen: Vec<Anchor>,
-    /// Whether the rest of the gap is in doubt, because some messages seem to have records under other ids.
-    pub(crate) has_other_ids: bool,
+    /// The messages below this position are in doubt, because they may have records under other ids.
+    pub(crate) other_ids_until: u64,
 }
 
 pub(crate) struct GapScan<'g, 's> {
@@ -173,15 +173,13 @@ impl GapScan<'_, '_> {
                 .defer_gap_to_survey(last.receipt + 1, Some((first, Reason::OtherIds)));
         } else {
             let (row, has_lost) = (self.ledger.row(), !lost.is_empty());
-            let peer_check = &self.poll.peer_check;
-            match peer_check
+            let is_explained = (self.poll.peers.lock().await)
                 .explains_gap(self.log, self.observation, row, foreign, &lost)
-                .await
-            {
+                .await;
+            match is_explained {
                 Ok(true) if has_lost => {
-                    self.state.has_same_ids = self.state.has_same_ids || !self.earlier_messages_lack_records().await?;
                     return Ok(GapCheck::Lost(LostMessages {
-                        has_other_ids: !self.state.has_same_ids,
+                        other_ids_until: self.other_ids_until().await?,
                         messages: lost,
                         end: excerpt.end,
                         seen,
@@ -290,6 +288,21 @@ impl GapScan<'_, '_> {
             false
         };
         timeout(ID_CHECK_TIMEOUT, any_has_other_id).await == Ok(true)
+    }
+
+    /// Looks for a change of ids that the checkpoint does not show, as when a failover has rolled it back.
+    async fn other_ids_until(&mut self) -> Result<u64, Failure> {
+        let (row, inherited) = (self.ledger.row(), self.observation.progress.inherited_ack);
+        let until = match (self.state.other_ids_until, inherited) {
+            (Some(until), _) => until,
+            _ if self.earlier_messages_lack_records().await? => u64::MAX,
+            (_, Some((position, id))) if row.next <= position => {
+                let message = self.log.message_at(&row.partition, position).await?;
+                message.filter(|message| message.id != id).map_or(0, |_| position + 1)
+            }
+            _ => 0,
+        };
+        Ok(*self.state.other_ids_until.insert(until))
     }
 
     /// Returns whether messages that were finished just before the gap have no record, although no purge explains that.

@@ -27,16 +27,14 @@ use std::sync::Arc;
 use inbox_core::for_consumers::DatabaseName;
 use inbox_core::operators::Sharding;
 use inbox_core::{Checkpoint, Result};
-use tokio::sync::Mutex;
 
 pub(super) use self::other_shards::OtherShards;
-use self::peer_checkpoints::{GapExcerpt, PeerCheckpoints};
+pub(super) use self::peer_checkpoints::PeerCheckpoints;
 use self::resharding::Resharding;
 pub(super) use self::routed_message::{RecordLookup, RoutedMessage};
 use self::shard_set::ShardSet;
 pub(super) use self::unversioned::{Confirmation, disagreement_error};
 use crate::broker::Fetched;
-use crate::checkpoints::ledger::PartitionObservation;
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::engine::options::Options;
 
@@ -146,11 +144,9 @@ impl Shards {
     /// Creates the handle through which `shard` asks the other shards whether they may have processed its messages. The
     /// handle caches their checkpoints and never refreshes them, so create a new one for each round of checkpoint
     /// updates.
-    pub(super) fn peer_check<'s>(&'s self, shard: &'s ShardContext) -> PeerCheck<'s> {
-        PeerCheck(
-            self.is_unversioned()
-                .then(|| Mutex::new(PeerCheckpoints::new(&self.shard_set, shard))),
-        )
+    pub(super) fn peer_checkpoints<'s>(&'s self, shard: &'s ShardContext) -> PeerCheckpoints<'s> {
+        let peers = self.shard_set.except(shard).filter(|_| self.is_unversioned());
+        PeerCheckpoints::new(&self.shard_set, shard, peers.collect())
     }
 
     /// Fetches the evidence that we need before skipping a partition's replayed deliveries. Cancel safe.
@@ -172,46 +168,5 @@ impl Shards {
             self.shard_set.count(),
         );
         Ok(checkpoints.map(|checkpoints| Confirmation::Required { checkpoints, shards }))
-    }
-}
-
-/// Asks the other shards whether they may have processed a message that now routes to this shard.
-///
-/// Does nothing unless the shards are [unversioned]. Only then can the routing change without us being told.
-pub(super) struct PeerCheck<'s>(Option<Mutex<PeerCheckpoints<'s>>>);
-
-impl PeerCheck<'_> {
-    /// Returns the position below which a message that routes to this shard may already have been processed in another
-    /// shard. Returns zero if the shards need no such check.
-    pub(super) async fn passed_until(
-        &self,
-        observation: &PartitionObservation<'_>,
-        own: &Checkpoint,
-    ) -> Result<u64, Failure> {
-        match &self.0 {
-            Some(peers) => peers.lock().await.passed_until(observation, own).await,
-            None => Ok(0),
-        }
-    }
-
-    /// Returns whether the other shards rule out that the routing has changed for a batch of acked messages.
-    ///
-    /// The caller wants to reprocess the acked messages that have no record in this shard. If the routing has changed,
-    /// another shard may already have processed them, and their effects would be repeated.
-    ///
-    /// - `foreign`: the batch's messages that route to other shards.
-    /// - `lost`: the batch's messages that route to this shard, but have no record here.
-    pub(super) async fn explains_gap(
-        &self,
-        log: &LogReader,
-        observation: &PartitionObservation<'_>,
-        own: &Checkpoint,
-        foreign: Vec<RoutedMessage>,
-        lost: &[Fetched<u64>],
-    ) -> Result<bool, Failure> {
-        let Some(peers) = &self.0 else { return Ok(true) };
-        let lost = lost.iter().map(|fetched| fetched.message.id.into()).collect();
-        let excerpt = GapExcerpt { foreign, lost };
-        peers.lock().await.explains_gap(log, observation, own, excerpt).await
     }
 }

@@ -14,24 +14,20 @@ use inbox_core::{Checkpoint, Delivery, Result};
 
 use super::routed_message::RoutedMessage;
 use super::shard_set::{ShardSet, none_if_unsupported, shard_request, shard_unavailable};
+use crate::broker::Fetched;
 use crate::checkpoints::evidence::notes;
 use crate::checkpoints::ledger::{PartitionObservation, is_finished, records_needed_since};
 use crate::checkpoints::servers::{Failure, LogReader, ShardContext};
 use crate::engine::options::Checkpointing;
 
 /// Caches the other shards' checkpoint tables, so that we read each at most once per round of checkpoint updates.
-pub(super) struct PeerCheckpoints<'s> {
+pub(crate) struct PeerCheckpoints<'s> {
     shards: &'s ShardSet,
     shard: &'s ShardContext,
+    /// The shards to ask. Empty unless the shards are unversioned.
+    peers: Vec<&'s ShardContext>,
     tables: HashMap<usize, TableRead<'s>>,
     has_warned: bool,
-}
-
-pub(super) struct GapExcerpt {
-    /// The messages in this batch that route to other shards.
-    pub(super) foreign: Vec<RoutedMessage>,
-    /// The messages in this batch that route to this shard, but have no record here.
-    pub(super) lost: Vec<Delivery>,
 }
 
 enum TableRead<'s> {
@@ -41,10 +37,11 @@ enum TableRead<'s> {
 }
 
 impl<'s> PeerCheckpoints<'s> {
-    pub(super) fn new(shards: &'s ShardSet, shard: &'s ShardContext) -> Self {
+    pub(super) fn new(shards: &'s ShardSet, shard: &'s ShardContext, peers: Vec<&'s ShardContext>) -> Self {
         Self {
             shards,
             shard,
+            peers,
             tables: HashMap::new(),
             has_warned: false,
         }
@@ -55,26 +52,28 @@ impl<'s> PeerCheckpoints<'s> {
     /// The caller wants to reprocess the `lost` messages, which route to this shard but have no record here. If the
     /// routing has changed, another shard may already have processed them. We therefore require of every other shard:
     ///
-    /// - It has a record for each message that now routes to it and that its checkpoint lists as finished. Records that
-    ///   an operator deleted with `forget` are exempt.
+    /// - It has a record for each of the batch's `foreign` messages that routes to it and that its checkpoint lists as
+    ///   finished. Records that an operator deleted with `forget` are exempt.
     /// - It has no record for any `lost` message.
     /// - If there are `lost` messages, it has purged no records from that period. A purge could have deleted the
     ///   records that we are looking for.
-    pub(super) async fn explains_gap(
+    pub(crate) async fn explains_gap(
         &mut self,
         log: &LogReader,
         observation: &PartitionObservation<'_>,
         own: &Checkpoint,
-        GapExcerpt { mut foreign, lost }: GapExcerpt,
+        mut foreign: Vec<RoutedMessage>,
+        lost: &[Fetched<u64>],
     ) -> Result<bool, Failure> {
         let (shards, has_lost) = (self.shards, !lost.is_empty());
+        let lost: Vec<Delivery> = lost.iter().map(|fetched| fetched.message.id.into()).collect();
         // We will check below that the other shards have purged no records since these messages were first delivered.
         // Their clocks differ from ours, so express that time as an age rather than a timestamp.
         let age = observation
             .now
             .duration_since(records_needed_since(own))
             .unwrap_or_default();
-        for peer in shards.except(self.shard) {
+        for peer in self.peers.clone() {
             let mut peer_messages: Vec<RoutedMessage>;
             (peer_messages, foreign) = foreign.into_iter().partition(|message| message.shard == peer.index);
             if peer_messages.is_empty() && !has_lost {
@@ -122,14 +121,14 @@ impl<'s> PeerCheckpoints<'s> {
 
     /// Returns the furthest position that the subscription has ever moved past, according to any shard's checkpoint.
     /// Any message below that position may already have been processed, in this shard or another.
-    pub(super) async fn passed_until(
+    pub(crate) async fn passed_until(
         &mut self,
         observation: &PartitionObservation<'_>,
         own: &Checkpoint,
     ) -> Result<u64, Failure> {
         let mut end = own.passed.end;
         let needs_all = observation.has_moved(own) || self.shard.mode == Checkpointing::StopAtLoss;
-        for peer in self.shards.except(self.shard) {
+        for peer in self.peers.clone() {
             match self.table(peer).await {
                 Ok(table) => {
                     // Ignore a checkpoint that cannot be decoded. That shard's checkpointer reports it.

@@ -7,6 +7,7 @@ mod tests;
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Instant;
 
+use inbox_core::MessageId;
 use slab::Slab;
 
 pub(crate) use self::progress::Progress;
@@ -223,13 +224,13 @@ impl Partition {
         })
     }
 
-    pub(crate) fn ack(&mut self, position: Position, database: Option<DatabaseName>) {
+    pub(crate) fn ack(&mut self, position: Position, id: Option<MessageId>, database: Option<DatabaseName>) {
         if self.find(position).is_none() {
             return;
         }
         let message = self.unfinished.remove(position.slot);
         if !message.is_replaced {
-            self.progress.record_ack(position.offset, database);
+            self.progress.record_ack(position.offset, id, database);
         }
         if let Some(due) = message.due {
             self.nacked.remove(&(due, position));

@@ -6,7 +6,9 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use inbox_consumer::Fetched;
 use inbox_consumer::broker::LogProgress;
+use inbox_core::MessageId;
 use inbox_core::uuid::Uuid;
 
 use crate::delivery::commit::Commit;
@@ -29,6 +31,10 @@ pub(crate) struct Progress {
     tag: Option<DatabaseTag>,
     /// One past the highest offset acked by this or a previous owner, whether or not it has been committed yet.
     acked_until: i64,
+    /// The [`Commit::last_ack`] that we found when the partition was assigned.
+    inherited_ack: Option<(i64, MessageId)>,
+    /// Our own highest ack, which replaces `inherited_ack` in our commits.
+    last_ack: Option<(i64, MessageId)>,
 }
 
 /// A period during which we own the partition, and its committed offset moves only because we ack messages.
@@ -49,6 +55,7 @@ impl Progress {
         self.begin(found.since, found.offset);
         self.tag = found.tag;
         self.acked_until = found.offset;
+        self.inherited_ack = found.last_ack;
     }
 
     fn begin(&mut self, since: i64, offset: i64) {
@@ -68,9 +75,21 @@ impl Progress {
         self.delivered_until = self.delivered_until.max(offset + 1);
     }
 
-    pub(super) fn record_ack(&mut self, offset: i64, database: Option<DatabaseName>) {
+    pub(super) fn record_ack(&mut self, offset: i64, id: Option<MessageId>, database: Option<DatabaseName>) {
         self.tag = self.tag_for(database);
         self.acked_until = self.acked_until.max(offset + 1);
+        self.last_ack = self.last_ack.max(id.map(|id| (offset, id)));
+    }
+
+    /// Stops vouching for the previous owner's acks if `reread` shows that it derived other ids. Our commits replace
+    /// its [`last_ack`](Commit::last_ack), so later owners could not find that out for themselves.
+    pub(crate) fn compare_ids(&mut self, reread: &[Fetched<u64>]) {
+        let (Some((offset, id)), Some(tag)) = (self.inherited_ack, &mut self.tag) else {
+            return;
+        };
+        if (reread.iter()).any(|fetched| fetched.receipt == offset.unsigned_abs() && fetched.message.id != id) {
+            tag.own_since = tag.own_since.max(offset + 1);
+        }
     }
 
     /// Returns what `self.tag` would become if we now acked a message that was processed in `database`. Returns `None`
@@ -90,6 +109,9 @@ impl Progress {
         self.deletion_ends.retain(|end| *end <= offset);
         self.acked_until = self.acked_until.min(offset);
         self.tag = self.tag.map(|tag| tag.clamped(0, offset));
+        for ack in [&mut self.inherited_ack, &mut self.last_ack] {
+            ack.take_if(|(acked, _)| offset <= *acked);
+        }
         if let Some(floor) = self.floor().map(|floor| floor.min(offset)) {
             self.begin(floor, floor);
         }
@@ -102,6 +124,7 @@ impl Progress {
             offset,
             since,
             tag: self.tag.map(|tag| tag.clamped(since, offset)),
+            last_ack: self.last_ack.or(self.inherited_ack),
             marker,
         }
     }
@@ -130,6 +153,7 @@ impl Progress {
         report.since = Some(epoch.since.unsigned_abs());
         report.shared_until = epoch.began_at.unsigned_abs();
         report.delivered_until = floor.max(self.delivered_until.unsigned_abs());
+        report.inherited_ack = self.inherited_ack.map(|(offset, id)| (offset.unsigned_abs(), id));
         if let Some(tag) = self.tag_for(database) {
             let confirmed = tag.clamped(epoch.since, epoch.floor);
             report.own_since = Some(confirmed.own_since.unsigned_abs());

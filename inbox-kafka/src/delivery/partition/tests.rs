@@ -3,6 +3,8 @@
 
 use std::time::Duration;
 
+use inbox_consumer::Fetched;
+use inbox_core::Message;
 use proptest::collection::{btree_set, vec};
 use proptest::prelude::*;
 use proptest::sample::{Index, select};
@@ -52,6 +54,10 @@ fn event() -> impl Strategy<Value = Event> {
         1 => Just(Event::Stop),
         1 => Just(Event::Crash),
     ]
+}
+
+fn id_of(offset: i64) -> MessageId {
+    MessageId::new(offset.to_string()).unwrap()
 }
 
 /// A model of one Kafka partition and the consumer that currently owns it.
@@ -177,7 +183,7 @@ impl World {
     fn ack(&mut self, position: Position) {
         self.acked.insert(position.offset);
         self.acks.push((position.offset, self.database));
-        self.owner.ack(position, self.database);
+        self.owner.ack(position, Some(id_of(position.offset)), self.database);
     }
 
     fn store(&mut self, commit: Option<Commit>) {
@@ -290,7 +296,7 @@ fn ack_from_before_a_truncation_does_not_finish_the_new_message_at_its_offset() 
     let mut world = World::new([7].into());
     let old = world.next().unwrap();
     world.owner.receive(7, Received::default());
-    world.owner.ack(old.position, None);
+    world.owner.ack(old.position, None, None);
     assert_eq!(world.owner.safe_offset(), Some(7));
 }
 
@@ -298,12 +304,12 @@ fn ack_from_before_a_truncation_does_not_finish_the_new_message_at_its_offset() 
 fn late_reply_does_not_reach_the_next_message_in_its_slot() {
     let mut world = World::new([7].into());
     let old = world.next().unwrap().position;
-    world.owner.ack(old, None);
+    world.owner.ack(old, None, None);
     world.owner.receive(9, Received::default());
     assert_eq!(world.deliver().unwrap().position.slot, old.slot);
 
     world.owner.nack(old, world.now);
-    world.owner.ack(old, None);
+    world.owner.ack(old, None, None);
     assert_eq!((world.owner.buffered(), world.owner.safe_offset()), (0, Some(9)));
 }
 
@@ -337,6 +343,42 @@ fn tag_counts_only_with_a_since_range_that_it_fits() {
     let longest = "a".repeat(32);
     assert_eq!(DatabaseName::parse(&longest).unwrap().to_string(), longest);
     assert_eq!([&*"a".repeat(33), "a b", "a:b"].map(DatabaseName::parse), [None; 3]);
+}
+
+#[test]
+fn last_ack_counts_only_with_a_since_range_and_leaves_the_tag_as_it_was() {
+    let id = id_of(8);
+    for (metadata, counts) in [
+        (
+            format!("inbox-since:2..9 inbox-database:blue:5:3 inbox-ack:8:{id}"),
+            true,
+        ),
+        (format!("inbox-since:2..8 inbox-ack:8:{id}"), false),
+        (format!("inbox-since:2..9 inbox-ack:-1:{id}"), false),
+        ("inbox-since:2..9 inbox-ack:8:x".into(), false),
+    ] {
+        let commit = Commit::parse(9, &metadata);
+        assert_eq!(commit.last_ack, counts.then_some((8, id)), "{metadata}");
+        assert_eq!(commit.metadata() == metadata, counts, "{metadata}");
+    }
+}
+
+#[test]
+fn owner_with_other_ids_stops_vouching_for_earlier_acks() {
+    for (reread, own_since) in [(id_of(9), 0), (id_of(99), 10)] {
+        let mut world = World::new((0..100).collect());
+        world.finish(10, Some("blue"));
+        // An owner that acks nothing passes the last ack on.
+        world.play(&Event::Stop);
+        world.play(&Event::Stop);
+        (world.owner.progress).compare_ids(&[Fetched::new(Message::new(reread, []), 9)]);
+        world.finish(10, Some("blue"));
+        let progress = world.owner.progress.report(&"orders/0".into(), world.database).unwrap();
+        assert_eq!(progress.inherited_ack, Some((9, id_of(9))));
+        world.play(&Event::Stop);
+        assert_eq!(world.committed.last_ack, Some((19, id_of(19))));
+        assert_eq!(world.evidence(), (Some(own_since), 0));
+    }
 }
 
 #[test]

@@ -132,6 +132,12 @@ impl Client {
         self.ask(|server| request(server, partition, &filter)).await
     }
 
+    fn reread(&self, server: &mut Server, entry: Entry) -> Message {
+        let message = entry.message(self.ids);
+        server.compare_id(self.number, entry, message.id);
+        message
+    }
+
     fn deliver(&self, limit: usize) -> Vec<Fetched<Receipt>> {
         let deliveries = self.cluster.lock().deliver(self.number, limit);
         let fetched = deliveries.into_iter().map(|delivery| {
@@ -181,7 +187,7 @@ impl Broker for Client {
             delivered_at,
         } = *delivery.receipt();
         let ack = |server: &mut Server| {
-            if server.ack(self.number, entry, tenure) {
+            if server.ack(self.number, entry, entry.id_with(self.ids), tenure) {
                 self.truth.lock().acked(self.service, entry, delivered_at);
             }
         };
@@ -279,7 +285,7 @@ impl Log for Client {
             let selected = entries.iter().flatten().filter(|entry| entry.is_selected_by(filter));
             let mut excerpt = Excerpt::new(
                 selected
-                    .map(|one| Fetched::new(one.message(self.ids), one.position))
+                    .map(|one| Fetched::new(self.reread(server, *one), one.position))
                     .collect(),
                 end,
             );
@@ -307,11 +313,11 @@ impl Log for Client {
     }
 
     async fn message_at(&self, partition: &str, position: u64) -> Result<Option<Message>> {
-        let read = |server: &mut Server, partition: usize, _: &str| server.logs()[partition].at(position);
-        Ok(self
-            .ask_of_log(partition, read)
-            .await?
-            .map(|entry| entry.message(self.ids)))
+        let read = |server: &mut Server, partition: usize, _: &str| {
+            let entry = server.logs()[partition].at(position)?;
+            Some(self.reread(server, entry))
+        };
+        self.ask_of_log(partition, read).await
     }
 
     fn selects(&self, filter: &str, subject: &str) -> Option<bool> {

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use inbox_consumer::broker::LogProgress;
+use inbox_core::MessageId;
 use tokio::time::Instant;
 
 use super::log::PartitionLog;
@@ -16,6 +17,8 @@ pub(crate) struct Offset {
     /// The database of the last acks, and from where on.
     own: Option<(String, u64)>,
     foreign_until: u64,
+    /// The position and id of the highest ack of the last member that has acked.
+    last_ack: Option<(u64, MessageId)>,
 }
 
 impl Offset {
@@ -41,6 +44,7 @@ impl Offset {
 pub(super) struct Ownership {
     pub(super) tenure: u64,
     began_at: u64,
+    inherited_ack: Option<(u64, MessageId)>,
     /// The server has confirmed this.
     committed: Offset,
     next: u64,
@@ -62,6 +66,7 @@ impl Ownership {
         Self {
             tenure,
             began_at: position,
+            inherited_ack: committed.last_ack,
             committed,
             next: position,
             acked_until: position,
@@ -71,10 +76,20 @@ impl Ownership {
     }
 
     /// Returns whether the position was open. Only an ack changes the database's name in the offset.
-    pub(super) fn ack(&mut self, position: u64, database: Option<&str>) -> bool {
+    pub(super) fn ack(&mut self, position: u64, id: MessageId, database: Option<&str>) -> bool {
         self.committed.sign(database, self.acked_until);
-        self.acked_until = self.acked_until.max(position + 1);
+        if self.acked_until <= position {
+            (self.acked_until, self.committed.last_ack) = (position + 1, Some((position, id)));
+        }
         self.open.remove(&position).is_some()
+    }
+
+    /// Stops vouching for the previous member's acks if it has derived another id for this position.
+    pub(super) fn compare_id(&mut self, position: u64, id: MessageId) {
+        let differs = (self.inherited_ack).is_some_and(|(acked, other)| acked == position && other != id);
+        if let Some((_, since)) = self.committed.own.as_mut().filter(|_| differs) {
+            *since = (*since).max(position + 1);
+        }
     }
 
     /// Returns whether the broker's retention has deleted messages that this member has not read.
@@ -114,6 +129,7 @@ impl Ownership {
         (progress.since, progress.is_over) = (Some(committed.since), self.is_over);
         progress.own_since = committed.own.as_ref().map(|(_, since)| committed.position.min(*since));
         progress.foreign_until = committed.foreign_until.min(committed.position);
+        progress.inherited_ack = self.inherited_ack;
         progress
     }
 }

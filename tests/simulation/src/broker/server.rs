@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox_consumer::broker::LogProgress;
 use inbox_core::ErrorKind;
+use inbox_core::MessageId;
 use tokio::time::Instant;
 
 use super::log::{Entry, PartitionLog};
@@ -394,8 +395,14 @@ impl Server {
         }
     }
 
+    pub(super) fn compare_id(&mut self, client: usize, entry: Entry, id: MessageId) {
+        if let Some(ownership) = self.clients[client].ownerships.get_mut(&entry.partition) {
+            ownership.compare_id(entry.position, id);
+        }
+    }
+
     /// Returns whether the ack counts. An owner's does so with its next commit.
-    pub(super) fn ack(&mut self, client: usize, entry: Entry, tenure: u64) -> bool {
+    pub(super) fn ack(&mut self, client: usize, entry: Entry, id: MessageId, tenure: u64) -> bool {
         if self.quirks.drops_acks {
             return false;
         }
@@ -404,7 +411,7 @@ impl Server {
             let is_owner = self.owners.get(&(subscription, entry.partition)) == Some(&(client, tenure));
             let database = self.clients[client].database.clone();
             let ownership = self.ownership(client, entry.partition, tenure);
-            return ownership.is_some_and(|one| one.ack(entry.position, database.as_deref())) && is_owner;
+            return ownership.is_some_and(|one| one.ack(entry.position, id, database.as_deref())) && is_owner;
         }
         let is_same = self.volume.logs[0].at(entry.position) == Some(entry);
         let durable = self.durable(&subscription);

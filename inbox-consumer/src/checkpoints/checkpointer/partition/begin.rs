@@ -118,10 +118,12 @@ impl<'s> PartitionUpdater<'_, 's> {
     }
 
     async fn window_start(&self, update: &UpdateContext<'_, 's>, row: &Checkpoint) -> Result<WindowStart, Failure> {
+        let UpdateContext { poll, observation, .. } = update;
+        let passed_elsewhere = poll.peers.lock().await.passed_until(observation, row).await?;
         Ok(WindowStart {
             log_end: None,
-            passed_elsewhere: update.poll.peer_check.passed_until(&update.observation, row).await?,
-            kept_since: update.poll.kept_since().await?,
+            passed_elsewhere,
+            kept_since: poll.kept_since().await?,
         })
     }
 

@@ -57,11 +57,12 @@ impl<'s> PartitionUpdater<'_, 's> {
         }
         let (mut rereads, mut proven, mut doubted_until) = (Vec::new(), 0, 0);
         for position in lost.messages.iter().map(|fetched| fetched.receipt) {
-            rereads.push(if !lost.has_other_ids && ledger.is_own_ack(observation, position) {
+            let is_proven = lost.other_ids_until <= position && ledger.is_own_ack(observation, position);
+            rereads.push(if is_proven {
                 proven += 1;
                 Reread::Run
             } else {
-                doubted_until = if lost.has_other_ids { end } else { position + 1 };
+                doubted_until = lost.other_ids_until.min(end).max(position + 1);
                 let servers = (ctx.shard, ctx.shards, self.log);
                 (ctx.doubts
                     .decide(servers, ledger.row(), position..end, None, UNPROVEN_ACK))
