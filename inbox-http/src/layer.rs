@@ -256,7 +256,7 @@ impl<S: InboxStore> IdempotencyLayer<S> {
     ///
     /// A request is oversized if its body exceeds [`max_request_body`](Self::max_request_body). With this option:
     ///
-    /// - Only the start of the body is compared with other requests, byte for byte.
+    /// - A retry must repeat the body byte for byte, as far as the handler has read it.
     /// - The layer cannot rerun the handler after a transaction conflict, so the client must retry.
     ///
     /// A response is oversized if it exceeds [1 MiB](Inbox::MAX_ANSWER_BYTES). By default, the layer then rolls back

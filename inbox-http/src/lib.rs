@@ -95,6 +95,7 @@
 mod body;
 mod call;
 mod content;
+mod digest;
 mod failure;
 mod handler;
 mod identity;

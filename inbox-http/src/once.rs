@@ -46,7 +46,10 @@ impl<S: Transactions> IdempotencyLayer<S> {
             };
             let may_wait = start.elapsed() < self.options.wait && !request.is_body_consumed();
             if !may_wait || !matches!(response, Err(EarlyExit::InFlight(_))) {
-                return response;
+                return match response {
+                    Ok(response) | Err(EarlyExit::Respond(response)) => Self::compare_rest(&request, response).await,
+                    other => other,
+                };
             }
             tokio::time::sleep(backoff).await;
             backoff = (2 * backoff).min(Duration::from_millis(500));
@@ -179,7 +182,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if tx.is_none() && call.run().await.is_none() {
             return self.failed_without_tx(call.finish().await, identity, delivery).await;
         }
-        let (reply, outcome) = self.finish_without_tx(call, tx, identity).await;
+        let (reply, outcome) = self.finish_without_tx(call, tx, identity, delivery).await;
         self.after_reservation(reply, outcome, identity, delivery).await
     }
 

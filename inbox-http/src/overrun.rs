@@ -39,7 +39,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         run: &RunGuard,
     ) -> Result<Response, EarlyExit<H::Failure>> {
         let (identity, owner) = (&request.identity, Uuid::new_v4());
-        let reservation = Reservation::new(owner).encode(identity.content);
+        let reservation = Reservation::new(owner, delivery, LIFETIME).encode(identity.content);
         let outcome = self.store_answer(identity, delivery, &reservation).await;
         if !matches!(outcome, Ok(Outcome::Processed(()))) {
             return match self.resolve_outcome(outcome, identity).await? {
@@ -94,24 +94,27 @@ impl<S: Transactions> IdempotencyLayer<S> {
 
     /// Lets the next retry run, unless a response was stored. If we fail to release the reservation, it expires.
     async fn release(&self, identity: &Identity, owner: Uuid) {
-        let released = Reservation::released(owner).encode(identity.content);
-        let _ = self.replace_answer(identity, owner, &released).await;
+        let released = |delivery| Reservation::released(owner, delivery).encode(identity.content);
+        let _ = self.replace_answer(identity, owner, released).await;
     }
 
     /// Lets the handler finish under a [`Reservation`]. Returns its result, and the outcome of replacing the
     /// reservation: with the response if that should be stored, and otherwise with a released reservation.
     ///
-    /// `tx` is the request's transaction if it is still open. It contains only the claim, and we commit it to free the
-    /// connection and its locks.
+    /// `tx` is the request's transaction if it is still open. It contains only the claim of `delivery`, and we commit it
+    /// to free the connection and its locks.
     pub(crate) async fn finish_without_tx<E>(
         &self,
         call: Call<S, E>,
         tx: Option<S::Tx>,
         identity: &Identity,
+        delivery: Delivery,
     ) -> (Result<Reply, E>, Result<Outcome<()>>) {
         let owner = Uuid::new_v4();
         let reserve = async {
-            let reservation = Reservation::new(owner).encode(identity.content);
+            // The lifetime counts from the claim, which was made before the timeout.
+            let lifetime = LIFETIME.saturating_add(self.options.time_limit);
+            let reservation = Reservation::new(owner, delivery, lifetime).encode(identity.content);
             Some(self.commit_answer(tx?, identity, &reservation).await)
         };
         let reply = self.keep_reserved(identity, owner, reserve, call.finish()).await;
@@ -136,7 +139,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
         };
         // Never cancel a renewal, because its commit could then race with the response's.
         let renew = async {
-            let reservation = || Reservation::new(owner).encode(identity.content);
+            let reservation = |delivery| Reservation::new(owner, delivery, LIFETIME).encode(identity.content);
             let Some(mut reserved) = reserve.await else { return };
             loop {
                 let delay = match &reserved {
@@ -149,7 +152,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
                 if timeout(delay, finished.notified()).await.is_ok() {
                     return;
                 }
-                reserved = self.replace_answer(identity, owner, &reservation()).await.map(drop);
+                reserved = self.replace_answer(identity, owner, reservation).await.map(drop);
             }
         };
         tokio::join!(handle, renew).0
@@ -160,14 +163,11 @@ impl<S: Transactions> IdempotencyLayer<S> {
         &self,
         identity: &Identity,
         owner: Uuid,
-        mut reply: Result<Reply, E>,
+        reply: Result<Reply, E>,
     ) -> (Result<Reply, E>, Result<Outcome<()>>) {
-        let answer = match &mut reply {
-            Ok(Reply {
-                answer: Some(answer), ..
-            }) => answer,
-            _ => &mut Reservation::released(owner).encode(identity.content),
-        };
+        let response = reply.as_ref().ok().and_then(|reply| reply.answer.clone());
+        let answer =
+            |delivery| response.unwrap_or_else(|| Reservation::released(owner, delivery).encode(identity.content));
         let outcome = self.replace_answer(identity, owner, answer).await;
         (reply, outcome)
     }
@@ -192,10 +192,16 @@ impl<S: Transactions> IdempotencyLayer<S> {
         for_consumers::commit(&self.inbox, tx).await
     }
 
-    /// Stores `answer` for the request. Returns [`Outcome::InFlight`] instead if another run has taken the key over.
-    async fn replace_answer(&self, identity: &Identity, owner: Uuid, answer: &[u8]) -> Result<Outcome<()>> {
+    /// Stores the answer that `answer` makes from the claimed delivery. Returns [`Outcome::InFlight`] instead if another
+    /// run has taken the key over.
+    async fn replace_answer(
+        &self,
+        identity: &Identity,
+        owner: Uuid,
+        answer: impl FnOnce(Delivery) -> Vec<u8>,
+    ) -> Result<Outcome<()>> {
         let delivery = self.replacement(identity, owner).await?;
-        Ok(match self.store_answer(identity, delivery, answer).await? {
+        Ok(match self.store_answer(identity, delivery, &answer(delivery)).await? {
             Outcome::Processed(()) => Outcome::Processed(()),
             Outcome::Duplicate(_) | Outcome::InFlight(_) => Outcome::InFlight(InFlight::new()),
         })
@@ -206,7 +212,9 @@ impl<S: Transactions> IdempotencyLayer<S> {
     async fn replacement(&self, identity: &Identity, owner: Uuid) -> Result<Delivery> {
         let stored = self.inbox.find_answer(identity.id()).await?;
         match stored.as_deref().and_then(Reservation::decode) {
-            Some(reservation) if reservation.owner == owner || reservation.has_expired() => reservation.successor(),
+            Some(reservation) if reservation.owner == owner || reservation.has_expired(&self.inbox).await? => {
+                reservation.successor()
+            }
             _ => Ok(identity.delivery),
         }
     }

@@ -4,9 +4,11 @@ use axum::response::Response;
 use inbox_core::for_consumers::meter;
 use inbox_core::{Error, ErrorKind, InFlight, Outcome, Processed, Result, Transactions};
 
-use crate::handler::EarlyExit;
+use crate::digest::Digest;
+use crate::handler::{EarlyExit, Handler};
 use crate::identity::Identity;
 use crate::layer::IdempotencyLayer;
+use crate::request::BufferedRequest;
 use crate::reservation::Reservation;
 use crate::{problem, response};
 
@@ -47,7 +49,7 @@ impl<S: Transactions> IdempotencyLayer<S> {
     pub(crate) async fn stored_response<E>(&self, identity: &Identity) -> Result<Response, EarlyExit<E>> {
         let answer = self.inbox.find_answer(identity.id()).await?.unwrap_or_default();
         match Reservation::decode(&answer) {
-            Some(reservation) if reservation.has_expired() => {
+            Some(reservation) if Box::pin(reservation.has_expired(&self.inbox)).await? => {
                 return Err(EarlyExit::Abandoned(reservation.successor()?));
             }
             Some(_) => return Err(EarlyExit::InFlight(InFlight::new())),
@@ -58,7 +60,14 @@ impl<S: Transactions> IdempotencyLayer<S> {
         if is_other && identity.has_optional_key && self.options.compares_bodies {
             return Err(problem::key_reused().into());
         }
-        let response = response::decode(answer).ok_or_else(problem::response_not_stored)?;
+        let digest = Digest::find_in(&answer).filter(|_| self.options.compares_bodies);
+        let with_digest = |mut response: Response| {
+            if let Some(digest) = digest {
+                response.extensions_mut().insert(digest);
+            }
+            response
+        };
+        let response = response::decode(answer).ok_or_else(|| with_digest(problem::response_not_stored()))?;
         // Do not run the handler instead. An operator may have applied the request by hand since it failed.
         if !self.options.should_store(&response) {
             tracing::warn!(
@@ -69,6 +78,27 @@ impl<S: Transactions> IdempotencyLayer<S> {
                 "a repeated request got a stored error response; its handler does not run until the record is deleted"
             );
         }
-        Ok(response)
+        Ok(with_digest(response))
+    }
+
+    /// Returns `response`, unless it was stored for a large body that only starts like this request's.
+    ///
+    /// This waits for the client's upload, so it must run after the request has given up its transaction and its key.
+    pub(crate) async fn compare_rest<H: Handler>(
+        request: &BufferedRequest<H>,
+        mut response: Response,
+    ) -> Result<Response, EarlyExit<H::Failure>> {
+        let Some(digest) = response.extensions_mut().remove::<Digest>() else {
+            return Ok(response);
+        };
+        if request.is_body_consumed() {
+            // Our handler has read the body, and lost to another request. Only a retry can be compared.
+            return Err(EarlyExit::InFlight(InFlight::new()));
+        }
+        match Box::pin(request.matches(digest)).await {
+            Ok(true) => Ok(response),
+            Ok(false) => Err(problem::key_reused().into()),
+            Err(_) => Err(problem::unreadable_body().into()),
+        }
     }
 }

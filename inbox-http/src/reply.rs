@@ -11,6 +11,7 @@ use inbox_core::{BoxError, Inbox, Transactions};
 use tokio::time::Instant;
 
 use crate::body::{self, ReadOutcome};
+use crate::digest::Digest;
 use crate::failure::Cause;
 use crate::handler::Handler;
 use crate::layer::IdempotencyLayer;
@@ -76,7 +77,15 @@ impl<S: Transactions> IdempotencyLayer<S> {
         let deadline = self.deadline(&response);
         let (parts, body) = response.into_parts();
         let mut answer = response::encode_head(&parts, content);
-        let limit = Inbox::<S>::MAX_ANSWER_BYTES.saturating_sub(answer.len());
+        let reserved = request.digest().map_or(0, |_| Digest::STORED_SIZE);
+        let limit = Inbox::<S>::MAX_ANSWER_BYTES.saturating_sub(answer.len() + reserved);
+        // Take the digest last, because the response's body can still read the request's.
+        let with_digest = |mut answer| {
+            if let Some(digest) = request.digest() {
+                digest.add_to(&mut answer);
+            }
+            answer
+        };
         // Decide whether to send a response that we cannot store, instead of replacing it with a 500. The effects of a
         // handler without `Tx` cannot be rolled back. The request must then count as processed, and we always send the
         // response.
@@ -86,12 +95,12 @@ impl<S: Transactions> IdempotencyLayer<S> {
                 answer.extend_from_slice(&body);
                 return Ok(Reply {
                     response: Response::from_parts(parts, body.into()),
-                    answer: Some(answer),
+                    answer: Some(with_digest(answer)),
                 });
             }
             ReadOutcome::Partial { full_body, .. } | ReadOutcome::Failed { full_body, .. } if must_pass => {
                 return Ok(Reply {
-                    answer: (!is_error(parts.status)).then(|| response::encode_placeholder(content)),
+                    answer: (!is_error(parts.status)).then(|| with_digest(response::encode_placeholder(content))),
                     response: Response::from_parts(parts, full_body),
                 });
             }

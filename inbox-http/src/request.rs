@@ -6,6 +6,7 @@ use axum::http;
 use axum::response::Response;
 
 use crate::body::{self, ReadOutcome};
+use crate::digest::{Digest, Tracker};
 use crate::handler::Handler;
 use crate::identity::Identity;
 use crate::on_demand::{self, ProbeOutcome};
@@ -23,6 +24,10 @@ pub(crate) struct BufferedRequest<H> {
     /// The full body as a stream if it exceeds `max_request_body`. A stream can be sent to the handler only once.
     large_body: TakeCell<Body>,
     pub(crate) is_large: bool,
+    /// Hashes `large_body`.
+    tracker: Option<Tracker>,
+    /// The value of `max_request_body`.
+    limit: usize,
 }
 
 impl<H: Handler> BufferedRequest<H> {
@@ -45,8 +50,14 @@ impl<H: Handler> BufferedRequest<H> {
             ReadOutcome::Failed { .. } => return Err(problem::unreadable_body()),
         };
         let buffered = http::Request::from_parts(parts, prefix);
+        let tracker = large_body.is_some().then(Tracker::default);
+        let large_body = large_body
+            .zip(tracker.as_ref())
+            .map(|(body, tracker)| tracker.track(body));
         Ok(Self {
             handler,
+            tracker,
+            limit,
             identity: Identity::of(&buffered, large_body.is_some(), has_optional_key, options)?,
             buffered,
             is_large: large_body.is_some(),
@@ -74,6 +85,27 @@ impl<H: Handler> BufferedRequest<H> {
             ProbeOutcome::WantsTransaction(_) => {}
         }
         Ok(None)
+    }
+
+    /// Returns the digest to store with the response, if the request's fingerprints do not identify the body.
+    pub(crate) fn digest(&self) -> Option<Digest> {
+        // A body of exactly the maximum size has the fingerprints of the large bodies that start with it.
+        let buffered = self.buffered.body();
+        let whole = || (buffered.len() == self.limit).then(|| Digest::of_whole(buffered));
+        self.tracker.as_ref().map(Tracker::digest).or_else(whole)
+    }
+
+    /// Returns whether the body matches the digest of an earlier request that has the same fingerprint.
+    pub(crate) async fn matches(&self, digest: Digest) -> Result<bool, axum::Error> {
+        // If both bodies were buffered whole, the fingerprints have compared them, and have ignored their formatting.
+        if !self.is_large && digest.length <= self.limit as u64 + 1 {
+            return Ok(true);
+        }
+        let body = self
+            .large_body
+            .take()
+            .unwrap_or_else(|| self.buffered.body().clone().into());
+        digest.matches(body).await
     }
 
     fn to_request(&self) -> Request {

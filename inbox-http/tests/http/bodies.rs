@@ -45,8 +45,21 @@ async fn request_above_the_limit_can_pass() {
         201
     );
     assert!(send(&app, request("a", "12345")).await.is_replayed());
-    assert_eq!(send(&app, request("a", "0234")).await.status, 422);
+    for other in ["0234", "12346", "123456", "123"] {
+        assert_eq!(send(&app, request("a", other)).await.status, 422, "{other}");
+    }
     assert_eq!(changes(&inbox), ["12345"]);
+}
+
+/// Version 0.1.10 stored the same fingerprints of the body's start, but no digest.
+#[tokio::test]
+async fn large_request_without_a_stored_digest_is_still_a_duplicate() {
+    let inbox = inbox();
+    let layer = IdempotencyLayer::single_caller(inbox.clone()).pass_large_bodies();
+    assert_eq!(send(&counting(layer.clone()), request("a", "123")).await.status, 201);
+    let app = counting(layer.max_request_body(3));
+    assert!(send(&app, request("a", "12345")).await.is_replayed());
+    assert_eq!(changes(&inbox).len(), 1);
 }
 
 #[tokio::test]

@@ -10,7 +10,7 @@ use axum::extract::Request;
 use axum::http::{Method, StatusCode};
 use axum::middleware::map_request;
 use axum::routing::put;
-use futures_util::stream;
+use futures_util::{StreamExt, stream};
 use inbox_core::{Inbox, Transactions, Upkeep};
 use inbox_http::IdempotencyLayer;
 use inbox_test_support::eventually;
@@ -119,6 +119,46 @@ async fn large_put_with_a_key_runs_once() {
             assert_eq!((reply.is_replayed(), reply.body), (is_replayed, SIZE.to_string()));
         }
         assert_eq!(send(&app, large("POST")).await.status, 413);
+    }
+}
+
+#[tokio::test]
+async fn large_puts_that_start_alike_are_different_requests() {
+    const MIB: usize = 1 << 20;
+    let start = "a".repeat(MIB);
+    let bodies = ["", "the end", "the End", "the end.", "the en"].map(|end| format!("{start}{end}"));
+    let upload = |body: &str, chunk: usize| {
+        let chunks: Vec<Result<_, &str>> = body.as_bytes().chunks(chunk).map(|chunk| Ok(chunk.to_vec())).collect();
+        with_key("PUT").map(|_| Body::from_stream(stream::iter(chunks)))
+    };
+    for first in &bodies[..2] {
+        for layer in layers(|| IdempotencyLayer::single_caller(inbox())) {
+            let app = app(layer, put(async |body: String| body.len().to_string()));
+            assert_eq!(send(&app, upload(first, 100_000)).await.status, 200);
+            for body in &bodies {
+                let reply = send(&app, upload(body, 7_001)).await;
+                let expected = if body == first { (200, true) } else { (422, false) };
+                assert_eq!((reply.status, reply.is_replayed()), expected, "{}", &body[MIB..]);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn large_put_is_replayed_if_its_handler_read_only_a_part() {
+    let first_chunk = async |body: Body| body.into_data_stream().next().await.unwrap().unwrap();
+    let app = app(
+        IdempotencyLayer::single_caller(inbox()).max_request_body(3),
+        put(first_chunk),
+    );
+    for (chunks, expected) in [
+        (["123456", "78"], (200, false)),
+        (["1234", "5678"], (200, true)),
+        (["1234", "0678"], (422, false)),
+    ] {
+        let body = Body::from_stream(stream::iter(chunks.map(Ok::<_, &str>)));
+        let reply = send(&app, with_key("PUT").map(|_| body)).await;
+        assert_eq!((reply.status, reply.is_replayed()), expected);
     }
 }
 

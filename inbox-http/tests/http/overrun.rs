@@ -122,12 +122,45 @@ async fn reservation_is_renewed_while_the_handler_runs() {
     assert_eq!((client.await.unwrap().status, payments.load(SeqCst)), (200, 1));
 }
 
+async fn reserve_and_crash<S: Transactions>(inbox: &Inbox<S>) {
+    let (owner, id) = ("8e03978e-40d5-43e8-bc93-6894a57f9324", id_of("a"));
+    let reservation = format!("running; owner={owner}; since={id}; seconds=60; request=0");
+    let crashed = inbox.process(id, async |tx| inbox.write_answer(tx, id, reservation.as_bytes()).await);
+    assert!(crashed.await.unwrap().may_acknowledge());
+}
+
+#[tokio::test(start_paused = true)]
+async fn only_the_clock_of_the_store_ends_a_reservation() {
+    // The instances' clock is a day behind the store's, and hardly moves during the test.
+    let (inbox, (pay, payments)) = (inbox(), payment(0));
+    inbox.store().advance_clock(Duration::from_secs(86_400));
+    reserve_and_crash(&inbox).await;
+    let app = app(IdempotencyLayer::single_caller(inbox.clone()), pay);
+    for (seconds, expected) in [(0, (409, 0)), (50, (409, 0)), (10, (200, 1)), (600, (200, 1))] {
+        inbox.store().advance_clock(Duration::from_secs(seconds));
+        let reply = send(&app, request("a", "")).await;
+        assert_eq!((reply.status, payments.load(SeqCst)), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reservation_outlasts_a_long_timeout_and_its_own_lifetime() {
+    let (inbox, (pay, payments)) = (inbox(), payment(500));
+    let layer = || IdempotencyLayer::single_caller(inbox.clone()).time_limit(Duration::from_secs(300));
+    let client = start(&app(layer(), pay.clone()), "a");
+    sleep(Duration::from_secs(301)).await;
+    for _ in 0..10 {
+        assert_eq!(send(&app(layer(), pay.clone()), request("a", "")).await.status, 409);
+        sleep(Duration::from_secs(15)).await;
+    }
+    assert_eq!((client.await.unwrap().status, payments.load(SeqCst)), (200, 1));
+}
+
 #[tokio::test(start_paused = true)]
 async fn one_retry_takes_over_from_a_crashed_instance() {
-    const EXPIRED: &[u8] = b"running; owner=8e03978e-40d5-43e8-bc93-6894a57f9324; until=1000000000; request=0";
     let (inbox, (pay, payments)) = (inbox(), payment(1));
-    let crashed = inbox.process(id_of("a"), async |tx| inbox.write_answer(tx, id_of("a"), EXPIRED).await);
-    assert!(crashed.await.unwrap().may_acknowledge());
+    reserve_and_crash(&inbox).await;
+    inbox.store().advance_clock(Duration::from_secs(60));
     let instance = || {
         app(
             IdempotencyLayer::single_caller(inbox.clone()).wait(Duration::from_secs(60)),
