@@ -2,10 +2,9 @@
 
 use inbox_core::store::internal::url::{Parameter, Parameters, SWITCHING, ServerUrl, invalid_url};
 use inbox_core::{Error, ErrorKind, Result};
+use sqlx::MySqlPool;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
-use sqlx::{ConnectOptions, MySqlPool};
 
-use crate::connection::statement_log;
 use crate::error;
 use crate::store::MySqlInbox;
 
@@ -15,20 +14,13 @@ impl MySqlInbox {
     /// Connects to a [URL](Self::parse_url) such as `mysql://user:password@host/database`, and creates a store like
     /// [`new`](Self::new). The [pool](Self::pool) has sqlx's defaults, and opens up to 10 connections.
     ///
-    /// If the process has no `tracing` subscriber yet, sqlx's statement log is off for this pool. The store could not
-    /// keep enqueued payloads out of that log.
-    ///
     /// # Errors
     ///
     /// Returns the errors of [`parse_url`](Self::parse_url), [`ErrorKind::Denied`] if the server rejects the user or
     /// requires TLS that the connection lacks, and [`ErrorKind::Unavailable`] if the TLS handshake fails or the server
     /// does not respond within 30 seconds.
     pub async fn connect(url: &str) -> Result<Self> {
-        let mut options = Self::parse_url(url)?;
-        if !statement_log::can_hide() {
-            options = options.disable_statement_logging();
-        }
-        match MySqlPool::connect_with(options).await {
+        match MySqlPool::connect_with(Self::parse_url(url)?).await {
             Ok(pool) => Ok(Self::new(pool)),
             // Nobody else is using the pool yet, so it cannot be exhausted.
             Err(error @ sqlx::Error::PoolTimedOut) => {

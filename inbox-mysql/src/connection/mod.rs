@@ -1,6 +1,7 @@
 //! The application's connection pool, plus a small pool of spare connections. The spares are for urgent work, such as
 //! renewing a lease, which must go ahead even if handlers hold every connection of the main pool.
 
+mod contents;
 mod idle;
 pub(crate) mod last_insert_id;
 pub(crate) mod script;

@@ -7,6 +7,7 @@ use sqlx::mysql::MySqlRow;
 use sqlx::{AssertSqlSafe, Decode, Either, FromRow, MySql, MySqlConnection, Row, Type, raw_sql};
 
 use super::server::{Features, Replication};
+use super::{contents, statement_log};
 use crate::error;
 
 /// Once a request reaches this many bytes, further statements go into a new request. The value is far below the default
@@ -119,7 +120,11 @@ impl SendMode {
 async fn send(conn: &mut MySqlConnection, requests: Vec<String>) -> sqlx::Result<Replies> {
     let mut replies = Replies::default();
     for request in requests {
-        replies.collect(conn, request).await?;
+        if contents::is_assignment(&request) && statement_log::bypasses_tracing() {
+            Box::pin(contents::assign(conn, &request, &mut replies)).await?;
+        } else {
+            replies.collect(conn, request).await?;
+        }
     }
     Ok(replies)
 }

@@ -1,8 +1,8 @@
 //! Keeps statements that contain payloads out of sqlx's statement log.
 //!
 //! sqlx logs the text of every statement: as a warning if the statement was slow, and otherwise at the `debug` level.
-//! Only the pool's owner can turn that off. Bound values are not logged, but [an enqueue cannot bind
-//! them](super::script::Protocol::Text).
+//! Only the pool's owner can turn that off. An enqueue [inlines its values](super::script::Protocol::Text), so it hides
+//! its statements from `tracing`. If they would still reach a `log` logger, it [binds](super::contents) the contents.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -11,15 +11,17 @@ use std::sync::LazyLock;
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Event, Metadata, Subscriber, dispatcher, span};
 
-/// Returns whether [`hidden`] works. As long as the process has never had a subscriber, `tracing` sends its events
-/// directly to a `log` logger, where we cannot intercept them.
-pub(crate) fn can_hide() -> bool {
-    dispatcher::has_been_set()
-}
-
-/// Returns whether sqlx's warnings reach a `log` logger despite [`hidden`].
+/// Returns whether sqlx's events reach a `log` logger despite [`hidden`].
+///
+/// `tracing` sends events directly to that logger until the process has a subscriber, or always with its `log-always`
+/// feature. Only the macro that its own events expand to can tell whether the application has enabled that feature.
 pub(crate) fn bypasses_tracing() -> bool {
-    !can_hide() && log::log_enabled!(target: "sqlx::query", log::Level::Warn)
+    // The pool's owner chooses the level of the statement log, so ask whether any level is enabled.
+    tracing::if_log_enabled!(tracing::Level::ERROR, {
+        log::log_enabled!(target: "sqlx::query", log::Level::Error)
+    } else {
+        false
+    })
 }
 
 /// Runs `statements`, and discards the `tracing` events that they emit.
@@ -42,7 +44,7 @@ pub(crate) async fn hidden<F: Future>(statements: F) -> F::Output {
 fn silently<T>(work: impl FnOnce() -> T) -> T {
     static SILENT: LazyLock<Dispatch> = LazyLock::new(|| Dispatch::new(Silent));
     // Setting the process's first subscriber, even briefly, would permanently stop `tracing` from forwarding to `log`.
-    if can_hide() {
+    if dispatcher::has_been_set() {
         dispatcher::with_default(&SILENT, work)
     } else {
         work()

@@ -1,15 +1,18 @@
 //! sqlx logs the text of each statement. Payloads, headers and stored answers must not appear there.
 
+use std::future::poll_fn;
 use std::process::Command;
+use std::task::Poll;
 use std::time::Duration;
 
-use inbox_core::{Inbox, NewMessage, Timer, Transactions};
-use inbox_mysql::sqlx::{ConnectOptions, raw_sql};
+use inbox_core::{NewMessage, Timer, Transactions};
+use inbox_mysql::sqlx::{ConnectOptions, Connection, Row, raw_sql};
 use inbox_test_support::{Logs, OneMessage, eventually};
 use parking_lot::Mutex;
+use tokio::time::timeout;
 use tracing::Level;
 
-use crate::database::{Database, Server, Store, WAITING_PARKS, id, pool};
+use crate::database::{Database, Server, WAITING_PARKS, id};
 use crate::messages::{HOUR, waiting};
 
 const SECRET: &str = "4111-1111-1111-1111";
@@ -77,7 +80,7 @@ impl log::Log for Logger {
     }
 
     fn log(&self, record: &log::Record<'_>) {
-        self.0.lock().push_str(&record.args().to_string());
+        self.0.lock().extend([&record.args().to_string(), "\n"]);
     }
 
     fn flush(&self) {}
@@ -103,52 +106,80 @@ fn in_own_process(test: &str, level: log::LevelFilter) -> Option<String> {
 }
 
 #[tokio::test]
-async fn own_pool_logs_no_content_without_a_tracing_subscriber() {
-    let test = "own_pool_logs_no_content_without_a_tracing_subscriber";
-    let Some(url) = in_own_process(test, log::LevelFilter::Debug) else {
+async fn no_level_logs_content_without_a_tracing_subscriber() {
+    let test = "no_level_logs_content_without_a_tracing_subscriber";
+    let Some(url) = in_own_process(test, log::LevelFilter::Trace) else {
         return;
     };
     let database = Database::on(&url, 1).await;
-    let (server, _) = url.rsplit_once('/').unwrap();
-    let store = Store::connect(&format!("{server}/{}", database.name)).await.unwrap();
-    let inbox = Inbox::new(store, "billing").unwrap();
-    inbox.setup().await.unwrap();
-    let mut tx = inbox.store().pool().begin().await.unwrap();
-    inbox.enqueue(&mut tx, message("a")).await.unwrap();
+    let inbox = database.inbox().await;
+    let limit = database.number("SELECT CAST(@@max_allowed_packet AS SIGNED)").await;
+    let with_payload = |name: &str, payload: Vec<u8>| NewMessage::new(name, payload).unwrap();
+    let binary = |number| {
+        let bytes = (0..=u8::MAX).cycle().skip(number).take(number * 20);
+        with_payload(&format!("binary {number}"), bytes.chain(SECRET.bytes()).collect())
+    };
+    // As a hexadecimal literal, this payload does not fit in one request.
+    let large = SECRET.repeat(usize::try_from(limit).unwrap().min(16 << 20) * 5 / 8 / SECRET.len());
+    let singles = [
+        message("a"),
+        with_payload("empty", Vec::new()),
+        with_payload("text", format!("é€, @x'{SECRET}").into()),
+        with_payload("large", large.into()),
+    ];
+    let batch: Vec<_> = (0..200).map(binary).collect();
+
+    let mut tx = database.pool.begin().await.unwrap();
+    for message in &singles {
+        inbox.enqueue(&mut tx, message.clone()).await.unwrap();
+    }
+    inbox.enqueue_batch(&mut tx, batch.clone()).await.unwrap();
+    let timer = Timer::new("timer", SECRET).unwrap().header("authorization", SECRET);
+    inbox.set_timer(&mut tx, timer.id("timer")).await.unwrap();
     tx.commit().await.unwrap();
 
     database.run("DO \"the application's own\"").await;
     assert_has_no_secret(&LOGGER.0.lock());
-    assert!(inbox.find_pending(id("a")).await.unwrap().is_some());
+    for sent in singles.into_iter().chain(batch).map(|new| new.message) {
+        let stored = inbox.find_pending(sent.id).await.unwrap().unwrap().message;
+        assert!(stored.payload == sent.payload, "{}", sent.original_id);
+        assert_eq!((stored.subject, stored.headers), (sent.subject, sent.headers));
+    }
 }
 
+/// Binding the contents needs a prepared statement, and sqlx cannot recover if it is canceled while preparing one.
 #[tokio::test]
-async fn slow_insert_logs_no_content_without_a_tracing_subscriber() {
-    let test = "slow_insert_logs_no_content_without_a_tracing_subscriber";
+async fn canceled_enqueue_never_garbles_the_next_query_without_a_tracing_subscriber() {
+    let test = "canceled_enqueue_never_garbles_the_next_query_without_a_tracing_subscriber";
     let Some(url) = in_own_process(test, log::LevelFilter::Warn) else {
         return;
     };
     let database = Database::on(&url, 1).await;
-    database.inbox().await;
-    let slow = "CREATE TRIGGER slow BEFORE INSERT ON inbox_pending FOR EACH ROW SET @slept = SLEEP(2)";
-    database.run(slow).await;
-    let options = database
-        .options()
-        .log_slow_statements(log::LevelFilter::Warn, Duration::from_secs(4));
-    let pool = pool(options, 1).await;
-    let inbox = Inbox::new(Store::new(pool.clone()), "billing").unwrap();
-    let mut tx = pool.begin().await.unwrap();
-    inbox.enqueue_batch(&mut tx, ["a", "b"].map(message)).await.unwrap();
-    raw_sql("DO SLEEP(4), \"the application's own\"")
-        .execute(&mut *tx)
-        .await
-        .unwrap();
-    tx.commit().await.unwrap();
-
-    assert_has_no_secret(&LOGGER.0.lock());
-    for name in ["a", "b"] {
-        let stored = inbox.find_pending(id(name)).await.unwrap().unwrap().message;
-        let sent = message(name).message;
-        assert_eq!((stored.payload, stored.headers), (sent.payload, sent.headers));
+    let inbox = database.inbox().await;
+    for polls in 1.. {
+        let mut conn = database.options().connect().await.unwrap();
+        let mut tx = conn.begin().await.unwrap();
+        let mut enqueue = Box::pin(inbox.enqueue(&mut tx, message("a")));
+        let mut left = polls;
+        let finished = poll_fn(|cx| {
+            left -= 1;
+            match enqueue.as_mut().poll(cx) {
+                Poll::Pending if left > 0 => Poll::Pending,
+                poll => Poll::Ready(poll),
+            }
+        });
+        let finished = finished.await;
+        drop(enqueue);
+        let next = timeout(Duration::from_secs(30), raw_sql("SELECT 'next'").fetch_one(&mut *tx));
+        match next.await.expect("the next query hangs") {
+            Ok(row) => assert_eq!(row.get::<&str, _>(0), "next"),
+            // If the savepoint was already being released, sqlx's queued rollback to it fails.
+            Err(error) if error.to_string().contains("1305 (42000)") => {}
+            Err(error) => assert!(tx.commit().await.is_err(), "committed after {polls} polls and {error}"),
+        }
+        if let Poll::Ready(result) = finished {
+            result.unwrap();
+            break;
+        }
     }
 }
