@@ -87,10 +87,10 @@ async fn watch_records(
     Ok((record::time(now), values))
 }
 
-pub(crate) fn write_answer(db: &Database, tx: &mut RedisTx, key: &Key, answer: &[u8]) {
+pub(crate) async fn write_answer(db: &Database, tx: &mut RedisTx, key: &Key, answer: &[u8]) -> Result<()> {
     let mut set = Cmd::set(db.keys.answer(key), answer);
     set.arg(db.retention_millis(key.group()).map(|millis| ("PX", millis)));
-    tx.change(set, Vec::new());
+    tx.change_answer(set, key, answer).await
 }
 
 pub(crate) async fn find_answer(guards: &Guards, key: &Key) -> Result<Option<Vec<u8>>> {

@@ -94,8 +94,7 @@ impl InboxStore for RedisInbox {
     }
 
     async fn write_answer(&self, tx: &mut RedisTx, key: &Key, answer: &[u8]) -> Result<()> {
-        claim::write_answer(&self.db, tx, key, answer);
-        Ok(())
+        claim::write_answer(&self.db, tx, key, answer).await
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {

@@ -1,12 +1,14 @@
 //! Commits a transaction. Redis cannot roll back, so if a command fails, we undo the inbox's own writes explicitly.
 
 use std::collections::HashMap;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use inbox_core::{EarlyEnd, Error, ErrorKind, Key, Result};
 use redis::{Arg, Cmd, Pipeline, RedisError, Value as Reply};
 
+use super::error_watch::ErrorWatch;
 use super::guard::check_allowed;
 use super::{NewRecord, RedisTx};
 use crate::error;
@@ -20,9 +22,18 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     if tx.records.is_empty() && tx.effects.is_empty() && tx.changes.is_empty() {
         return Box::pin(tx.unwatch()).await;
     }
-    let mut commands = std::mem::take(&mut tx.effects);
-    commands.cmd_iter().try_for_each(check_allowed)?;
-    let effects = commands.len();
+    tx.effects.cmd_iter().try_for_each(check_allowed)?;
+    let watch = ErrorWatch::of(&tx);
+    let mut commands = Pipeline::new();
+    for command in watch
+        .iter()
+        .map(ErrorWatch::start)
+        .chain(tx.effects.cmd_iter().cloned())
+    {
+        commands.add_command(command);
+    }
+    // The positions of the handlers' commands.
+    let effects = commands.len() - tx.effects.len()..commands.len();
     for record in &tx.records {
         commands.add_command(set(record));
     }
@@ -31,28 +42,37 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
     for change in &mut tx.changes {
         commands.add_command(change.command.take());
     }
+    if let Some(watch) = &watch {
+        commands.add_command(watch.end());
+    }
     let replies = tx.connection.send_once(commands.atomic(), Duration::ZERO).await;
     let mut replies = replies.map_err(|error| outcome_unknown("the connection broke during the commit", error))?;
-    let results = match replies.pop().unwrap_or(Reply::Nil) {
+    let mut results = match replies.pop().unwrap_or(Reply::Nil) {
         Reply::Array(results) => results,
         exec if replies.iter().skip(1).any(has_run) => non_atomic_results(&mut tx, replies, &exec),
-        exec => return Err(exec_error(&mut tx, &commands, effects, &replies, &exec)),
+        exec => return Err(exec_error(&mut tx, &commands, &effects, &replies, &exec)),
     };
     tx.connection.unbind();
-    let has_effects = has_effects(&tx, &commands, effects, &results);
+    let marked = watch.filter(|_| results.pop() != Some(Reply::Nil));
+    let has_effects = has_effects(&tx, &commands, &effects, &results);
     let consequence = if has_effects {
         "Redis has run the other commands"
     } else {
         "no command of a handler took effect"
     };
-    let failure = failures(&tx, &commands, effects, &results, consequence).next();
+    let failure = failures(&tx, &commands, &effects, &results, consequence).next();
     if let Some(failure) = failure {
-        return Err(Box::pin(undo_partial_commit(tx, &results[effects..], has_effects, failure)).await);
+        return Err(Box::pin(undo_partial_commit(tx, &results[effects.end..], has_effects, failure)).await);
     }
-    if results[effects..].iter().any(|reply| *reply != Reply::Okay) {
+    if results[effects.end..].iter().any(|reply| *reply != Reply::Okay) {
         let message = "a record exists although its key was watched, so the handler's changes may have been made \
                        twice; connect to Redis without a proxy that shares connections";
         return Err(Error::new(ErrorKind::Store, message).with_possible_effects());
+    }
+    if let Some(watch) = marked {
+        let unmarked: Result<()> = Box::pin(tx.connection.run(&watch.unmark(), "mark messages as processed")).await;
+        unmarked.map_err(|error| outcome_unknown("the commit's records may still be marked as unfinished", error))?;
+        tx.connection.unbind();
     }
     // Wait for replicas in a separate round trip. If `WAIT` were pipelined with `EXEC`, we would only see a failed
     // command once the replicas had responded. Slow replicas would then delay undoing the commit's records.
@@ -111,7 +131,7 @@ fn non_atomic_results(tx: &mut RedisTx, replies: Vec<Reply>, exec: &Reply) -> Ve
 
 /// Builds the error for an `EXEC` that returned no results. `replies` holds the replies to `MULTI` and to the queued
 /// commands.
-fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[Reply], exec: &Reply) -> Error {
+fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: &Range<usize>, replies: &[Reply], exec: &Reply) -> Error {
     const UNKNOWN_REPLY: &str = "the commit got an unknown answer";
     let error = match tx.connection.error_in(exec) {
         // The commit may have succeeded: a proxy could have lost its upstream connection after forwarding `EXEC`.
@@ -148,12 +168,11 @@ fn exec_error(tx: &mut RedisTx, commands: &Pipeline, effects: usize, replies: &[
     }
 }
 
-/// Returns whether a handler that has queued commands may have changed anything. Those are the first `effects`
-/// commands.
-fn has_effects(tx: &RedisTx, commands: &Pipeline, effects: usize, results: &[Reply]) -> bool {
+/// Returns whether a handler that has queued commands may have changed anything.
+fn has_effects(tx: &RedisTx, commands: &Pipeline, effects: &Range<usize>, results: &[Reply]) -> bool {
     // A failed commit does not undo the handler's changes to pending messages.
     let changes_pending = tx.enqueued > 0 || tx.has_replaced;
-    let mut results = commands.cmd_iter().zip(results).take(effects);
+    let mut results = commands.cmd_iter().zip(results).take(effects.end).skip(effects.start);
     results
         .any(|(command, reply)| changes_pending || !matches!(reply, Reply::ServerError(_)) || can_fail_halfway(command))
 }
@@ -202,7 +221,7 @@ async fn undo_partial_commit(tx: RedisTx, results: &[Reply], has_effects: bool, 
 /// dequeued messages become dead letters.
 ///
 /// If the undo fails too, this store retries it before its next operation on the same message. Meanwhile, other
-/// processes treat the message as a duplicate.
+/// processes see only what the [`ErrorWatch`] has marked.
 async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply], error: &Error) -> Result<()> {
     let guards = tx.guards.clone();
     let stored_error = error.may_have_effects().then(|| error.stored_text());
@@ -215,7 +234,7 @@ async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply], error: &Error) -> R
     undos.extend(tx.records.iter().filter_map(|record| {
         let key = guards.db.keys.parse_record(&record.key)?;
         // No handler has run for a message that the transaction was to park or enqueue.
-        let is_parked = matches!(tx.pending.get(&key), Some(Some(_)));
+        let is_parked = tx.parks(&key);
         let undo = guards.db.script_for(lua!("undo_claim"), &key);
         Some((key, undo.arg((&record.value, stored_error.is_some() && !is_parked))))
     }));
@@ -226,18 +245,18 @@ async fn undo(mut tx: RedisTx, replies_to_changes: &[Reply], error: &Error) -> R
     guards.undo(&keys).await
 }
 
-/// Returns an error for each command that failed. The first `effects` commands were queued by the handler.
+/// Returns an error for each command that failed. The handler has queued the commands at `effects`.
 fn failures(
     tx: &RedisTx,
     commands: &Pipeline,
-    effects: usize,
+    effects: &Range<usize>,
     replies: &[Reply],
     consequence: &str,
 ) -> impl Iterator<Item = Error> {
     let replies = commands.cmd_iter().zip(replies).enumerate();
     replies.filter_map(move |(index, (command, reply))| {
         let error = tx.connection.error_in(reply)?;
-        Some(failure(command, index < effects, error, consequence))
+        Some(failure(command, effects.contains(&index), error, consequence))
     })
 }
 

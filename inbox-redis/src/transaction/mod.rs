@@ -2,6 +2,7 @@
 
 pub(crate) mod begin;
 pub(crate) mod commit;
+mod error_watch;
 mod guard;
 mod replicas;
 
@@ -19,7 +20,7 @@ use tokio::sync::OwnedSemaphorePermit;
 pub(crate) use self::guard::{Guards, with_keys};
 pub use self::replicas::WaitFor;
 use crate::connection::Connection;
-use crate::schema::ScriptCall;
+use crate::schema::{ScriptCall, lua};
 
 /// An open transaction of a [`RedisInbox`](crate::RedisInbox), with its own connection.
 ///
@@ -48,8 +49,7 @@ use crate::schema::ScriptCall;
 /// command fails during execution, such as `RPUSH` on a string, the other commands still take effect. In a batch, this
 /// includes the commands for other messages. The commit then returns [`ErrorKind::Handler`] with
 /// [`Error::may_have_effects`], and the store marks the messages as [unfinished](inbox_core::Processed::is_unfinished),
-/// so that no redelivery repeats the other commands. A dequeued message becomes a dead letter instead. If the process
-/// exits before the store has done that, the messages count as processed.
+/// so that no redelivery repeats the other commands. A dequeued message becomes a dead letter instead.
 ///
 /// If every command fails, and the handler has neither called a script, function or module nor changed pending
 /// messages, nothing has taken effect, and the messages can be processed again.
@@ -120,6 +120,28 @@ impl RedisTx {
     /// per affected message. They run if another command in the commit fails.
     pub(crate) fn change(&mut self, command: Cmd, undos: Vec<(Key, ScriptCall)>) {
         self.changes.push(Change { command, undos });
+    }
+
+    /// Returns whether the commit stores this message as pending.
+    fn parks(&self, key: &Key) -> bool {
+        matches!(self.pending.get(key), Some(Some(_)))
+    }
+
+    /// Queues `set`, which writes `answer`. If an earlier transaction wrote the record, a failed commit cannot mark
+    /// that record, and restores its previous answer instead.
+    pub(crate) async fn change_answer(&mut self, set: Cmd, key: &Key, answer: &[u8]) -> Result<()> {
+        let db = Arc::clone(&self.guards.db);
+        let record = db.keys.record(key.group(), key.id());
+        let mut undos = Vec::new();
+        let is_own = self.pending.contains_key(key) || self.records.iter().any(|own| own.key == record);
+        if !is_own && !self.effects.is_empty() {
+            let get = Cmd::get(db.keys.answer(key));
+            let previous: Option<Vec<u8>> = self.connection.run(&get, "look up an answer").await?;
+            let undo = |previous| db.script_for(lua!("undo_answer"), key).arg(answer).arg(previous);
+            undos.extend(previous.map(|previous| (key.clone(), undo(previous))));
+        }
+        self.change(set, undos);
+        Ok(())
     }
 
     /// Returns a key that this transaction can use in a cluster. See [`RedisInbox::tagged`](crate::RedisInbox::tagged).

@@ -150,6 +150,57 @@ async fn retries_do_not_repeat_the_commands_beside_a_failed_one() {
     assert!(matches!(outcome, Ok(Outcome::Processed(()))), "{outcome:?}");
 }
 
+/// The client never learns that a command has failed, just as if it had crashed.
+#[tokio::test]
+async fn failed_command_is_neither_repeated_nor_hidden_if_the_reply_is_lost() {
+    let database = Database::new().await;
+    let (proxy, url) = proxy_before(&database.url);
+    let crashed = database.inbox_with(RedisInbox::builder(), &url).await;
+    let mut tx = crashed.store().begin().await.unwrap();
+    for message in ["a", "b"] {
+        assert!(crashed.try_claim(&mut tx, id(message)).await.unwrap().is_new());
+    }
+    pay_and_fail(&database, &mut tx).unwrap();
+    proxy.disturb(Fault::LoseAnswer);
+    let error = crashed.store().commit(tx).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+
+    for message in ["a", "b"] {
+        let redelivery = database.process(&database.inbox, message).await;
+        assert!(redelivery.unwrap_err().may_have_effects());
+    }
+    assert_eq!(database.count_effects("a").await, 1);
+}
+
+#[tokio::test]
+async fn error_that_a_script_catches_is_no_failure() {
+    const SCRIPT: &str = "redis.call('INCR', KEYS[1]) redis.pcall('LPUSH', KEYS[1], 1)";
+    let database = Database::new().await;
+    let outcome = database.inbox.process(id("a"), async |tx| {
+        tx.pipe().cmd("EVAL").arg((SCRIPT, 1, database.effect("a")));
+        Ok::<_, Error>(())
+    });
+    assert_eq!(outcome.await.unwrap(), Outcome::Processed(()));
+    let redelivery = database.process(&database.inbox, "a").await;
+    assert!(matches!(redelivery, Ok(Outcome::Duplicate(_))), "{redelivery:?}");
+    assert_eq!(database.count_effects("a").await, 1);
+}
+
+/// The HTTP layer replaces the reservation of a `PUT` with the response in this way.
+#[tokio::test]
+async fn failed_commit_does_not_replace_the_answer_of_an_earlier_record() {
+    let database = Database::new().await;
+    let inbox = &database.inbox;
+    let reserve = inbox.process(id("a"), async |tx| inbox.write_answer(tx, id("a"), b"running").await);
+    assert_eq!(reserve.await.unwrap(), Outcome::Processed(()));
+    let respond = inbox.process(id("successor"), async |tx| {
+        pay_and_fail(&database, tx).unwrap();
+        inbox.write_answer(tx, id("a"), b"paid").await
+    });
+    assert!(respond.await.unwrap_err().may_have_effects());
+    assert_eq!(inbox.find_answer(id("a")).await.unwrap().unwrap(), b"running");
+}
+
 #[tokio::test]
 async fn message_whose_only_command_failed_runs_again() {
     let database = Database::new().await;

@@ -140,11 +140,11 @@ async fn consumer_waits_behind_a_proxy_that_refuses() {
 /// The proxy loses its own connection after it has sent the commit.
 #[tokio::test]
 async fn unknown_error_for_a_commit_leaves_its_outcome_open() {
-    for reply in ["-ERR closed\r\n", "+closed now\r\n"] {
+    for reply in ["-ERR upstream is gone\r\n", "+the upstream is gone\r\n"] {
         let database = Database::new().await;
         let (proxy, url) = proxy_before(&database.url);
         let inbox = database.inbox_with(RedisInbox::builder(), &url).await;
-        proxy.replace_in_answers(b"*2\r\n:1\r\n+OK\r\n".into(), reply.into());
+        proxy.replace_in_answers(b"*4\r\n$-1\r\n:1\r\n+OK\r\n$-1\r\n".into(), reply.into());
         let error = database.process(&inbox.with_retry(RetryPolicy::never()), "a").await;
         let error = error.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
