@@ -101,8 +101,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
     /// Lets the handler finish under a [`Reservation`]. Returns its result, and the outcome of replacing the
     /// reservation: with the response if that should be stored, and otherwise with a released reservation.
     ///
-    /// `tx` is the request's transaction if it is still open. It contains only the claim of `delivery`, and we commit it
-    /// to free the connection and its locks.
+    /// `tx` is the request's transaction if it is still open. It contains only the claim of `delivery`, and we commit
+    /// it to free the connection and its locks.
     pub(crate) async fn finish_without_tx<E>(
         &self,
         call: Call<S, E>,
@@ -192,8 +192,8 @@ impl<S: Transactions> IdempotencyLayer<S> {
         for_consumers::commit(&self.inbox, tx).await
     }
 
-    /// Stores the answer that `answer` makes from the claimed delivery. Returns [`Outcome::InFlight`] instead if another
-    /// run has taken the key over.
+    /// Stores the answer that `answer` makes from the claimed delivery. Returns [`Outcome::InFlight`] instead if
+    /// another run has taken the key over.
     async fn replace_answer(
         &self,
         identity: &Identity,
