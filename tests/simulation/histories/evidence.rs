@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_consumer::Checkpointing;
 use inbox_core::Checkpoint;
 use inbox_simulation::actions::Action::{
-    ChangeIds, Compact, Crash, Cut, FailOver, Outage, Purge, Replay, Rest, RollOutIds, Start, StartGreen,
+    ChangeIds, Compact, Crash, Cut, FailOver, Purge, Replay, Rest, RollOutIds, Start, StartGreen,
 };
 use inbox_simulation::broker::Entry;
 use inbox_simulation::database::Backup;
@@ -383,7 +383,13 @@ fn purge_waits_for_a_crashed_consumer_throughout_a_broker_outage() {
         world.crash_all().await;
         world.cluster.lock().quirks.delays_commits = false;
         world.cluster.lock().quirks.delivers_nothing = true;
-        world.act(Outage).await;
+        world.cluster.lock().quirks.assigns_at_once = true;
+        world.cluster.lock().unreadable.insert(0);
+        world.act(Start).await;
+        world.pass(10 * RETENTION).await;
+        world.act(Purge).await;
+        assert!(checkpoints(world).await.iter().all(|row| !row.is_released));
+        world.make_all_readable();
         world.cluster.lock().quirks.delivers_nothing = false;
     });
     assert_eq!((tally.skipped, tally.discarded), (10, 0), "{tally:?}");
