@@ -104,14 +104,14 @@ pub use operators::{
 };
 pub use outcome::Outcome;
 pub use store::types::{
-    Enqueued, Finding, Health, NewMessage, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
-    RecordCounts, Risk, SchemaVersion, SetupProgress, Severity,
+    Enqueued, FailedAttempt, Finding, Health, NewMessage, PendingCounts, PendingMessage, PendingState, Priority, Purge,
+    Purged, Record, RecordCounts, Risk, SchemaVersion, SetupProgress, Severity,
 };
 #[doc(no_inline)]
 pub use store::{
-    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, ClaimIn, EnqueueIn, InboxStore, KeyQueue, Pending,
-    PendingChange, PurgeCursor, RecordAges, ScanPage, Scanned, Take, Transactions, Upkeep, blocking,
-    duration_to_micros, duration_to_ticks, from_ticks, stored_ordering_key, to_ticks, try_tables,
+    Acquired, AfterUpdate, CheckpointRows, CheckpointSwap, Checkpoints, ClaimIn, EnqueueIn, InboxStore, KeyQueue,
+    LaneQuota, Pending, PendingChange, PurgeCursor, RecordAges, ScanPage, Scanned, Take, Taken, Transactions, Update,
+    Upkeep, blocking, duration_to_micros, duration_to_ticks, from_ticks, stored_ordering_key, to_ticks, try_tables,
 };
 pub use telemetry::{Counts, propagate_traces};
 pub use timers::{Cancellation, Timer};

@@ -26,8 +26,8 @@ pub fn cut_text(text: &str) -> Cow<'_, str> {
         .into()
 }
 
-/// Truncates an error like [`cut_text`], but keeps the fixed phrases by which we classify stored errors, such as "the
-/// message can never be processed".
+/// Truncates an error like [`cut_text`], but keeps the phrases that tell an operator whether to retry, such
+/// as "the message can never be processed".
 pub fn cut_error(text: &str) -> Cow<'_, str> {
     if text.len() <= MAX_BYTES {
         return text.into();
@@ -39,7 +39,7 @@ pub fn cut_error(text: &str) -> Cow<'_, str> {
 ///
 /// - its beginning and its end;
 /// - the root cause, which starts at byte offset `root`;
-/// - any of the [`markers`], the fixed phrases by which we classify stored errors.
+/// - any of the [`markers`], which tell an operator whether to retry.
 pub(crate) fn around_root_cause(text: &str, root: usize) -> String {
     let root_end = root + ROOT_CAUSE_BYTES;
     let mut parts = if root <= HEAD_BYTES {
@@ -56,10 +56,8 @@ pub(crate) fn around_root_cause(text: &str, root: usize) -> String {
             tail(text, TAIL_BYTES),
         ]
     };
-    for marker in markers::EFFECT_MARKERS.into_iter().chain([markers::POISON]) {
+    for marker in [markers::CHECK_EFFECTS, markers::POISON] {
         if !parts.iter().any(|part| part.contains(marker)) && text.contains(marker) {
-            // Truncation dropped a phrase by which we classify stored errors, so put it back. It goes in the middle,
-            // because consumers also parse the beginning and the end of a stored error.
             parts.insert(1, marker);
         }
     }

@@ -9,6 +9,8 @@ pub mod local_enqueues;
 pub mod meter;
 mod uncounted;
 
+use std::borrow::Cow;
+use std::collections::HashSet;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -31,7 +33,7 @@ use crate::message::{Delivery, Lease};
 pub use crate::pending::id_conflicts::Enqueuing;
 #[doc(hidden)]
 pub use crate::pending::running_handler::handling;
-use crate::store::Transactions;
+use crate::store::{Transactions, Update};
 #[doc(hidden)]
 pub use crate::timers::handler_cancels::Cancels;
 pub use crate::upkeep::purge::background::purge_from_start;
@@ -42,6 +44,12 @@ pub mod timers {
     pub use crate::timers::change::{Rest, TimerChange};
     pub use crate::timers::check_timer_name;
     pub use crate::timers::slot::{Content, FIRED, Recurrence, Slot, TICK, Version, whole};
+}
+
+/// The storage format of lanes and notes. Only for this project's crates.
+#[doc(hidden)]
+pub mod queue {
+    pub use crate::store::types::{IdNote, Lane, Notes, Owner, StartMark};
 }
 
 /// Support for message ids that sort by a number, such as a timestamp. Only for this project's crates.
@@ -166,36 +174,32 @@ pub async fn renew_during<S: Transactions, T>(
     inbox.renew_during(leases, duration, work).await
 }
 
-/// Releases leases without counting an attempt against their messages.
+/// Writes to leased messages, and then keeps or ends each lease. Returns the number of leases that were still valid.
 ///
 /// # Errors
 ///
-/// Returns the errors of [`Pending::release_batch`](crate::Pending::release_batch). The leases then expire.
-pub async fn release<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Result<()> {
-    let leases = Lease::newest(leases.to_vec());
-    let released = inbox.pending()?.release_batch(inbox.group(), &leases);
-    answer(inbox, released).await.map(drop)
+/// Returns the errors of [`Pending::update_batch`](crate::Pending::update_batch). The leases then expire.
+pub async fn update<S: Transactions>(inbox: &Inbox<S>, updates: &[Update]) -> Result<usize> {
+    // The store accepts each message once, and only the newest of several leases can still be valid.
+    let mut updates = Cow::Borrowed(updates);
+    let newest: HashSet<Lease> = Lease::newest(updates.iter().map(Update::lease).collect())
+        .into_iter()
+        .collect();
+    if newest.len() < updates.len() {
+        updates.to_mut().retain(|update| newest.contains(&update.lease()));
+    }
+    let updated = answer(inbox, inbox.pending()?.update_batch(inbox.group(), &updates)).await?;
+    Ok(updated.into_iter().filter(|is_valid| *is_valid).count())
 }
 
-/// Gives up the leases on dequeued messages, and schedules the messages to run again after `delay`. This does not count
-/// as a failed attempt. Returns the number of leases that were still valid.
+/// Ends leases, and makes their messages due immediately.
 ///
 /// # Errors
 ///
-/// Returns the errors of [`Pending::postpone_batch`](crate::Pending::postpone_batch). The leases then expire.
-pub async fn postpone<S: Transactions>(
-    inbox: &Inbox<S>,
-    leases: &[Lease],
-    reason: &str,
-    delay: Duration,
-) -> Result<usize> {
-    let leases = Lease::newest(leases.to_vec());
-    let postponed = inbox.pending()?.postpone_batch(inbox.group(), &leases, reason, delay);
-    Ok(answer(inbox, postponed)
-        .await?
-        .into_iter()
-        .filter(|is_valid| *is_valid)
-        .count())
+/// Returns the errors of [`update`].
+pub async fn release<S: Transactions>(inbox: &Inbox<S>, leases: &[Lease]) -> Result<()> {
+    let updates: Vec<Update> = leases.iter().copied().map(Update::release).collect();
+    update(inbox, &updates).await.map(drop)
 }
 
 /// Deletes leased pending messages whose work was completed outside the store, such as messages that an outbox relay

@@ -42,8 +42,9 @@ pub struct Message {
     pub published_at: Option<SystemTime>,
     /// The number of attempts so far, including the current one.
     ///
-    /// An attempt that was interrupted, by a crash for example, counts only if the message was already saved in the
-    /// store, such as for a retry. Otherwise, we have nowhere to record that attempt.
+    /// An attempt counts when it fails. An attempt that a crash interrupts counts only if its start was recorded, which
+    /// a consumer does after a first crash. In a [`PendingMessage`](crate::PendingMessage), this is the number of
+    /// attempts that have counted.
     pub attempt: u32,
     /// The fencing token if the message is processed under a lease, otherwise 0. See [`Lease::token`].
     pub token: i64,

@@ -10,7 +10,6 @@ mod blocked;
 mod change;
 mod error_groups;
 mod error_pattern;
-mod error_text;
 mod export;
 mod filter;
 mod repair;

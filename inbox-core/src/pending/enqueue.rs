@@ -22,7 +22,7 @@ impl<S: InboxStore> Inbox<S> {
     /// Each id is enqueued only once, for as long as its record is kept. Repeating a message returns
     /// [`Enqueued::Duplicate`]. A different message with the same id is an *id conflict*, and fails unless it has
     /// [`first_wins`](NewMessage::first_wins) set. Messages differ if their subject, payload, ordering key or headers
-    /// differ. Delays and trace headers are not compared.
+    /// differ. Delays, priorities, fairness keys and trace headers are not compared.
     ///
     /// With sharded Redis, each shard is a separate store, and the message goes to the shard of `tx`. **Deduplication
     /// and ordering apply per shard**: if transactions on two shards enqueue the same id, the message is processed

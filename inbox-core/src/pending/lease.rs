@@ -15,7 +15,7 @@ use crate::inbox::deadline::YEAR;
 use crate::inbox::process::failure::Failure;
 use crate::message::{Delivery, Key, Lease};
 use crate::outcome::Outcome;
-use crate::store::{Acquired, Transactions};
+use crate::store::{Acquired, Transactions, Update};
 use crate::telemetry::meter;
 
 /// # For applications: effects outside the database
@@ -103,7 +103,8 @@ impl<S: Transactions> Inbox<S> {
         };
         // The spawned task renews the lease until we send on `done`. If this future is cancelled, `done` is dropped
         // without sending, and the task releases the lease.
-        let (done, lost) = self.spawn_renewal(&[leased], lease);
+        let uncounted = Update::release(leased).attempts(leased.attempt.saturating_sub(1));
+        let (done, lost) = self.spawn_renewal(vec![uncounted], lease);
         let work = async {
             let _time = meter::time(self.group(), "prepare");
             work(leased).await
@@ -136,8 +137,8 @@ impl<S: Transactions> Inbox<S> {
             Err(error) => Err(self.handler_error(error)),
         };
         if let Err(error) = &outcome {
-            let text = error.details();
-            let failed = store.fail(&key, leased.token, &text, Some(Duration::ZERO));
+            let failure = [Update::release(leased).error(error.details())];
+            let failed = store.update_batch(self.group(), &failure);
             if let Err(error) = self.attempts().deadline.await_store(failed, ErrorKind::Busy).await {
                 tracing::debug!(%error, "cannot end a lease; trying again in the background");
                 return outcome;
@@ -166,7 +167,7 @@ impl<S: Transactions> Inbox<S> {
         duration: Duration,
         work: impl Future<Output = T>,
     ) -> Option<T> {
-        let (done, lost) = self.spawn_renewal(leases, duration);
+        let (done, lost) = self.spawn_renewal(leases.iter().copied().map(Update::release).collect(), duration);
         tokio::select! {
             biased;
             result = work => {
@@ -191,20 +192,21 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
-    /// Spawns a task that renews `leases`, so that renewal continues even if the caller blocks its thread.
+    /// Spawns a task that renews the leases of `releases`, so that renewal continues even if the caller blocks its
+    /// thread.
     ///
     /// Returns:
     ///
-    /// - A sender. Send on it to stop renewing, or drop it without sending to release the leases.
+    /// - A sender. Send on it to stop renewing, or drop it without sending to apply `releases`.
     /// - The task's handle, which completes early if all leases are lost.
-    fn spawn_renewal(&self, leases: &[Lease], duration: Duration) -> (oneshot::Sender<()>, JoinHandle<()>) {
+    fn spawn_renewal(&self, releases: Vec<Update>, duration: Duration) -> (oneshot::Sender<()>, JoinHandle<()>) {
         let (done, is_done) = oneshot::channel();
         let inbox = self.clone();
-        let leases = leases.to_vec();
+        let leases: Vec<Lease> = releases.iter().map(Update::lease).collect();
         let renewing = tokio::spawn(async move {
             tokio::select! {
                 biased;
-                is_done = is_done => if is_done.is_err() { inbox.release(&leases).await },
+                is_done = is_done => if is_done.is_err() { inbox.release(&releases).await },
                 () = inbox.renew(&leases, duration) => {}
             }
         });
@@ -227,12 +229,9 @@ impl<S: Transactions> Inbox<S> {
         }
     }
 
-    /// Releases leases without counting an attempt against their messages. See
-    /// [`for_consumers::release`](crate::for_consumers::release).
-    #[doc(hidden)]
-    pub async fn release(&self, leases: &[Lease]) {
+    async fn release(&self, releases: &[Update]) {
         let Ok(store) = self.pending() else { return };
-        if let Err(error) = store.release_batch(self.group(), leases).await {
+        if let Err(error) = store.update_batch(self.group(), releases).await {
             tracing::debug!(%error, "cannot release leases; they will expire");
         }
     }

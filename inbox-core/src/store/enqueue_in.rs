@@ -64,6 +64,18 @@ pub trait EnqueueIn<T: Send>: InboxStore {
         let _ = (tx, key, new);
         Err(replace_unsupported("EnqueueIn::replace_in"))
     }
+
+    /// Like [`InboxStore::write_outcome`], but in the caller's transaction. The application calls this between its own
+    /// statements when it cancels a job, so it has to work under the application's session settings.
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`InboxStore::write_outcome`]. The default implementation writes
+    /// nothing, so a canceled job looks processed.
+    async fn write_outcome_in(&self, tx: &mut T, key: &Key, outcome: &[u8]) -> Result<()> {
+        let _ = (tx, key, outcome);
+        Ok(())
+    }
 }
 
 /// Enqueues in the store's own transaction type.
@@ -101,5 +113,9 @@ impl<S: Transactions + ?Sized> EnqueueIn<S::Tx> for S {
         let previous = pending.replace(tx, key, new).await;
         track_enqueue(self, tx, UnfinishedEnqueues::finish);
         previous
+    }
+
+    async fn write_outcome_in(&self, tx: &mut S::Tx, key: &Key, outcome: &[u8]) -> Result<()> {
+        self.write_outcome(tx, key, outcome).await
     }
 }

@@ -192,6 +192,22 @@ pub trait InboxStore: Send + Sync + 'static {
         Err(answers_unsupported())
     }
 
+    /// Like [`write_answer`](Self::write_answer), for the note that says how a message ended, such as "canceled".
+    ///
+    /// The note is optional. If the store or its table cannot keep answers, or the message has no record, write nothing
+    /// and return `Ok`, with `tx` still usable. The default implementation calls `write_answer`, and ignores
+    /// [`ErrorKind::Unsupported`].
+    ///
+    /// # Errors
+    ///
+    /// Implementations return the same errors as [`try_claim`](Self::try_claim).
+    async fn write_outcome(&self, tx: &mut Self::Tx, key: &Key, outcome: &[u8]) -> Result<()> {
+        match self.write_answer(tx, key, outcome).await {
+            Err(error) if error.kind() == ErrorKind::Unsupported => Ok(()),
+            written => written,
+        }
+    }
+
     /// Returns the stored answer in the committed record of `key`, or `None` if there is no answer.
     ///
     /// # Errors

@@ -48,7 +48,10 @@ pub use self::helpers::rollback::try_rollback;
 pub use self::helpers::tables::try_tables;
 pub use self::helpers::ticks::{duration_to_micros, duration_to_ticks, from_ticks, to_ticks};
 pub use self::inbox_store::InboxStore;
-pub use self::pending::{Acquired, Pending, Take};
+pub use self::pending::{Acquired, Pending};
 pub use self::transactions::Transactions;
-pub use self::types::{Due, KeyQueue, PendingChange, PurgeCursor, RecordAges, ScanPage, Scanned, UnfinishedEnqueues};
+pub use self::types::{
+    AfterUpdate, Due, KeyQueue, LaneQuota, PendingChange, PurgeCursor, RecordAges, ScanPage, Scanned, Take, Taken,
+    UnfinishedEnqueues, Update,
+};
 pub use self::upkeep::Upkeep;

@@ -4,8 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 
+#[cfg(doc)]
+use super::AfterUpdate;
 use super::types::{
-    Due, KeyQueue, PendingChange, PendingCounts, PendingMessage, PendingState, Revision, ScanPage, Scanned,
+    Due, KeyQueue, PendingChange, PendingCounts, PendingMessage, PendingState, Revision, ScanPage, Scanned, Take,
+    Taken, Update,
 };
 use super::{InboxStore, defaults};
 use crate::claim::{InFlight, Processed};
@@ -39,9 +42,9 @@ use crate::message::{ConsumerGroup, Key, Lease};
 /// 2. **Tokens increase.** Each lease has a greater fencing token than all earlier leases of the message, even if the
 ///    row was deleted in between. For example, use the clock in microseconds, or the row's last token plus one if that
 ///    is greater.
-/// 3. **Only the holder.** [`settle_batch`](Self::settle_batch), [`renew_batch`](Self::renew_batch),
-///    [`fail`](Self::fail), [`release_batch`](Self::release_batch) and all other methods that are passed a lease change
-///    nothing unless it is the message's current lease. An expired lease stays valid until someone else leases either
+/// 3. **Only the holder.** [`settle_batch`](Self::settle_batch), [`renew_batch`](Self::renew_batch) and
+///    [`update_batch`](Self::update_batch) change
+///    nothing unless they are passed the message's current lease. An expired lease stays valid until someone else leases either
 ///    the message or another message with the same ordering key. Every method that ends a lease invalidates that lease.
 /// 4. **The record stays.** [`Upkeep::purge`](crate::Upkeep::purge) and [`Upkeep::forget`](crate::Upkeep::forget) skip
 ///    the records of pending messages. Otherwise, a redelivery would count as new, and the message would be processed
@@ -51,7 +54,7 @@ use crate::message::{ConsumerGroup, Key, Lease};
 ///    equals the current time counts as passed, so a lease of zero duration expires immediately.
 /// 6. **Immediate commits.** Methods without a `tx` parameter commit their changes before they return.
 /// 7. **Nothing else changes.** A method changes only what its documentation says. In particular, a message keeps its
-///    content, its error, its attempt count and its position among the messages with its ordering key. A record keeps
+///    content, error, notes, lane, attempt count and position among the messages with its ordering key. A record keeps
 ///    its payload hash and its stored answer (the handler's saved result). A store may move a due message to a later
 ///    due time that has also passed, so that other ordering keys go first.
 /// 8. **Serializable.** Two concurrent calls on the same message must have the same result as running one after the
@@ -70,15 +73,13 @@ pub trait Pending: InboxStore {
     /// is due after its own delay. What happens then depends on its `state`:
     ///
     /// - [`Waiting`](PendingState::Waiting): a consumer processes it.
-    /// - [`Running`](PendingState::Running): the message is suspected of crashing the process, so it counts as
-    ///   interrupted, and [`take_batch`](Self::take_batch) returns it alone.
     /// - [`Dead`](PendingState::Dead): nothing happens, and the delay is ignored. The store also persists
     ///   [`blocks_key`](PendingMessage::blocks_key), which says whether later messages with the same ordering key must
-    ///   [wait](Self::block). That field has no meaning in the other states.
+    ///   [wait](AfterUpdate::Block). That field has no meaning in the other state.
     ///
     /// If someone holds an unexpired lease on a message, the message is not stored, and its result is `false`. Replaces
-    /// a lease that has expired or ended. If the lease ended with [`fail`](Self::fail) and its `retry_after` has not
-    /// passed yet, the store may either return `false` or replace the lease.
+    /// a lease that has expired or ended. If the lease ended with an [update](Self::update_batch) whose delay has
+    /// not passed yet, the store may either return `false` or replace the lease.
     ///
     /// Also replaces an existing pending message in any other state. The message may already have a record.
     ///
@@ -89,56 +90,73 @@ pub trait Pending: InboxStore {
     async fn park_batch(&self, tx: &mut Self::Tx, messages: &[(&PendingMessage, Duration)]) -> Result<Vec<bool>>;
 
     /// Dequeues due messages within the limits given in a [`Take`]: leases them to the caller for the duration
-    /// [`Take::lease`], and counts an attempt for each.
+    /// [`Take::lease`]. **This counts no attempt**, and changes only a message's state, token and due time.
     ///
     /// A message is due if it is [`Waiting`](PendingState::Waiting) and its delay has passed, or if it is
-    /// [`Running`](PendingState::Running) and its lease has expired. Returned messages carry their previous state, so
-    /// that the caller can distinguish the two cases. Their [`available_at`](PendingMessage::available_at) is the
-    /// expiry of the new lease.
+    /// *interrupted*: [`Running`](PendingState::Running) with an expired lease. Returned messages carry their previous
+    /// state, so that the caller can distinguish the two cases. Their [`available_at`](PendingMessage::available_at) is
+    /// the expiry of the new lease. A store that undoes a lease, for example because the caller has gone, restores the
+    /// previous state.
     ///
-    /// If only a few small messages are eligible and no other call is in progress, return all of them, up to
-    /// [`Take::limit`]. Any message left behind would have to wait for the next poll. Only the first message of each
-    /// ordering key has to be returned, whatever [`Take::per_key`] allows.
+    /// Choose the messages in this order:
     ///
-    /// Discarded messages do not block their ordering key, and dead letters block it only after [`block`](Self::block).
+    /// 1. Interrupted messages, from **any** lane. They count toward [`Take::limit`], but toward no quota. If there are
+    ///    any, the store may return only those.
+    /// 2. The waiting messages of each of [`Take::lanes`] in turn, up to that lane's quota, and earliest due first. Go on
+    ///    to the next lane only when a lane has reached its quota or has no more eligible messages.
     ///
-    /// In the following rules, "key" means ordering key. To [*settle*](Self::settle_batch) a message is to delete it in
-    /// the transaction that processes it.
+    /// If only a few small messages are eligible and no other call is in progress, return all of them, up to the limit
+    /// and the quotas. Any message left behind would have to wait for the next poll. Only the first message of each
+    /// ordering key has to be returned, whatever [`Take::per_key`] allows. The cost should not depend on the number of
+    /// pending messages, least of all in lanes that are not listed.
+    ///
+    /// Discarded messages do not block their ordering key, and dead letters block it only after
+    /// [`AfterUpdate::Block`]. In the following rules, "key" means ordering key. To [*settle*](Self::settle_batch) a
+    /// message is to delete it in the transaction that processes it.
     ///
     /// 1. **One holder per key.** A key is *free* if none of its messages has an unexpired lease or is being settled.
     ///    Only messages of free keys are returned, and returning a message invalidates the key's other leases.
-    /// 2. **Nothing overtakes.** The messages returned for a key start with that key's first message and continue
-    ///    without gaps, in the order in which they were stored. All returned messages are due.
-    /// 3. **Nothing waits needlessly.** If the first message of a free key is due, the result is not empty, no matter
-    ///    how the transactions that enqueued, dequeued or settled the key's messages overlapped. A message without a
-    ///    key counts as a key of its own. The store may skip a message that another call has locked.
-    /// 4. **Interrupted messages** (running messages whose lease has expired) may have crashed their process. They are
-    ///    returned **alone**, and before any waiting message, if [`Take::isolates_interrupted`] is set. Otherwise, a
-    ///    store may, and should, treat them as waiting.
+    /// 2. **Nothing overtakes**, whatever the lanes. The messages returned for a key start with that key's first
+    ///    message and continue without gaps, in the order in which they were stored. All of them are due, and are in the
+    ///    lane and the state of the first.
+    /// 3. **Nothing waits needlessly.** If the first message of a free key is interrupted, or is due in a lane with a
+    ///    quota, the result is not empty, no matter how the transactions that enqueued, dequeued or settled the key's
+    ///    messages overlapped. A message without a key counts as a key of its own. The store may skip a message that
+    ///    another call has locked.
     ///
     /// For example, a consumer dequeues messages A, B and C with the same key, and crashes. The leases expire, so all
-    /// three messages are interrupted. The next call that isolates interrupted messages returns A alone. It also
-    /// invalidates the leases of B and C, so that the old consumer cannot settle them. B and C now have no holder, so
-    /// they do not prevent the key from being free. They still count as interrupted, so rule 4 later applies to each of
-    /// them.
-    ///
-    /// A message that was [stored](Self::park_batch) as [`Running`](PendingState::Running) with token 0 is like B and
-    /// C: interrupted, but without a holder.
+    /// three messages are interrupted. The next call may return only A. It then invalidates the leases of B and C, so
+    /// that the old consumer cannot settle them. B and C now have no holder, so they do not prevent the key from being
+    /// free. They still count as interrupted.
     ///
     /// A message can appear ahead of running messages with the same key, because its transaction committed late or
     /// because an operator retried it. By rule 1, do not return that message while any of the running messages has an
     /// unexpired lease, or is being settled by an open transaction. When you do return the message, invalidate the
     /// expired leases of the running messages.
     ///
-    /// We recommend choosing the first message of as many keys as fit, in the order in which those messages became due,
-    /// then filling the rest of the batch with later messages of the chosen keys. That way, a busy key does not delay
-    /// other keys. The cost should not depend on the number of pending messages. [`MemoryInbox`](crate::MemoryInbox) is
-    /// the reference implementation.
+    /// Within a lane, we recommend choosing the first message of as many keys as fit, then filling the rest of the quota
+    /// with later messages of the chosen keys. That way, a busy key does not delay other keys.
+    /// [`MemoryInbox`](crate::MemoryInbox) is the reference implementation.
     ///
     /// # Errors
     ///
     /// Returns driver errors.
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>>;
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken>;
+
+    /// Returns the names of the [lanes](PendingMessage::lane) that have waiting messages, due or not, in descending byte
+    /// order. Never returns the default lane.
+    ///
+    /// Returns at most `limit` names, and fewer only if there are no more. If `before` is given, returns only names
+    /// that sort before it. It need not be the name of a lane.
+    ///
+    /// The store may omit a lane whose messages all wait behind earlier messages with their ordering keys. It may
+    /// include a lane that has only dead letters that [block](AfterUpdate::Block) their keys. The cost should depend on
+    /// `limit`, and not on the number of lanes or messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns driver errors.
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>>;
 
     /// Leases a message that the broker still has, and counts an attempt.
     ///
@@ -146,7 +164,7 @@ pub trait Pending: InboxStore {
     /// record. The write may have waited for another consumer that was about to commit that record. The check must
     /// therefore run in a statement that sees concurrent commits. If a record exists, remove the lease again.
     ///
-    /// After [`fail`](Self::fail) or [`release_batch`](Self::release_batch), the message stays
+    /// After an [update](Self::update_batch) has ended the lease, the message stays
     /// [`Leased`](PendingState::Leased), so that it keeps its attempts. It can be acquired again when it is due.
     ///
     /// # Errors
@@ -193,53 +211,21 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn renew_batch(&self, group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Result<Vec<bool>>;
 
-    /// Ends a lease after a failed attempt, and stores the error. Returns whether the lease was still valid.
+    /// Writes to leased messages, and then keeps or ends each lease. Returns whether each lease was still valid.
     ///
-    /// The message is due again after `retry_after`. If `retry_after` is `None`, the message becomes a dead letter. A
-    /// message in the [`Leased`](PendingState::Leased) state cannot become a dead letter, because it still belongs to
-    /// the broker.
+    /// Each [`Update`] is atomic, but the batch need not be. Its values are absolute, so repeating an update that keeps
+    /// its lease is harmless. Messages that become due at the same time should be dequeued in slice order, or in the
+    /// order in which they were stored. A consumer passes up to 1,000 updates, each with its own values.
     ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool>;
-
-    /// Dead-letters a message like [`fail`](Self::fail) with no `retry_after`, but also blocks its ordering key.
-    ///
-    /// The dead letter keeps its position among the messages with that key, and the later messages wait until it is
-    /// retried or discarded. Reads return it with [`blocks_key`](PendingMessage::blocks_key) set, and
-    /// [`queues`](Self::queues) counts it. In every other respect, or if it has no ordering key, it is an ordinary dead
-    /// letter. A store can represent it as a waiting message that is never due.
+    /// The write must be as durable as a commit, because a consumer records the start of an effect with it.
     ///
     /// # Errors
     ///
     /// Returns driver errors.
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool>;
-
-    /// Ends leases without counting their attempts. The messages are due immediately. Returns whether each lease was
-    /// still valid.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>>;
-
-    /// Like [`release_batch`](Self::release_batch), but the messages are due after `delay`, and `reason` is stored as
-    /// their error.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>>;
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>>;
 
     /// Returns the ordering keys in `keys` that have a waiting or running message, or a dead letter that
-    /// [blocks](Self::block) its key. Messages stored earlier in `tx` count too.
+    /// [blocks](AfterUpdate::Block) its key. Messages stored earlier in `tx` count too.
     ///
     /// A new message with a returned key must wait its turn, so the caller [stores it as pending](Self::park_batch) in
     /// `tx` instead of processing it.
@@ -261,8 +247,8 @@ pub trait Pending: InboxStore {
     ///    transaction.
     /// 2. **The previous message's lease is lost** when `tx` commits. The next message with the same ordering key can
     ///    then run.
-    /// 3. **Deduplication records are not changed.** `new` has no record and no ordering key. It is waiting, and has no
-    ///    attempts.
+    /// 3. **Deduplication records are not changed.** `new` has no record and no ordering key. It is waiting, has no
+    ///    attempts, and is in the default lane.
     /// 4. A [`Leased`](PendingState::Leased) message still belongs to its broker. Leave it unchanged, and treat it as
     ///    absent. The same applies to a message that `tx` has already deleted with `settle_batch`.
     ///
@@ -337,36 +323,6 @@ pub trait Pending: InboxStore {
     ///
     /// Returns driver errors.
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts>;
-
-    /// Makes at most `limit` delayed messages due now, and returns their previous due times. Only the due time changes.
-    ///
-    /// A consumer delays the messages that exceed a rate limit or concurrency limit, and stores `reason` as their
-    /// error. It calls this method when the limit has spare capacity again. A message is eligible if all of the
-    /// following hold:
-    ///
-    /// - It is waiting.
-    /// - It was [postponed](Self::postpone_batch) or [stored](Self::park_batch) with exactly `reason` as its error.
-    /// - Its due time is in the future, and not before `from`.
-    ///
-    /// The store should start with the earliest due time. It may skip messages that are locked, or that are queued
-    /// behind another message with the same ordering key.
-    ///
-    /// The default implementation [scans](Self::scan_pending) the group and [retries](Self::change_batch) eligible
-    /// messages. A retry would reset the attempt count, so the default implementation skips messages that have had an
-    /// attempt. Stores should override this method to use their due-time index.
-    ///
-    /// # Errors
-    ///
-    /// Returns driver errors.
-    async fn bring_forward(
-        &self,
-        group: &ConsumerGroup,
-        reason: &str,
-        from: SystemTime,
-        limit: u32,
-    ) -> Result<Vec<SystemTime>> {
-        defaults::pending::bring_forward(self, group, reason, from, limit).await
-    }
 
     /// Calls `wake` soon after another process has committed a due message for `group`, until the future is dropped.
     ///
@@ -448,59 +404,6 @@ pub trait Pending: InboxStore {
     /// Returns driver errors.
     async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
         defaults::pending::queues(self, group, ordering_key, limit).await
-    }
-}
-
-/// Options for [`Pending::take_batch`]: how many messages to lease, and for how long.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Take {
-    /// The maximum number of messages.
-    pub limit: u32,
-    /// The maximum number of messages with the same ordering key. At least 1.
-    pub per_key: u32,
-    /// The duration of the leases.
-    pub lease: Duration,
-    /// A soft limit on the total payload size, in bytes. The store should stop adding messages once the payloads chosen
-    /// so far reach this size. Unless the limit is 0, the first message is therefore returned however large it is.
-    pub bytes: usize,
-    /// Whether a message with an expired lease is returned alone, because it may have crashed its process.
-    pub isolates_interrupted: bool,
-}
-
-impl Take {
-    /// Requests at most `limit` messages, and at most one per ordering key.
-    pub const fn new(limit: u32, lease: Duration) -> Self {
-        Self {
-            limit,
-            per_key: 1,
-            lease,
-            bytes: usize::MAX,
-            isolates_interrupted: true,
-        }
-    }
-
-    /// Sets the soft limit on the total payload size, in bytes. 0 counts as 1.
-    #[must_use]
-    pub fn bytes(mut self, bytes: usize) -> Self {
-        self.bytes = bytes.max(1);
-        self
-    }
-
-    /// Sets whether a message with an expired lease is returned alone instead of in a batch, because its handler may
-    /// have crashed the process. An outbox relay only publishes messages and runs no handler, so it does not need this
-    /// isolation.
-    #[must_use]
-    pub const fn isolates_interrupted(mut self, is_isolated: bool) -> Self {
-        self.isolates_interrupted = is_isolated;
-        self
-    }
-
-    /// Sets the maximum number of messages per ordering key. 0 counts as 1.
-    #[must_use]
-    pub fn per_key(mut self, messages: u32) -> Self {
-        self.per_key = messages.max(1);
-        self
     }
 }
 

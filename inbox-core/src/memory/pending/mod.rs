@@ -4,6 +4,7 @@ mod operators;
 mod replace;
 mod take;
 
+use std::collections::BTreeSet;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
@@ -15,7 +16,7 @@ use crate::message::{ConsumerGroup, Key, Lease, Message};
 use crate::store::types::{
     Due, PendingChange, PendingCounts, PendingMessage, PendingState, Revision, ScanPage, Scanned,
 };
-use crate::store::{Acquired, Pending, Take};
+use crate::store::{Acquired, AfterUpdate, Pending, Take, Taken, Update};
 
 /// A pending message.
 #[derive(Debug, Clone)]
@@ -77,7 +78,7 @@ impl State {
         row.locked_by.map_or(Ok(Some(row)), Err)
     }
 
-    /// Leases a message under a new fencing token, and counts the attempt.
+    /// Leases a message under a new fencing token.
     ///
     /// The returned copy keeps its previous `state`. This lets the caller tell a message that was waiting from one that
     /// was already running, whose consumer may have crashed.
@@ -86,7 +87,6 @@ impl State {
         let expires_at = time_after(self.now(), duration);
         let message = &mut self.pending.get_mut(key)?.message;
         message.message.token = token;
-        message.message.attempt += 1;
         message.available_at = Some(expires_at);
         let leased = message.clone();
         if message.state == PendingState::Waiting {
@@ -95,23 +95,30 @@ impl State {
         Some(leased)
     }
 
-    /// Ends a lease and invalidates its token.
-    fn end_lease(
-        &mut self,
-        key: &Key,
-        token: i64,
-        change: impl FnOnce(&mut PendingMessage, SystemTime),
-    ) -> Result<bool, TxNumber> {
-        let next = self.next_token();
-        let now = self.now();
-        let Some(row) = self.leased_row(key, token)? else {
+    fn update(&mut self, group: &ConsumerGroup, update: &Update) -> Result<bool, TxNumber> {
+        let (next_token, now) = (self.next_token(), self.now());
+        let Some(row) = self.leased_row(&Key::new(group.clone(), update.id), update.token)? else {
             return Ok(false);
         };
-        row.message.message.token = next;
-        if row.message.state == PendingState::Running {
-            row.message.state = PendingState::Waiting;
+        let pending = &mut row.message;
+        pending.message.attempt = update.attempts.unwrap_or(pending.message.attempt);
+        for (field, value) in [
+            (&mut pending.error, &update.error),
+            (&mut pending.notes, &update.notes),
+            (&mut pending.lane, &update.lane),
+        ] {
+            if let Some(value) = value {
+                field.clone_from(value);
+            }
         }
-        change(&mut row.message, now);
+        (pending.state, pending.available_at) = match (update.then, pending.state) {
+            (AfterUpdate::KeepLease, _) => return Ok(true),
+            (AfterUpdate::Due(delay), PendingState::Leased) => (PendingState::Leased, Some(time_after(now, delay))),
+            (AfterUpdate::Due(delay), _) => (PendingState::Waiting, Some(time_after(now, delay))),
+            (AfterUpdate::Dead | AfterUpdate::Block, _) => (PendingState::Dead, None),
+        };
+        pending.blocks_key = update.then == AfterUpdate::Block && pending.ordering_key.is_some();
+        pending.message.token = next_token;
         Ok(true)
     }
 }
@@ -169,30 +176,6 @@ impl<W: Send + 'static> MemoryInbox<W> {
         }
         Ok(settled)
     }
-
-    /// Ends leases without counting their attempts. If `reason` is `None`, the messages keep their errors.
-    async fn give_back(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: Option<&str>,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        let change = |message: &mut PendingMessage, now| {
-            if let Some(reason) = reason {
-                reason.clone_into(&mut message.error);
-            }
-            message.message.attempt = message.message.attempt.saturating_sub(1);
-            message.available_at = Some(time_after(now, delay));
-        };
-        let mut ended = Vec::with_capacity(leases.len());
-        for lease in leases {
-            let key = Key::new(group.clone(), lease.id);
-            let is_ended = self.wait_for(NO_TX, |state| state.end_lease(&key, lease.token, change));
-            ended.push(is_ended.await?);
-        }
-        Ok(ended)
-    }
 }
 
 #[async_trait]
@@ -219,58 +202,23 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
         Ok(settled)
     }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         Ok(self.shared.lock().take(group, take))
     }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let change = |message: &mut PendingMessage, now| {
-            error.clone_into(&mut message.error);
-            message.available_at = retry_after.map(|delay| time_after(now, delay));
-            if retry_after.is_none() {
-                message.state = PendingState::Dead;
-            }
-        };
-        self.wait_for(NO_TX, |state| state.end_lease(key, token, change)).await
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        let state = self.shared.lock();
+        let lanes: BTreeSet<&str> = state.named_lanes(group).collect();
+        let lanes = (lanes.into_iter().rev()).filter(|lane| before.is_none_or(|before| *lane < before));
+        Ok(lanes.take(limit as usize).map(Into::into).collect())
     }
 
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.give_back(group, leases, None, Duration::ZERO).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.give_back(group, leases, Some(reason), delay).await
-    }
-
-    async fn bring_forward(
-        &self,
-        group: &ConsumerGroup,
-        reason: &str,
-        from: SystemTime,
-        limit: u32,
-    ) -> Result<Vec<SystemTime>> {
-        let mut state = self.shared.lock();
-        let now = state.now();
-        let mut waiting: Vec<&mut PendingMessage> = (state.pending.values_mut())
-            .filter(|row| row.locked_by.is_none())
-            .map(|row| &mut row.message)
-            .filter(|message| message.state == PendingState::Waiting && message.group == *group)
-            .filter(|message| {
-                message.error == reason && message.available_at.is_some_and(|due| now < due && from <= due)
-            })
-            .collect();
-        waiting.sort_by_key(|message| message.available_at);
-        waiting.truncate(limit as usize);
-        Ok(waiting
-            .into_iter()
-            .filter_map(|message| message.available_at.replace(now))
-            .collect())
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        let mut updated = Vec::with_capacity(updates.len());
+        for update in updates {
+            updated.push(self.wait_for(NO_TX, |state| state.update(group, update)).await?);
+        }
+        Ok(updated)
     }
 
     async fn replace(
@@ -281,16 +229,6 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
     ) -> Result<Option<PendingMessage>> {
         self.check_owner(tx)?;
         self.wait_for(tx.number, |state| state.replace(tx, key, new)).await
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        let change = |message: &mut PendingMessage, _| {
-            error.clone_into(&mut message.error);
-            message.state = PendingState::Dead;
-            message.available_at = None;
-            message.blocks_key = message.ordering_key.is_some();
-        };
-        self.wait_for(NO_TX, |state| state.end_lease(key, token, change)).await
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -312,7 +250,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
                     return Ok(Acquired::InFlight(InFlight::new().retry_after(remaining)));
                 }
             }
-            state.pending.entry(key.clone()).or_insert_with(|| Row {
+            let row = state.pending.entry(key.clone()).or_insert_with(|| Row {
                 message: PendingMessage {
                     created_at: now,
                     ..PendingMessage::new(key.group().clone(), Message::new(key.id(), []), PendingState::Leased)
@@ -320,6 +258,7 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
                 position: 0,
                 locked_by: None,
             });
+            row.message.message.attempt += 1;
             let leased = state.lease(key, lease).map(|leased| leased.message.lease());
             Ok(leased.map_or(Acquired::InFlight(InFlight::new()), Acquired::Leased))
         })

@@ -5,14 +5,13 @@ use std::time::SystemTime;
 use super::Row;
 use crate::memory::State;
 use crate::message::{ConsumerGroup, Key};
-use crate::store::Take;
-use crate::store::types::PendingMessage;
+use crate::store::types::{LaneQuota, PendingState, Take, Taken};
 
 /// The pending messages that share an ordering key, in processing order.
 type Queue<'s> = Vec<&'s Row>;
 
 impl State {
-    pub(super) fn take(&mut self, group: &ConsumerGroup, take: Take) -> Vec<PendingMessage> {
+    pub(super) fn take(&mut self, group: &ConsumerGroup, take: &Take) -> Taken {
         let now = self.now();
         let mut queues = self.queues(group);
         queues.retain(|queue| queue[0].is_due(now) && is_free(queue, now));
@@ -26,7 +25,19 @@ impl State {
         for key in expired.map(|row| row.message.key()).collect::<Vec<_>>() {
             self.pending.entry(key).and_modify(|row| row.message.message.token = 0);
         }
-        chosen.iter().filter_map(|key| self.lease(key, take.lease)).collect()
+        Taken {
+            messages: chosen.iter().filter_map(|key| self.lease(key, take.lease)).collect(),
+            has_named_lanes: self.named_lanes(group).next().is_some(),
+        }
+    }
+
+    /// Returns the lane of each waiting message that is not in the default lane.
+    pub(super) fn named_lanes<'s>(&'s self, group: &'s ConsumerGroup) -> impl Iterator<Item = &'s str> {
+        let messages = self.pending.values().map(|row| &row.message);
+        messages
+            .filter(move |message| !message.lane.is_empty() && message.group == *group)
+            .filter(|message| message.state == PendingState::Waiting)
+            .map(|message| message.lane.as_str())
     }
 
     /// Builds one queue per ordering key, from the messages that are waiting, running, or dead but still blocking their
@@ -51,30 +62,43 @@ fn is_free(queue: &Queue<'_>, now: SystemTime) -> bool {
     !queue.iter().any(is_in_use)
 }
 
-/// Selects the messages to dequeue, within the count and size limits in `take`. Prefers the first message of each
-/// queue, then fills up with later messages.
+/// Selects the messages to dequeue, within the count and size limits in `take`.
 ///
 /// The caller must pass only queues whose first message is due, and that no consumer is working on.
-fn choose(queues: &[Queue<'_>], take: Take, now: SystemTime) -> Vec<Key> {
-    let is_isolated = |row: &Row| take.isolates_interrupted && row.has_lease();
-    let heads = queues.iter().map(|queue| queue[0]);
-    if let Some(interrupted) = heads
-        .clone()
-        .take_while(|_| take.limit > 0)
-        .find(|row| is_isolated(row))
-    {
-        return vec![interrupted.message.key()];
+fn choose(queues: &[Queue<'_>], take: &Take, now: SystemTime) -> Vec<Key> {
+    let interrupted = queues.iter().filter(|queue| queue[0].has_lease());
+    let mut chosen = heads_then_followers(interrupted, take, now);
+    for LaneQuota { lane, quota } in &take.lanes {
+        let waiting = queues
+            .iter()
+            .filter(|queue| !queue[0].has_lease() && queue[0].message.lane == *lane);
+        chosen.extend(
+            heads_then_followers(waiting, take, now)
+                .into_iter()
+                .take(*quota as usize),
+        );
     }
-    let followers = queues.iter().flat_map(|queue| {
-        let allowed = queue.iter().copied().take(take.per_key as usize).skip(1);
-        allowed.take_while(|row| row.is_due(now) && !is_isolated(row))
-    });
     let mut bytes = 0;
     let fits = |row: &&Row| {
         let before = bytes;
         bytes += row.message.message.payload.len();
         before < take.bytes
     };
-    let chosen = heads.chain(followers).take(take.limit as usize).take_while(fits);
+    let chosen = chosen.into_iter().take(take.limit as usize).take_while(fits);
     chosen.map(|row| row.message.key()).collect()
+}
+
+/// Returns the first message of each queue, and then the later messages that may be leased together with it.
+fn heads_then_followers<'q, 's: 'q>(
+    queues: impl Iterator<Item = &'q Queue<'s>> + Clone,
+    take: &Take,
+    now: SystemTime,
+) -> Vec<&'s Row> {
+    let followers = queues.clone().flat_map(|queue| {
+        let head = &queue[0].message;
+        let allowed = queue.iter().copied().take(take.per_key as usize).skip(1);
+        allowed
+            .take_while(move |row| row.is_due(now) && row.message.lane == head.lane && row.message.state == head.state)
+    });
+    queues.map(|queue| queue[0]).chain(followers).collect()
 }

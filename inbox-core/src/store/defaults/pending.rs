@@ -2,12 +2,11 @@
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
-use std::time::SystemTime;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::ConsumerGroup;
-use crate::store::types::{KeyQueue, PendingChange, PendingState, Revision, ScanPage, Scanned};
-use crate::store::{CLOCK_PREFIX, Pending, stored_ordering_key};
+use crate::store::types::{KeyQueue, PendingState, ScanPage, Scanned};
+use crate::store::{Pending, stored_ordering_key};
 
 const PAGE_SIZE: u32 = 1_000;
 
@@ -33,49 +32,6 @@ pub(crate) async fn scan_pending(
     }
     scanned.truncate(page.limit as usize);
     Ok(scanned)
-}
-
-pub(crate) async fn bring_forward(
-    store: &(impl Pending + ?Sized),
-    group: &ConsumerGroup,
-    reason: &str,
-    from: SystemTime,
-    limit: u32,
-) -> Result<Vec<SystemTime>> {
-    // We need the store's current time, which we can get only by reading the checkpoint table. Without that table, we
-    // bring nothing forward. Such a store cannot have rate limits, but it can have concurrency limits. A message that
-    // waits for one stays delayed until its fallback due time, which consumers keep short for such a store.
-    let Some(checkpoints) = store.checkpoints() else {
-        return Ok(Vec::new());
-    };
-    let now = checkpoints.read_checkpoints(group, CLOCK_PREFIX).await?.now;
-    let mut chosen = Vec::new();
-    let mut times = Vec::new();
-    let mut last = None;
-    while chosen.len() < limit as usize {
-        let page = ScanPage::new(Some(PendingState::Waiting), last.as_ref(), PAGE_SIZE);
-        let page = store.scan_pending(group, page).await?;
-        last = page.get(PAGE_SIZE as usize - 1).cloned();
-        for Scanned { pending, .. } in page {
-            let is_wanted = pending.error == reason && pending.message.attempt == 0 && chosen.len() < limit as usize;
-            if let Some(due) = pending
-                .available_at
-                .filter(|due| is_wanted && now < *due && from <= *due)
-            {
-                let mut seen = Revision::from(&pending);
-                seen.token = Some(pending.message.token);
-                chosen.push(seen);
-                times.push(due);
-            }
-        }
-        if last.is_none() {
-            break;
-        }
-    }
-    if !chosen.is_empty() {
-        store.change_batch(group, PendingChange::Retry, &chosen).await?;
-    }
-    Ok(times)
 }
 
 pub(crate) async fn queues(

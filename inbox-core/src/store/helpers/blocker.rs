@@ -2,7 +2,7 @@
 
 use crate::store::types::{PendingMessage, PendingState};
 
-/// The state and token to store for a dead letter that [blocks its ordering key](crate::Pending::block). This is
+/// The state and token to store for a dead letter that [blocks its ordering key](crate::AfterUpdate::Block). This is
 /// the format of the built-in SQL stores; a new store does not need this type.
 ///
 /// In such a table, only waiting and running rows hold up the later messages with their ordering key. The dead letter

@@ -22,7 +22,7 @@ use crate::store::types::{
     Due, Enqueued, Health, KeyQueue, PendingChange, PendingCounts, PendingMessage, PendingState, Purge, Purged, Record,
     RecordAges, RecordCounts, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, UnfinishedEnqueues,
 };
-use crate::store::{Acquired, Checkpoints, InboxStore, Pending, Take, Transactions, Upkeep};
+use crate::store::{Acquired, Checkpoints, InboxStore, Pending, Take, Taken, Transactions, Update, Upkeep};
 
 /// Forwards every method to the store `S`, but uses [`AnyTx`] as the transaction type, so that all wrapped stores fit
 /// the same trait object type.
@@ -86,6 +86,7 @@ forward! {
         try_claim(tx.get: &mut AnyTx, group: &ConsumerGroup, delivery: Delivery) -> Claim;
         try_claim_batch(tx.get: &mut AnyTx, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<Claim>;
         write_answer(tx.get: &mut AnyTx, key: &Key, answer: &[u8]) -> ();
+        write_outcome(tx.get: &mut AnyTx, key: &Key, outcome: &[u8]) -> ();
         find_answer(key: &Key) -> Option<Vec<u8>>;
         check_durability(health: &mut Health) -> ();
     } {
@@ -196,16 +197,13 @@ forward! {
         ) -> ();
         count_pending(group: &ConsumerGroup) -> PendingCounts;
         queues(group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Vec<KeyQueue>;
-        take_batch(group: &ConsumerGroup, take: Take) -> Vec<PendingMessage>;
+        take_batch(group: &ConsumerGroup, take: &Take) -> Taken;
+        lanes(group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Vec<String>;
+        update_batch(group: &ConsumerGroup, updates: &[Update]) -> Vec<bool>;
         acquire(key: &Key, lease: Duration) -> Acquired;
         renew_batch(group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Vec<bool>;
-        fail(key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> bool;
-        release_batch(group: &ConsumerGroup, leases: &[Lease]) -> Vec<bool>;
         change_batch(group: &ConsumerGroup, change: PendingChange, messages: &[Revision]) -> Vec<bool>;
         repair(repaired: &PendingMessage) -> bool;
-        postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
-        bring_forward(group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Vec<SystemTime>;
-        block(key: &Key, token: i64, error: &str) -> bool;
         listen(group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> ();
     } {}
 }

@@ -19,7 +19,8 @@ use crate::store::types::{
     RecordAges, RecordCounts, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, UnfinishedEnqueues,
 };
 use crate::store::{
-    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, InboxStore, Pending, Take, Transactions, Upkeep,
+    Acquired, CheckpointRows, CheckpointSwap, Checkpoints, InboxStore, Pending, Take, Taken, Transactions, Update,
+    Upkeep,
 };
 
 /// A store whose asynchronous methods all run through a [`Hook`].
@@ -113,6 +114,7 @@ forward! {
         Plain try_claim(tx: &mut S::Tx, group: &ConsumerGroup, delivery: Delivery) -> Claim;
         Plain try_claim_batch(tx: &mut S::Tx, group: &ConsumerGroup, deliveries: &[Delivery]) -> Vec<Claim>;
         Plain write_answer(tx: &mut S::Tx, key: &Key, answer: &[u8]) -> ();
+        Plain write_outcome(tx: &mut S::Tx, key: &Key, outcome: &[u8]) -> ();
         Plain find_answer(key: &Key) -> Option<Vec<u8>>;
         Plain check_durability(health: &mut Health) -> ();
     }
@@ -257,16 +259,13 @@ forward! {
         ) -> ();
         Plain count_pending(group: &ConsumerGroup) -> PendingCounts;
         Plain queues(group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Vec<KeyQueue>;
-        Commit take_batch(group: &ConsumerGroup, take: Take) -> Vec<PendingMessage>;
+        Commit take_batch(group: &ConsumerGroup, take: &Take) -> Taken;
+        Plain lanes(group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Vec<String>;
+        Commit update_batch(group: &ConsumerGroup, updates: &[Update]) -> Vec<bool>;
         Commit acquire(key: &Key, lease: Duration) -> Acquired;
         Commit renew_batch(group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Vec<bool>;
-        Commit fail(key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> bool;
-        Commit release_batch(group: &ConsumerGroup, leases: &[Lease]) -> Vec<bool>;
         Commit change_batch(group: &ConsumerGroup, change: PendingChange, messages: &[Revision]) -> Vec<bool>;
         Commit repair(repaired: &PendingMessage) -> bool;
-        Commit postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
-        Commit bring_forward(group: &ConsumerGroup, reason: &str, from: SystemTime, limit: u32) -> Vec<SystemTime>;
-        Commit block(key: &Key, token: i64, error: &str) -> bool;
         Listen listen(group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> ();
     }
 }

@@ -1,5 +1,6 @@
 //! Argument and return types of the store traits.
 
+mod dequeue;
 pub(super) mod due;
 mod health;
 mod new_message;
@@ -10,13 +11,18 @@ mod record;
 mod risk;
 mod schema;
 mod unfinished_enqueues;
+mod update;
 
-// Declared last, so that rustdoc lists the constructor of `PendingMessage` before the items that this module adds.
-mod effects;
+// Declared last, so that rustdoc lists the constructor of `PendingMessage` before the items that these modules add.
+mod lane;
+mod notes;
 
+pub use self::dequeue::{LaneQuota, Take, Taken};
 pub use self::due::Due;
 pub use self::health::{Finding, Health, Severity};
+pub use self::lane::{Lane, Owner, Priority};
 pub use self::new_message::{Enqueued, NewMessage};
+pub use self::notes::{FailedAttempt, IdNote, Notes, StartMark};
 pub use self::operators::{KeyQueue, PendingChange, Revision, ScanPage, Scanned};
 pub use self::pending_message::{PendingCounts, PendingMessage, PendingState};
 pub use self::purge::{Purge, PurgeCursor, Purged};
@@ -24,3 +30,4 @@ pub use self::record::{Record, RecordAges, RecordCounts};
 pub use self::risk::Risk;
 pub use self::schema::{SchemaVersion, SetupProgress};
 pub use self::unfinished_enqueues::UnfinishedEnqueues;
+pub use self::update::{AfterUpdate, Update};

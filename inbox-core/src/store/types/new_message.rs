@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use super::{PendingMessage, PendingState};
+use super::{Lane, Notes, PendingMessage, PendingState, Priority};
 #[cfg(doc)]
 use crate::Transactions;
 use crate::claim::Processed;
@@ -48,6 +48,10 @@ pub struct NewMessage {
     pub delay: Duration,
     /// See [`ordering_key`](Self::ordering_key()).
     pub ordering_key: Option<String>,
+    /// See [`priority`](Self::priority()).
+    pub priority: Priority,
+    /// The [tenant part](Lane::tenant) for the [fairness key](Self::fairness_key), or empty.
+    pub(crate) tenant: String,
     id_origin: IdOrigin,
     is_first_wins: bool,
 }
@@ -133,6 +137,25 @@ impl NewMessage {
         self
     }
 
+    /// Sets the priority. The default is [`Priority::Normal`].
+    ///
+    /// A consumer dequeues a job only if it can start no due job of a higher priority, so steady high-priority work
+    /// starves the rest. Jobs that a consumer has already dequeued go first, and so does an earlier job with the same
+    /// ordering key. With sharded Redis, priorities hold per shard.
+    pub const fn priority(mut self, priority: Priority) -> Self {
+        self.priority = priority;
+        self
+    }
+
+    /// Sets the fairness key, such as a tenant's id. Within a priority, the keys that have due jobs take turns, so one
+    /// key's flood does not delay the others. A key that is alone uses all workers.
+    ///
+    /// A job cannot also have an [ordering key](Self::ordering_key()), and enqueuing such a job fails.
+    pub fn fairness_key(mut self, key: impl AsRef<str>) -> Self {
+        self.tenant = Lane::tenant_of(key.as_ref());
+        self
+    }
+
     /// Lets the first message with this id win. If a different message already has the id, this one is dropped, and the
     /// result is [`Enqueued::Duplicate`] instead of an error.
     ///
@@ -146,7 +169,7 @@ impl NewMessage {
         self.is_first_wins
     }
 
-    /// Checks the limits on the subject and headers. Call this only when the application hands a message over, because
+    /// Checks the keys, and the limits on the subject and headers. Call this only when the application hands a message over, because
     /// larger messages may already be stored.
     ///
     /// # Errors
@@ -154,6 +177,10 @@ impl NewMessage {
     /// Returns [`ErrorKind::InvalidInput`] if the message exceeds a limit.
     #[doc(hidden)]
     pub fn check_size(&self) -> Result<()> {
+        if self.ordering_key.is_some() && !self.tenant.is_empty() {
+            let why = "it has both an ordering key and a fairness key, so it was not stored; remove one of them";
+            return Err(Error::invalid("message", &self.message.original_id, why));
+        }
         let Message { subject, headers, .. } = &self.message;
         let (mut count, mut bytes) = (0, subject.len());
         for (name, value) in headers.iter().filter(|(name, _)| !name.starts_with(RESERVED_PREFIX)) {
@@ -177,6 +204,21 @@ impl NewMessage {
         self.message.token = 0;
         let mut pending = PendingMessage::new(group, self.message, PendingState::Waiting);
         pending.ordering_key = self.ordering_key;
+        let mut lane = Lane::of(self.priority);
+        if !self.tenant.is_empty() && pending.ordering_key.is_none() {
+            // A tenant's lane holds only due jobs. A consumer moves a delayed job there, so the notes keep the tenant.
+            if self.delay.is_zero() {
+                lane.tenant.clone_from(&self.tenant);
+            }
+            let notes = Notes {
+                tenant: Some(self.tenant),
+                ..Notes::default()
+            };
+            pending.notes = notes.to_json();
+        }
+        if lane != Lane::default() {
+            pending.lane = lane.to_string();
+        }
         (pending, self.delay)
     }
 
@@ -230,6 +272,8 @@ impl From<Message> for NewMessage {
             message,
             delay: Duration::ZERO,
             ordering_key: None,
+            priority: Priority::Normal,
+            tenant: String::new(),
             id_origin: IdOrigin::Application,
             is_first_wins: false,
         }

@@ -20,6 +20,14 @@ pub struct PendingMessage {
     pub ordering_key: Option<String>,
     /// The error of the last failed attempt, with its causes. Empty if no attempt has failed.
     pub error: String,
+    /// The part of the group's queue that the message waits in. A dequeue [chooses lanes](crate::Take::lanes) by name.
+    ///
+    /// Consumers put the message's priority and what it waits for into the name, but a store only compares names, byte
+    /// for byte. A name is ASCII, and up to 255 bytes long. The empty name is the *default lane*.
+    pub lane: String,
+    /// What consumers know about the message, such as its [failures](Self::failures). A store keeps this text exactly,
+    /// and never interprets it. It contains no NUL, and is empty for most messages.
+    pub notes: String,
     /// When the store created this pending message, by the store's clock. The store sets this field when it [saves the
     /// message](Pending::park_batch).
     pub created_at: SystemTime,
@@ -27,13 +35,14 @@ pub struct PendingMessage {
     ///
     /// - Waiting: when the next attempt is due.
     /// - Running: when the lease expires.
-    /// - Leased: when the lease expires or, if it was failed or released, when the message can be leased again.
+    /// - Leased: when the lease expires or, if it has ended, when the message can be leased again.
     /// - Discarded: when the message was discarded.
     /// - Dead: always `None`.
     ///
     /// The store sets this field when it [saves the message](Pending::park_batch).
     pub available_at: Option<SystemTime>,
-    /// Whether this dead letter blocks later messages with the same ordering key. See [`Pending::block`].
+    /// Whether this dead letter blocks later messages with the same ordering key. See
+    /// [`AfterUpdate::Block`](crate::AfterUpdate::Block).
     pub blocks_key: bool,
     /// A hash of the content, used to detect a different message with the same id. Only set while the message is being
     /// enqueued.
@@ -49,6 +58,8 @@ impl PendingMessage {
             state,
             ordering_key: None,
             error: String::new(),
+            lane: String::new(),
+            notes: String::new(),
             created_at: SystemTime::UNIX_EPOCH,
             available_at: None,
             blocks_key: false,

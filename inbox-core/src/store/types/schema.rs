@@ -10,7 +10,8 @@ use crate::error::{Error, ErrorKind, Result};
 /// | --- | --- | --- |
 /// | 1 | version 0.1.0 | records, and a separate table of dead letters |
 /// | 2 | version 0.1.1 | records that can store a handler's result, and pending messages |
-/// | 3 | this library | adds the stored schema version, and an index of the messages that can run next |
+/// | 3 | versions 0.1.2 to 0.1.10 | adds the stored schema version, and an index of the messages that can run next |
+/// | 4 | this library | adds the lane and the notes of pending messages |
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SchemaVersion(u32);
 
@@ -19,8 +20,10 @@ impl SchemaVersion {
     pub const V1: Self = Self(1);
     /// The format of version 0.1.1.
     pub const V2: Self = Self(2);
+    /// The format of versions 0.1.2 to 0.1.10.
+    pub const V3: Self = Self(3);
     /// The format that this library writes.
-    pub const CURRENT: Self = Self(3);
+    pub const CURRENT: Self = Self(4);
 
     /// Creates a version from the number that a store has saved.
     pub const fn new(number: u32) -> Self {
