@@ -7,11 +7,13 @@
 
 use std::time::Duration;
 
-use inbox_core::store::change_one;
 use inbox_core::store::internal::{lease_of, only};
-use inbox_core::{ConsumerGroup, Key, Pending, PendingChange, PendingMessage, PendingState, Result, Take, async_trait};
+use inbox_core::store::{AfterUpdate, Take, Update, change_one};
+use inbox_core::{
+    ConsumerGroup, Key, Lease, Pending, PendingChange, PendingMessage, PendingState, Result, async_trait,
+};
 
-/// Calls the batch methods of any store for one message.
+/// Calls the batch methods of any store for one message, or with one update for all.
 #[async_trait]
 pub trait OneMessage: Pending {
     /// Calls [`Pending::park_batch`].
@@ -19,9 +21,9 @@ pub trait OneMessage: Pending {
         only(self.park_batch(tx, &[(message, delay)]).await?)
     }
 
-    /// Calls [`Pending::take_batch`] for at most one message per ordering key.
+    /// Calls [`Pending::take_batch`] on the default lane, for at most one message per ordering key. Counts no attempt.
     async fn take(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        self.take_batch(group, Take::new(limit, lease)).await
+        Ok(self.take_batch(group, &Take::new(limit, lease)).await?.messages)
     }
 
     /// Calls [`Pending::settle_batch`].
@@ -34,9 +36,50 @@ pub trait OneMessage: Pending {
         only(self.renew_batch(key.group(), &[lease_of(key, token)], lease).await?)
     }
 
-    /// Calls [`Pending::release_batch`].
+    /// Calls [`Pending::update_batch`].
+    async fn update_one(&self, group: &ConsumerGroup, update: Update) -> Result<bool> {
+        only(self.update_batch(group, &[update]).await?)
+    }
+
+    /// Ends a lease and stores an error. The message is due after `retry_after`, or else becomes a dead letter. Counts no
+    /// attempt.
+    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
+        let update = Update::new(
+            lease_of(key, token),
+            retry_after.map_or(AfterUpdate::Dead, AfterUpdate::Due),
+        );
+        self.update_one(key.group(), update.error(error)).await
+    }
+
+    /// Ends a lease and stores an error. The message becomes a dead letter that blocks its ordering key.
+    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
+        let update = Update::new(lease_of(key, token), AfterUpdate::Block);
+        self.update_one(key.group(), update.error(error)).await
+    }
+
+    /// Ends a lease. The message is due immediately.
     async fn release(&self, key: &Key, token: i64) -> Result<bool> {
-        only(self.release_batch(key.group(), &[lease_of(key, token)]).await?)
+        self.update_one(key.group(), Update::release(lease_of(key, token)))
+            .await
+    }
+
+    /// Ends leases. The messages are due immediately.
+    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
+        let updates: Vec<Update> = leases.iter().copied().map(Update::release).collect();
+        self.update_batch(group, &updates).await
+    }
+
+    /// Ends leases, and stores `reason` as their error. The messages are due after `delay`.
+    async fn postpone_batch(
+        &self,
+        group: &ConsumerGroup,
+        leases: &[Lease],
+        reason: &str,
+        delay: Duration,
+    ) -> Result<Vec<bool>> {
+        let postpone = |lease: &Lease| Update::new(*lease, AfterUpdate::Due(delay)).error(reason);
+        self.update_batch(group, &leases.iter().map(postpone).collect::<Vec<_>>())
+            .await
     }
 
     /// Retries a message with [`Pending::change_batch`], whatever its fencing token.
