@@ -7,7 +7,7 @@ use crate::inbox::Inbox;
 use crate::message::{Delivery, MessageId};
 use crate::outcome::Outcome;
 use crate::store::Transactions;
-use crate::store::types::PendingState;
+use crate::store::types::{PendingState, Resolution};
 
 /// The result of [`Inbox::process_with_answer`].
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -138,8 +138,8 @@ impl<S: Transactions> Inbox<S> {
     pub async fn find_answer(&self, id: MessageId) -> Result<Option<Vec<u8>>> {
         let key = self.key(id);
         let deadline = self.attempts().deadline;
-        deadline
-            .await_store(self.store.find_answer(&key), ErrorKind::Busy)
-            .await
+        let answer = deadline.await_store(self.store.find_answer(&key), ErrorKind::Busy);
+        // A record stores its resolution in place of an answer.
+        Ok(answer.await?.filter(|answer| Resolution::from_answer(answer).is_none()))
     }
 }

@@ -105,7 +105,7 @@ pub use operators::{
 pub use outcome::Outcome;
 pub use store::types::{
     Enqueued, FailedAttempt, Finding, Health, NewMessage, PendingCounts, PendingMessage, PendingState, Priority, Purge,
-    Purged, Record, RecordCounts, Risk, SchemaVersion, SetupProgress, Severity,
+    Purged, Record, RecordCounts, Resolution, Risk, SchemaVersion, SetupProgress, Severity,
 };
 #[doc(no_inline)]
 pub use store::{

@@ -29,10 +29,11 @@ pub use crate::inbox::registry::Reading;
 pub use crate::inbox::registry::wakeups::Wakeup;
 #[doc(hidden)]
 pub use crate::message::age::AgeHint;
-use crate::message::{Delivery, Lease};
+use crate::message::{Delivery, Lease, MessageId};
 pub use crate::pending::id_conflicts::Enqueuing;
 #[doc(hidden)]
 pub use crate::pending::running_handler::handling;
+use crate::store::types::Resolution;
 use crate::store::{Transactions, Update};
 #[doc(hidden)]
 pub use crate::timers::handler_cancels::Cancels;
@@ -108,6 +109,29 @@ pub async fn claim<S: Transactions>(
     deliveries: &[Delivery],
 ) -> Result<(S::Tx, Vec<Result<Claim>>)> {
     Ok(inbox.claim_or_abort(tx, deliveries, deadline(inbox)).await?)
+}
+
+/// Stores how a message ended in its record, for [`Inbox::find`]. `tx` must have claimed or settled the message. Writes
+/// nothing if the store or its table keeps no answers.
+///
+/// Call this before the handler, so that an [answer](Inbox::write_answer) that the handler stores replaces the
+/// resolution.
+///
+/// Success needs no call, with one exception. If an earlier attempt [may have committed
+/// effects](crate::PendingMessage::may_have_effects), it may also have committed its resolution. Pass
+/// [`Resolution::Processed`] to replace that.
+///
+/// # Errors
+///
+/// Returns the errors of [`InboxStore::write_outcome`](crate::InboxStore::write_outcome).
+pub async fn record_resolution<S: Transactions>(
+    inbox: &Inbox<S>,
+    tx: &mut S::Tx,
+    id: MessageId,
+    resolution: &Resolution,
+) -> Result<()> {
+    let (key, outcome) = (inbox.key(id), resolution.to_bytes());
+    answer(inbox, inbox.store().write_outcome(tx, &key, &outcome)).await
 }
 
 /// Commits a transaction.
@@ -188,8 +212,8 @@ pub async fn update<S: Transactions>(inbox: &Inbox<S>, updates: &[Update]) -> Re
     if newest.len() < updates.len() {
         updates.to_mut().retain(|update| newest.contains(&update.lease()));
     }
-    let updated = answer(inbox, inbox.pending()?.update_batch(inbox.group(), &updates)).await?;
-    Ok(updated.into_iter().filter(|is_valid| *is_valid).count())
+    let results = answer(inbox, inbox.pending()?.update_batch(inbox.group(), &updates)).await?;
+    Ok(results.into_iter().filter(|is_valid| *is_valid).count())
 }
 
 /// Ends leases, and makes their messages due immediately.

@@ -361,6 +361,14 @@ impl<W: Send + 'static> InboxStore for MemoryInbox<W> {
         Ok(())
     }
 
+    async fn write_outcome(&self, tx: &mut Self::Tx, key: &Key, outcome: &[u8]) -> Result<()> {
+        let has_record = tx.claimed.contains_key(key) || self.shared.lock().records.contains_key(key);
+        if has_record {
+            self.write_answer(tx, key, outcome).await?;
+        }
+        Ok(())
+    }
+
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         Ok(self.shared.lock().answers.get(key).cloned())
     }

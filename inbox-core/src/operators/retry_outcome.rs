@@ -20,7 +20,7 @@ pub struct RetryOutcome {
     pub processed: u64,
     /// Messages that consumers are processing.
     pub running: u64,
-    /// Messages that no consumer has dequeued yet.
+    /// Messages that are still waiting to start.
     pub waiting: u64,
     /// Messages that failed again.
     pub failed: u64,
@@ -38,7 +38,7 @@ impl RetryOutcome {
 
     fn add(&mut self, pending: &PendingMessage) {
         match pending.state {
-            // A retry resets the attempt count, so a count of 0 means that the message has not run since.
+            // A retry resets the attempt count, so a count of 0 means that the message has not failed since.
             PendingState::Waiting if pending.message.attempt == 0 => self.waiting += 1,
             PendingState::Running | PendingState::Leased => self.running += 1,
             PendingState::Discarded => self.discarded += 1,

@@ -156,7 +156,8 @@ impl<S: Upkeep + Pending> Inbox<S> {
                 ids = shard.may_have_records(self.group(), &ids).await?;
             }
             for id in ids {
-                let at = self.find(id).await?.and_then(|record| record.processed_at);
+                let record = self.store.find(&self.key(id)).await?;
+                let at = record.and_then(|record| record.processed_at);
                 ages.extend(at.map(|at| table.now().duration_since(at).unwrap_or_default()));
             }
         }

@@ -183,7 +183,8 @@ pub trait Pending: InboxStore {
     ///
     /// A [`Running`](PendingState::Running) message already has a deduplication record, written when the message was
     /// [stored](Self::park_batch). Set that record's timestamp to the current time in `tx`, so that it shows when the
-    /// message was processed.
+    /// message was processed. To save a write, the store may keep the timestamp if the record was written together with
+    /// the pending row, and the row's [`created_at`](PendingMessage::created_at) is less than a minute ago.
     ///
     /// # Errors
     ///

@@ -276,8 +276,8 @@ pub trait Transactions: InboxStore {
     /// The messages are distinct. Skips messages whose lease is lost, keeps all deduplication records, and commits
     /// before returning.
     ///
-    /// The default implementation calls [`Pending::settle_batch`], which also sets each record's timestamp to the
-    /// current time. An override may give weaker guarantees: it may leave the timestamps unchanged, and the deleted
+    /// The default implementation calls [`Pending::settle_batch`], which also updates the records'
+    /// timestamps. An override may give weaker guarantees: it may leave the timestamps unchanged, and the deleted
     /// messages may reappear after a server crash.
     ///
     /// # Errors

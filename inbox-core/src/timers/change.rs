@@ -57,12 +57,12 @@ impl TimerChange {
     ///
     /// # Errors
     ///
-    /// Returns [`InvalidInput`](crate::ErrorKind::InvalidInput) if the timer has an id or an ordering key, or is too
-    /// large.
+    /// Returns [`InvalidInput`](crate::ErrorKind::InvalidInput) if the timer has an id, an ordering key or a fairness
+    /// key, or is too large.
     pub fn request(group: &ConsumerGroup, timer: Timer) -> Result<Self> {
-        if timer.id.is_some() || timer.message.ordering_key.is_some() {
-            let why =
-                "each run gets a new id, and the name as its ordering key; remove `.id(..)` and `.ordering_key(..)`";
+        if timer.id.is_some() || timer.message.ordering_key.is_some() || !timer.message.tenant.is_empty() {
+            let why = "each run gets a new id, and the name as its ordering key; remove `.id(..)`, `.ordering_key(..)` \
+                       and `.fairness_key(..)`";
             return Err(Error::invalid("request", &timer.name, why));
         }
         // Use a random id, because the ids of the messages that the run sends are derived from it. If a database

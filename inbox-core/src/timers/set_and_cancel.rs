@@ -10,7 +10,7 @@ use crate::inbox::Inbox;
 use crate::inbox::registry::wakeups::Wakeup;
 use crate::message::{Key, MessageId};
 use crate::pending::dropped_enqueue::warn_if_dropped;
-use crate::store::types::{Due, PendingMessage};
+use crate::store::types::{Due, PendingMessage, Resolution};
 use crate::store::{EnqueueIn, InboxStore};
 
 /// # For applications: timers
@@ -67,8 +67,8 @@ impl<S: InboxStore> Inbox<S> {
     ///   that run serves the delayed requests too.
     /// - Unlike with [`set_timer`](Self::set_timer), a later request does not postpone the run.
     ///
-    /// A run receives the payload and headers of only one of its requests. Use them only to identify what to work on,
-    /// and read the latest state from your database.
+    /// A run receives the payload, headers and priority of only one of its requests. Use the payload and headers only
+    /// to identify what to work on, and read the latest state from your database.
     ///
     /// Runs use the job's name as their ordering key, so they never commit concurrently. Requests never block each
     /// other, and cannot be cancelled. Job names and timer names are separate namespaces.
@@ -91,8 +91,9 @@ impl<S: InboxStore> Inbox<S> {
     ///
     /// # Errors
     ///
-    /// Returns [`ErrorKind::InvalidInput`] if `job` has an [id](Timer::id) or an [ordering key](Timer::ordering_key).
-    /// Other errors and cancel safety are the same as for [`set_timer`](Self::set_timer).
+    /// Returns [`ErrorKind::InvalidInput`] if `job` has an [id](Timer::id), an [ordering key](Timer::ordering_key) or a
+    /// [fairness key](Timer::fairness_key). Other errors and cancel safety are the same as for
+    /// [`set_timer`](Self::set_timer).
     pub async fn request_run<T: Send>(&self, tx: &mut T, job: Timer) -> Result<()>
     where
         S: EnqueueIn<T>,
@@ -121,7 +122,12 @@ impl<S: InboxStore> Inbox<S> {
     }
 
     /// Cancels a message that was [enqueued](Self::enqueue), with or without a delay, in the same way as
-    /// [`cancel_timer`](Self::cancel_timer). The message's record is kept, so its id cannot be enqueued again.
+    /// [`cancel_timer`](Self::cancel_timer). The message's record is kept, so its id cannot be enqueued again, and
+    /// [`find`](Self::find) reports it as [canceled](Resolution::Canceled).
+    ///
+    /// A step that is already running does not stop at once. Its consumer drops the step when it next renews the lease
+    /// after `tx` has committed, which takes up to a third of the lease's duration. The step may finish first, but the
+    /// message's handler never commits.
     ///
     /// # Errors
     ///
@@ -132,6 +138,10 @@ impl<S: InboxStore> Inbox<S> {
     {
         let key = self.key(id);
         let deleted = self.replace(tx, &key, None).await?;
+        if deleted.is_some() {
+            let outcome = Resolution::Canceled.to_bytes();
+            self.store.write_outcome_in(tx, &key, &outcome).await?;
+        }
         Cancels::record(key);
         Ok(Cancellation::of(deleted.as_ref()))
     }

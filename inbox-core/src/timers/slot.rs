@@ -11,6 +11,7 @@
 //! | origin | the [kind](Content::kind) of row, which listings also need: `timer`, `fired` or `schedule` |
 //! | publish time | the due time, unless the timer was set with a delay |
 //! | subject, payload, headers | copied from the timer's message |
+//! | lane | always the default lane; the message's priority and tenant are in the last header |
 //! | last header | all remaining fields, as JSON |
 //! | token | the time of the write, which serves as a version number for detecting concurrent changes |
 
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use super::check_timer_name;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{ConsumerGroup, Key, Message, MessageId};
-use crate::store::types::{Due, NewMessage, PendingMessage, PendingState};
+use crate::store::types::{Due, NewMessage, PendingMessage, PendingState, Priority};
 use crate::store::{duration_to_ticks, from_ticks, to_ticks};
 
 const SUFFIX: &str = "/inbox-timers";
@@ -135,6 +136,10 @@ enum Details {
         id: String,
         ordering_key: Option<String>,
         delay_millis: u64,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        priority: Option<String>,
+        #[serde(default, skip_serializing_if = "String::is_empty")]
+        tenant: String,
     },
     Fired {
         id: String,
@@ -274,6 +279,8 @@ impl Slot {
             Content::Timer { message, .. } => {
                 let delay = message.delay;
                 let ordering_key = message.ordering_key;
+                let priority = (message.priority != Priority::Normal).then(|| message.priority.as_str().into());
+                let tenant = message.tenant;
                 let message = message.message;
                 row.subject = message.subject;
                 row.headers = message.headers;
@@ -282,6 +289,8 @@ impl Slot {
                     id: message.original_id,
                     ordering_key,
                     delay_millis: duration_to_ticks(delay, TICK).unsigned_abs(),
+                    priority,
+                    tenant,
                 }
             }
             Content::Fired { id, .. } => Details::Fired { id: id.to_string() },
@@ -317,10 +326,15 @@ impl Slot {
                 id,
                 ordering_key,
                 delay_millis,
+                priority,
+                tenant,
             } => {
                 let mut message = NewMessage::new(id, row.payload.clone())?.subject(&row.subject);
                 message.delay = Duration::from_millis(delay_millis);
                 message.ordering_key = ordering_key;
+                let is_stored = |known: &Priority| priority.as_deref() == Some(known.as_str());
+                message.priority = Priority::ALL.into_iter().find(is_stored).unwrap_or_default();
+                message.tenant = tenant;
                 message.message.headers = row.headers.clone();
                 message.message.headers.remove(HEADER);
                 Content::Timer {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use crate::error::{Error, ErrorKind, Result};
 use crate::message::{Message, MessageId, check_name};
 use crate::pending::running_handler::{handled_batch, handled_message};
-use crate::store::types::{NewMessage, PendingMessage, PendingState};
+use crate::store::types::{NewMessage, PendingMessage, PendingState, Priority};
 
 const MAX_NAME_BYTES: usize = 255;
 
@@ -103,6 +103,20 @@ impl Timer {
     /// timer is due, so it does not block other messages before then.
     pub fn ordering_key(mut self, key: impl Into<String>) -> Self {
         self.message = self.message.ordering_key(key);
+        self
+    }
+
+    /// Sets the [priority](NewMessage::priority()) of the timer's message. Timers themselves fire in the order of their
+    /// due times.
+    pub const fn priority(mut self, priority: Priority) -> Self {
+        self.message.priority = priority;
+        self
+    }
+
+    /// Sets the [fairness key](NewMessage::fairness_key) of the timer's message. A timer cannot also have an [ordering
+    /// key](Self::ordering_key), and setting such a timer fails.
+    pub fn fairness_key(mut self, key: impl AsRef<str>) -> Self {
+        self.message = self.message.fairness_key(key);
         self
     }
 
@@ -219,8 +233,8 @@ impl Cancellation {
     pub fn of(deleted: Option<&PendingMessage>) -> Self {
         match deleted {
             None => Self::NotFound,
-            // Some attempts are not counted in `attempt`, so also check the fencing token. A message that has ever been
-            // leased for an attempt has a nonzero token.
+            // A step can start without counting an attempt, so also check the fencing token. A message that has ever
+            // been dequeued has a nonzero token.
             Some(PendingMessage { state, message, .. })
                 if *state == PendingState::Running || message.attempt > 0 || message.token != 0 =>
             {

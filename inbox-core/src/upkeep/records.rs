@@ -1,12 +1,12 @@
 //! Sets up the store, and finds and deletes single records.
 
 use crate::checkpoints::operators::warn_if_denied;
-use crate::error::Result;
+use crate::error::{ErrorKind, Result};
 use crate::inbox::Inbox;
 use crate::message::MessageId;
 use crate::store::Upkeep;
 use crate::store::internal::require_durability;
-use crate::store::types::Record;
+use crate::store::types::{Record, Resolution};
 
 /// # For applications: tables and records
 impl<S: Upkeep> Inbox<S> {
@@ -25,14 +25,32 @@ impl<S: Upkeep> Inbox<S> {
 
     /// Returns this group's record of a message, or `None` if there is no record.
     ///
-    /// An enqueued job has a record from the start, and keeps it if you [cancel](Self::cancel) the job. A canceled job
-    /// therefore looks like a processed one.
+    /// A job has a record as soon as it is enqueued, and so do retries and dead letters. Call
+    /// [`find_pending`](Self::find_pending) first. If that finds nothing, the message has ended, and the record's
+    /// [`resolution`](Record::resolution) says how.
     ///
     /// # Errors
     ///
-    /// Returns the errors of [`Upkeep::find`].
+    /// Returns the errors of [`Upkeep::find`] and [`InboxStore::find_answer`](crate::InboxStore::find_answer).
     pub async fn find(&self, id: MessageId) -> Result<Option<Record>> {
-        self.store.find(&self.key(id)).await
+        let key = self.key(id);
+        let Some(mut record) = self.store.find(&key).await? else {
+            return Ok(None);
+        };
+        let answer = match self.store.find_answer(&key).await {
+            // The store or its table keeps no answers, or this role may not read them.
+            Err(error)
+                if matches!(
+                    error.kind(),
+                    ErrorKind::Unsupported | ErrorKind::Schema | ErrorKind::Denied
+                ) =>
+            {
+                None
+            }
+            answer => answer?,
+        };
+        record.resolution = answer.as_deref().and_then(Resolution::from_answer).unwrap_or_default();
+        Ok(Some(record))
     }
 
     /// Deletes this group's record of a message, so that the next delivery is processed again. Returns `false` if there

@@ -214,11 +214,11 @@ impl<W: Send + 'static> Pending for MemoryInbox<W> {
     }
 
     async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
-        let mut updated = Vec::with_capacity(updates.len());
+        let mut results = Vec::with_capacity(updates.len());
         for update in updates {
-            updated.push(self.wait_for(NO_TX, |state| state.update(group, update)).await?);
+            results.push(self.wait_for(NO_TX, |state| state.update(group, update)).await?);
         }
-        Ok(updated)
+        Ok(results)
     }
 
     async fn replace(

@@ -199,6 +199,12 @@ impl PendingMessage {
     pub fn is_throttled(&self) -> bool {
         self.state == super::PendingState::Waiting && matches!(self.read_lane().owner, Owner::Route(_))
     }
+
+    /// Returns whether the message waits for a consumer that can run it. Some consumer has dequeued it, but had no
+    /// route for it or does not read its [source](Self::source).
+    pub fn is_skipped(&self) -> bool {
+        self.state == super::PendingState::Waiting && !self.read_lane().skips.is_empty()
+    }
 }
 
 #[cfg(test)]

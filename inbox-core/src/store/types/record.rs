@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use super::Resolution;
 use crate::claim::Processed;
 use crate::message::{Fingerprint, Key};
 #[cfg(doc)]
@@ -13,12 +14,18 @@ use crate::{Pending, Upkeep};
 pub struct Record {
     /// The message id and the consumer group.
     pub key: Key,
-    /// When the record was written, by the store's clock. If the message was saved in the store and retried later, this
-    /// is the time of the attempt that succeeded. A consumer also moves it to the time when a different message reuses
-    /// the id. `None` if another application wrote the record without a timestamp.
+    /// When the message was processed, by the store's clock. `None` if another application wrote the record without a
+    /// timestamp.
+    ///
+    /// A job or a retry that was processed within a minute of being stored may keep the time when it was stored, so
+    /// this can be **up to a minute early**. A pending or [canceled](Resolution::Canceled) message always keeps that
+    /// time. A consumer moves the time forward when a different message reuses the id.
     pub processed_at: Option<SystemTime>,
     /// The payload's fingerprint, if the message was claimed with one.
     pub fingerprint: Option<Fingerprint>,
+    /// How the message ended. Only [`Inbox::find`](crate::Inbox::find) reads this from the store. It has no meaning
+    /// while the message is [pending](crate::Inbox::find_pending).
+    pub resolution: Resolution,
 }
 
 impl Record {
@@ -28,6 +35,7 @@ impl Record {
             key,
             processed_at: processed.at,
             fingerprint: processed.fingerprint,
+            resolution: Resolution::Processed,
         }
     }
 }

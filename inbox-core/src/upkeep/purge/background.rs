@@ -22,6 +22,10 @@ use crate::upkeep::clock::excessive_clock_lead;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
+/// How much earlier than its message's processing a record can be [dated](crate::Record::processed_at). We keep records
+/// this much longer, so that none is deleted before its retention period is over.
+const MAX_RECORD_LAG: Duration = MINUTE;
+
 /// While a purge runs, it measures the age of the oldest record this often, to see whether it is catching up. The
 /// period is capped at half of the interval between purges.
 const METER_INTERVAL: Duration = Duration::from_secs(15);
@@ -56,6 +60,9 @@ impl<S: Upkeep> Inbox<S> {
     ///   each takes less than 100 ms.
     /// - If it is more than `interval` behind and still falling further behind, it runs up to four steps concurrently,
     ///   each on its own connection. It goes back to one if the extra steps only repeat the same work.
+    ///
+    /// A record's [time](crate::Record::processed_at) can be up to a minute early, so this purge keeps records for a
+    /// minute longer than `purge` says.
     ///
     /// If the store's clock is more than ten minutes ahead of the local clock, the purge logs a warning and adds the
     /// difference to the retention period.
@@ -244,7 +251,8 @@ impl BackgroundPurge {
             }
             if measured.elapsed() >= METER_INTERVAL.min(self.interval / 2) {
                 let before = std::mem::replace(&mut oldest, self.measure_oldest_age().await.filter(|_| slack <= 0.0));
-                if oldest.is_some_and(|age| age <= self.purge.older_than.saturating_add(self.interval)) {
+                let kept_for = self.purge.older_than.saturating_add(MAX_RECORD_LAG);
+                if oldest.is_some_and(|age| age <= kept_for.saturating_add(self.interval)) {
                     // The oldest record is overdue for deletion by at most one purge interval, so we have caught up. Go
                     // back to one worker, because each extra worker uses a connection.
                     workers.truncate(1);
@@ -273,6 +281,7 @@ impl BackgroundPurge {
                 min_delay
                     .max(checkpoint_delay(tables))
                     .saturating_add(clock.lead(tables))
+                    .saturating_add(MAX_RECORD_LAG)
             };
             async move {
                 let purged = with_timeout(interval, inbox.purge_step(&mut worker, delay)).await?;
