@@ -10,8 +10,8 @@ use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, ErrorKind, Health,
     InboxStore, Key, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage, PendingState, Purge,
-    Purged, Record, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, Take,
-    Transactions, Upkeep, async_trait,
+    Purged, Record, RecordCounts, Result, Revision, ScanPage, Scanned, SchemaVersion, SetupProgress, Take, Taken,
+    Transactions, Update, Upkeep, async_trait,
 };
 use parking_lot::Mutex;
 
@@ -100,6 +100,11 @@ impl InboxStore for RedisInbox {
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         claim::find_answer(&self.guards, key).await
+    }
+
+    async fn write_outcome(&self, tx: &mut RedisTx, key: &Key, outcome: &[u8]) -> Result<()> {
+        self.pending.write_outcome_at_commit(tx, key, outcome);
+        Ok(())
     }
 
     async fn check_durability(&self, health: &mut Health) -> Result<()> {
@@ -204,8 +209,12 @@ impl Pending for RedisInbox {
     }
 
     /// Dequeues at most 1,000 messages per call, because a larger batch would block the server.
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         self.pending.take(group, take).await
+    }
+
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        self.pending.lanes(group, before, limit).await
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -226,8 +235,8 @@ impl Pending for RedisInbox {
         self.pending.renew(group, leases, duration).await
     }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        self.pending.fail(key, token, error, retry_after).await
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        self.pending.update(group, updates).await
     }
 
     async fn replace(
@@ -239,28 +248,10 @@ impl Pending for RedisInbox {
         self.pending.replace_at_commit(tx, key, new).await
     }
 
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.pending.block(key, token, error).await
-    }
-
     /// Subscribes to the `PREFIX:due:GROUP` channel, on a connection shared by all of the store's groups. Returns
     /// `Ok` without listening if the server does not allow the subscription.
     async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
         self.pending.listeners.listen(&self.db, group, wake).await
-    }
-
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.pending.give_back(group, leases, None, Duration::ZERO).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.pending.give_back(group, leases, Some(reason), delay).await
     }
 
     async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
@@ -283,16 +274,6 @@ impl Pending for RedisInbox {
 
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
         self.pending.count(group).await
-    }
-
-    async fn bring_forward(
-        &self,
-        group: &ConsumerGroup,
-        reason: &str,
-        from: SystemTime,
-        limit: u32,
-    ) -> Result<Vec<SystemTime>> {
-        self.pending.bring_forward(group, reason, from, limit as usize).await
     }
 
     async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
@@ -341,10 +322,10 @@ impl Checkpoints for RedisInbox {
 #[async_trait]
 impl Upkeep for RedisInbox {
     /// Migrates schema version 1 keys and stores the current version. The first call incrementally scans all keys in
-    /// the database.
+    /// the database. Stop all processes of earlier schema versions first.
     ///
     /// Until this has run, each claim also looks for the message's record under its version 1 key. If the Redis user
-    /// may not run `SCAN`, nothing is migrated and the extra lookups continue; [`check`](Self::check) reports this.
+    /// may not run `SCAN`, no such key is migrated and the extra lookups continue; [`check`](Self::check) reports this.
     async fn setup(&self) -> Result<()> {
         self.setup_with_progress(&|_| {}).await
     }

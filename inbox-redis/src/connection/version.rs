@@ -4,6 +4,8 @@
 //! - Version 2 introduced the current key names. It stores no version number.
 //! - Version 3 has the same key names. `setup` migrates any version 1 keys, and then stores the version number in the
 //!   `PREFIX:schema` hash.
+//! - Version 4 adds lanes and notes. Data of version 3 needs no change, but `setup` must raise the stored version
+//!   before we write any, so that processes of version 3 no longer start.
 //!
 //! A store also works if `setup` has never run. Version 1 keys may then remain, so each lookup of a message's record
 //! reads both the current key and the version 1 key.
@@ -17,7 +19,7 @@ use crate::schema::OldKeys;
 impl Database {
     /// Returns the builder of schema version 1 key names, or `None` if lookups need not read such keys.
     ///
-    /// Fails if the stored schema is too new, or if the data is sharded but this store was opened without shards.
+    /// Fails if another version is stored, or if the data is sharded but this store was opened without shards.
     pub(crate) async fn old_keys(&self) -> Result<Option<&OldKeys>> {
         let known = *self.record_lookup.lock();
         let record_lookup = match known {
@@ -37,7 +39,9 @@ impl Database {
 
     /// Rereads the stored schema version, and updates which keys record lookups read.
     pub(crate) async fn refresh_version(&self) -> Result<RecordLookup> {
-        let record_lookup = match (accepted_version(self).await?, &self.v1_keys) {
+        let version = accepted_version(self).await?;
+        version.map_or(Ok(()), SchemaVersion::require_current)?;
+        let record_lookup = match (version, &self.v1_keys) {
             (None, Some(old)) => {
                 let any = old.record(&ConsumerGroup::new("check")?, MessageId::new("check")?);
                 match self.run(cmd("MGET").arg(any), "look up an old record").await {

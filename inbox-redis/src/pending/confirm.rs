@@ -32,8 +32,8 @@ pub(super) fn undo_leases(db: &Database, group: &ConsumerGroup) -> ScriptCall {
 }
 
 impl Confirmations {
-    /// Waits until the leases just written on `connection` are replicated. On failure, runs `undo` to release the
-    /// leases without counting an attempt.
+    /// Waits until the leases just written on `connection` are replicated. On failure, runs `undo`, which restores
+    /// the messages' previous state.
     pub(super) async fn confirm(
         &self,
         db: &Database,

@@ -5,8 +5,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{
-    ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, Result, duration_to_ticks, from_ticks,
-    to_ticks,
+    AfterUpdate, ConsumerGroup, Headers, Message, MessageId, PendingMessage, PendingState, Result, Update,
+    duration_to_ticks, from_ticks, to_ticks,
 };
 
 use crate::schema::ScriptCall;
@@ -22,7 +22,7 @@ pub(crate) fn micros(duration: Duration) -> i64 {
 
 /// The state name that tells our Lua scripts to dead-letter a message and also hold back later messages with the same
 /// ordering key.
-pub(crate) const BLOCKING: &str = "blocking";
+const BLOCKING: &str = "blocking";
 
 /// Appends a message to the arguments of `call`, in the format expected by `park`, the Lua function that stores a
 /// pending message. If `created_at` is `None`, the script assigns a timestamp that sorts after all existing messages of
@@ -46,6 +46,8 @@ pub(crate) fn write(
     if let Some(key) = &pending.ordering_key {
         texts.push(("ordering_key", key.as_bytes()));
     }
+    let optional = [("lane", pending.lane.as_bytes()), ("notes", pending.notes.as_bytes())];
+    texts.extend(optional.into_iter().filter(|(_, text)| !text.is_empty()));
     let mut numbers = vec![("attempts", message.attempt.into()), ("token", message.token)];
     for (name, time) in [("published_at", message.published_at), ("created_at", created_at)] {
         numbers.extend(time.map(|time| (name, to_ticks(time, MICROSECOND))));
@@ -58,6 +60,28 @@ pub(crate) fn write(
         .arg(texts.len() + numbers.len())
         .args(texts)
         .args(numbers)
+}
+
+/// Appends an update to the arguments of `call`, in the format expected by `update.lua`.
+pub(crate) fn write_update(call: ScriptCall, update: &Update) -> ScriptCall {
+    let attempts = update.attempts.map(|attempts| attempts.to_string());
+    let fields = [
+        ("attempts", &attempts),
+        ("error", &update.error),
+        ("notes", &update.notes),
+        ("lane", &update.lane),
+    ];
+    let fields = fields
+        .into_iter()
+        .filter_map(|(name, value)| Some((name, value.as_deref()?)));
+    let call = call.arg((update.id.to_string(), update.token));
+    let call = match update.then {
+        AfterUpdate::KeepLease => call.arg("keep"),
+        AfterUpdate::Due(delay) => call.arg(micros(delay)),
+        AfterUpdate::Dead => call.arg(PendingState::Dead.as_str()),
+        AfterUpdate::Block => call.arg(BLOCKING),
+    };
+    call.arg(fields.clone().count()).args(fields)
 }
 
 /// Parses a pending message. Returns `None` if `fields` is empty, which is how the scripts report a missing message.
@@ -85,6 +109,8 @@ pub(crate) fn read(group: &ConsumerGroup, fields: &Fields) -> Result<PendingMess
     pending.ordering_key = fields.contains_key("ordering_key").then(|| text("ordering_key"));
     pending.blocks_key = fields.contains_key("blocks_key");
     pending.error = text("error");
+    pending.lane = text("lane");
+    pending.notes = text("notes");
     pending.created_at = time("created_at").unwrap_or(UNIX_EPOCH);
     pending.available_at = time("available_at").filter(|_| state != PendingState::Dead);
     Ok(pending)

@@ -5,7 +5,8 @@
 //!
 //! | sorted set | messages | time |
 //! | --- | --- | --- |
-//! | `inbox:waiting:GROUP` | waiting messages | when they are due |
+//! | `inbox:waiting:GROUP` | waiting messages in the default lane | when they are due |
+//! | `inbox:lane:LENGTH:LANE:GROUP` | waiting messages in the lane `LANE`, of `LENGTH` bytes | when they are due |
 //! | `inbox:running:GROUP`, `inbox:leased:GROUP` | messages with a lease | when the lease ends |
 //! | `inbox:dead:GROUP` | dead letters | when they were stored |
 //! | `inbox:discarded:GROUP` | discarded messages | when they were discarded |
@@ -13,7 +14,8 @@
 //! | `inbox:created-STATE:GROUP` | messages in this state | when they were stored |
 //! | `inbox:order:LENGTH:KEY:GROUP` | the queue of the ordering key `KEY`, of `LENGTH` bytes | when they were stored |
 //!
-//! The set `inbox:groups` contains the groups that have pending messages.
+//! The set `inbox:groups` contains the groups that have pending messages. The sorted set `inbox:lanes:GROUP` contains
+//! the named lanes that have waiting messages, all with the score 0, so that it sorts them by name.
 //!
 //! If the group has a retention period, the hash of a discarded message expires together with the message's
 //! deduplication record. The sorted sets are cleaned up later.
@@ -24,16 +26,25 @@
 //! # Ordering keys
 //!
 //! Messages with the same ordering key are processed in order. The key's queue holds its waiting and running messages,
-//! and only the first of them can be due. The others have negated scores in `inbox:waiting` and `inbox:running`, so a
-//! search for due messages does not find them.
+//! whatever their lanes, and only the first of them can be due. The others have negated scores in the sorted set of
+//! their lane or in `inbox:running`, so a search for due messages does not find them.
 //!
 //! A dead letter can block its key, which it does simply by staying in the queue. There is no separate flag.
+//!
+//! # The lockout
+//!
+//! A process of schema version 3 rejects version 4 when it starts, but may never read the version again. It would run
+//! messages without updating their notes. So from the first write of a lane or notes until the group is empty,
+//! `inbox:running` has the entry `lockout` with the score 0, and `inbox:pending:lockout:GROUP` is a string. The old
+//! dequeue reads that key as a hash, and fails before it writes anything. The old scripts that store or retry messages
+//! are not stopped, and do not know about lanes, so operators must still stop old processes first.
 
 pub(crate) mod confirm;
 mod enqueue;
 pub(crate) mod listen;
 mod message;
 pub(crate) mod operators;
+mod outcome;
 mod replace;
 
 use std::sync::Arc;
@@ -41,7 +52,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::{
     Acquired, ConsumerGroup, Delivery, Error, ErrorKind, InFlight, Key, Lease, Message, MessageId, PendingMessage,
-    PendingState, Result, Take, from_ticks,
+    PendingState, Result, Take, Taken, Update, from_ticks,
 };
 use redis::{FromRedisValue, cmd};
 
@@ -74,22 +85,32 @@ impl PendingStore {
         Ok(is_taken.into_iter().map(|is_taken| !is_taken).collect())
     }
 
-    pub(crate) async fn take(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    pub(crate) async fn take(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         let limit = MAX_CLAIMS.min(take.limit as usize);
         let limits = (limit, take.per_key, micros(take.lease), take.bytes);
         let call = self.db.script(lua!("drain", "take"), group);
-        let call = call.arg(limits).arg(take.isolates_interrupted);
-        let call = call.arg(self.guards.wait_for.is_some());
+        let call = call.arg(limits).arg(self.guards.wait_for.is_some());
+        let call = call.args(take.lanes.iter().map(|lane| (&lane.lane, lane.quota)));
         self.confirmations.finish_undos(&self.guards).await?;
         let mut connection = self.db.connection().await?;
-        let taken: Vec<Fields> = connection.call(None, &call, "take due messages").await?;
+        let (taken, has_named_lanes): (Vec<Fields>, bool) = connection.call(None, &call, "take due messages").await?;
         if let Some(wait_for) = self.guards.wait_for.filter(|_| !taken.is_empty()) {
             let names = ["id", "token", "state", "was_available_at"];
             let leases = taken.iter().flat_map(|fields| names.map(|name| fields.get(name)));
             let undo = confirm::undo_leases(&self.db, group).args(leases);
             self.confirmations.confirm(&self.db, wait_for, connection, undo).await?;
         }
-        taken.into_iter().map(|fields| message::read(group, &fields)).collect()
+        let messages = taken.iter().map(|fields| message::read(group, fields));
+        Ok(Taken {
+            messages: messages.collect::<Result<_>>()?,
+            has_named_lanes,
+        })
+    }
+
+    pub(crate) async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        let bound = before.map_or_else(|| "+".into(), |before| format!("({before}"));
+        let list = self.db.script(lua!("lanes"), group).arg((bound, limit));
+        self.db.call(&list, "list the lanes").await
     }
 
     pub(crate) async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -146,7 +167,8 @@ impl PendingStore {
             // unfinished, so that redelivery is not taken for a duplicate.
             if pending.state == PendingState::Running {
                 new_record.extend(record.map(|record| record::with_time(&record, now)));
-                let undo = self.db.script_for(lua!("undo_settle"), &pending.key()).arg(&new_record);
+                let undo = self.db.script_for(lua!("undo_settle"), &pending.key());
+                let undo = undo.arg((&new_record, PendingMessage::EFFECTS_NOTE));
                 let undo = message::write(undo, &pending, Duration::ZERO, Some(pending.created_at));
                 undos.push((pending.key(), undo));
             }
@@ -190,13 +212,23 @@ impl PendingStore {
         connection.call(None, &renew, "renew leases").await
     }
 
-    pub(crate) async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let next = retry_after.map_or_else(|| PendingState::Dead.as_str().into(), |delay| micros(delay).to_string());
-        self.end_attempt(key, token, error, &next).await
-    }
-
-    pub(crate) async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.end_attempt(key, token, error, message::BLOCKING).await
+    pub(crate) async fn update(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        let mut results = Vec::with_capacity(updates.len());
+        for chunk in updates.chunks(MAX_CLAIMS) {
+            let ids: Vec<MessageId> = chunk.iter().map(|update| update.id).collect();
+            self.guards.finish_undos(group, &ids).await?;
+            let call = self.db.script(lua!("drain", "update"), group);
+            let call = chunk
+                .iter()
+                .fold(call.arg(PendingMessage::EFFECTS_NOTE), message::write_update);
+            let mut connection = self.db.connection().await?;
+            let updated: Vec<bool> = connection.call(None, &call, "update leased messages").await?;
+            if let Some(wait_for) = self.guards.wait_for.filter(|_| updated.contains(&true)) {
+                wait_for.wait(&mut connection, None).await?;
+            }
+            results.extend(updated);
+        }
+        Ok(results)
     }
 
     pub(crate) async fn blocked_keys(
@@ -236,31 +268,6 @@ impl PendingStore {
         tx.change(park.with_text(), Vec::new());
     }
 
-    /// Ends a lease after a failed attempt. `next` says what happens to the message:
-    ///
-    /// - A number: retry it after that many microseconds.
-    /// - `dead`: dead-letter it.
-    /// - `blocking`: dead-letter it, and hold back later messages with the same ordering key.
-    async fn end_attempt(&self, key: &Key, token: i64, error: &str, next: &str) -> Result<bool> {
-        self.guards.finish_undos(key.group(), &[key.id()]).await?;
-        let fail = self.db.script_for(lua!("drain", "fail"), key).arg((token, error, next));
-        self.db.call(&fail, "store a failed attempt").await
-    }
-
-    /// Releases leases without counting an attempt. A `reason` replaces each message's stored error; `None` leaves it.
-    pub(crate) async fn give_back(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: Option<&str>,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        let arguments = (micros(delay), reason.is_some(), reason.unwrap_or_default());
-        let release = self.db.script(lua!("drain", "release"), group).arg(arguments);
-        let release = self.with_leases(release, group, leases).await?;
-        self.db.call(&release, "release leases").await
-    }
-
     /// Appends each lease's message id and fencing token to `call`.
     ///
     /// Redis cannot roll back, so an earlier failed commit may have left changes to these messages behind. Reverts any
@@ -289,9 +296,6 @@ impl PendingStore {
     }
 
     /// Runs a script that changes messages, and waits for the replicas if the store is configured to.
-    ///
-    /// The methods that renew or release a lease, or record a failed attempt, do not use this function. If a failover
-    /// loses one of their writes, the message is merely dequeued again.
     pub(crate) async fn change_durably<T: FromRedisValue>(
         &self,
         group: &ConsumerGroup,
@@ -352,7 +356,10 @@ fn without_payload(pending: &PendingMessage) -> PendingMessage {
     message.headers = pending.message.headers.clone();
     message.attempt = pending.message.attempt;
     message.token = pending.message.token;
-    PendingMessage::new(pending.group.clone(), message, pending.state)
+    let mut copy = PendingMessage::new(pending.group.clone(), message, pending.state);
+    copy.lane.clone_from(&pending.lane);
+    copy.notes.clone_from(&pending.notes);
+    copy
 }
 
 /// Returns the size in bytes of the message's largest hash field, which is normally the payload.

@@ -1,6 +1,6 @@
 //! Bulk reads and updates of pending messages, used mostly by operator tools.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use inbox_core::{
     ConsumerGroup, MessageId, Pending, PendingCounts, PendingMessage, PendingState, Result, Revision, ScanPage,
@@ -79,30 +79,6 @@ impl PendingStore {
         let call = self.db.script_for(lua!("wake", "repair"), &repaired.key());
         let call = call.arg((expected, message.headers.to_json(), &message.payload[..]));
         self.change_durably(&repaired.group, &[message.id], &call).await
-    }
-
-    pub(crate) async fn bring_forward(
-        &self,
-        group: &ConsumerGroup,
-        reason: &str,
-        from: SystemTime,
-        limit: usize,
-    ) -> Result<Vec<SystemTime>> {
-        let mut times = Vec::new();
-        // The pagination cursor: the due time to resume at, and how many messages with exactly that due time to skip.
-        let mut position = (to_ticks(from, MICROSECOND), 0);
-        while times.len() < limit {
-            let arguments = (reason, position, CHUNK_SIZE, limit - times.len());
-            let call = self.db.script(lua!("bring_forward"), group).arg(arguments);
-            let (examined, time, skipped, changed): (usize, i64, u64, Vec<i64>) =
-                self.db.call(&call, "make postponed messages due").await?;
-            times.extend(changed.into_iter().filter_map(|due| from_ticks(due, MICROSECOND)));
-            position = (time, skipped);
-            if examined < CHUNK_SIZE {
-                break;
-            }
-        }
-        Ok(times)
     }
 }
 

@@ -17,7 +17,7 @@ use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Enqueued, Error, ErrorKind,
     Health, Inbox, InboxStore, Key, KeyQueue, Lease, MessageId, Pending, PendingChange, PendingCounts, PendingMessage,
     PendingState, Purge, PurgeCursor, Purged, Record, RecordAges, RecordCounts, Result, Revision, ScanPage, Scanned,
-    SchemaVersion, SetupProgress, Severity, Take, Transactions, Upkeep, async_trait,
+    SchemaVersion, SetupProgress, Severity, Take, Taken, Transactions, Update, Upkeep, async_trait,
 };
 
 use super::Shards;
@@ -86,6 +86,11 @@ impl InboxStore for Shards {
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         self.map_shards(|store| store.find_answer(key)).await.map(first_found)
+    }
+
+    /// Writes the outcome in the shard of `tx`.
+    async fn write_outcome(&self, tx: &mut RedisTx, key: &Key, outcome: &[u8]) -> Result<()> {
+        self.shard_of(tx).write_outcome(tx, key, outcome).await
     }
 
     async fn check_durability(&self, health: &mut Health) -> Result<()> {
@@ -424,8 +429,8 @@ impl Pending for Shards {
         self.single_store()?.acquire(key, lease).await
     }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        self.single_store()?.fail(key, token, error, retry_after).await
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        self.single_store()?.update_batch(group, updates).await
     }
 
     /// Replaces the message in the shard of `tx`.
@@ -438,27 +443,9 @@ impl Pending for Shards {
         self.shard_of(tx).replace(tx, key, new).await
     }
 
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.single_store()?.block(key, token, error).await
-    }
-
     async fn listen(&self, group: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {
         let listeners = self.stores().iter().map(|store| store.listen(group, wake));
         try_join_all(listeners).await.map(drop)
-    }
-
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.single_store()?.release_batch(group, leases).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.single_store()?.postpone_batch(group, leases, reason, delay).await
     }
 
     async fn blocked_keys(&self, tx: &mut RedisTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
@@ -498,8 +485,15 @@ impl Pending for Shards {
         self.single_store()?.park_batch(tx, messages).await
     }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         self.single_store()?.take_batch(group, take).await
+    }
+
+    /// Merges the lanes of all shards.
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        let per_shard = self.map_shards(|store| store.lanes(group, before, limit)).await?;
+        let lanes: BTreeSet<String> = per_shard.into_iter().flatten().collect();
+        Ok(lanes.into_iter().rev().take(limit as usize).collect())
     }
 
     async fn settle_batch(
@@ -524,21 +518,6 @@ impl Pending for Shards {
         queues.sort_by_key(|queue| (Reverse(queue.length), queue.first));
         queues.truncate(limit as usize);
         Ok(queues)
-    }
-
-    async fn bring_forward(
-        &self,
-        group: &ConsumerGroup,
-        reason: &str,
-        from: SystemTime,
-        limit: u32,
-    ) -> Result<Vec<SystemTime>> {
-        let mut times = Vec::new();
-        for store in self.stores() {
-            let left = limit as usize - times.len();
-            times.extend(store.pending.bring_forward(group, reason, from, left).await?);
-        }
-        Ok(times)
     }
 
     async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {

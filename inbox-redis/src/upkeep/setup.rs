@@ -1,4 +1,4 @@
-//! [`Setup`], which finds and migrates schema version 1 keys.
+//! [`Setup`], which migrates schema version 1 keys and stores the current version.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -99,12 +99,12 @@ impl Setup {
         // Search even if a version is stored, because the data can have version 1 keys that were written after an
         // earlier migration.
         let search = self.search_old_keys(db, SAMPLED_KEYS).await?;
-        if search.is_denied || (stored.is_some() && !search.has_old_keys) {
-            return Ok(());
-        }
+        let needs_scan = search.has_old_keys || stored.is_none();
         let mut connection = match &db.v1_keys {
-            None => db.connection().await?,
-            Some(old) => {
+            // A stored version says that no version 1 keys remain, which we cannot tell without `SCAN`.
+            _ if needs_scan && search.is_denied => return Ok(()),
+            _ if !needs_scan && stored == Some(SchemaVersion::CURRENT) => return Ok(()),
+            Some(old) if needs_scan => {
                 let mut scan = Scan::starting_with(db, &old.start()).await?;
                 let mut done = 0;
                 while let Some(names) = scan.next().await? {
@@ -119,6 +119,7 @@ impl Setup {
                 // wrongly mark that server as migrated.
                 scan.connection
             }
+            _ => db.connection().await?,
         };
         let version = Cmd::hset(&db.keys.schema, "version", SchemaVersion::CURRENT.get());
         let () = connection.run(&version, "store the schema version").await?;

@@ -4,13 +4,15 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use inbox_core::{
-    BoxError, Delivery, Error, ErrorKind, Inbox, NewMessage, Outcome, Pending, PendingState, Transactions,
+    AfterUpdate, BoxError, Delivery, Error, ErrorKind, Inbox, NewMessage, Outcome, Pending, PendingMessage,
+    PendingState, Transactions, Update,
 };
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::Fault;
 use inbox_test_support::OneMessage;
 
+use crate::lanes::{from_lane, park};
 use crate::{Database, id, proxy_before};
 
 const MINUTE: Duration = Duration::from_secs(60);
@@ -230,6 +232,30 @@ async fn dequeued_message_is_a_dead_letter_as_soon_as_a_command_has_failed() {
     assert!(!store.block(&key, token, &dead.error).await.unwrap());
     let next = store.take(inbox.group(), 9, MINUTE).await.unwrap();
     assert_eq!(next.iter().map(|next| next.message.id).collect::<Vec<_>>(), [id("b")]);
+}
+
+#[tokio::test]
+async fn failed_command_keeps_the_lane_and_adds_to_the_notes() {
+    const NOTES: &str = r#"{"source":"orders"}"#;
+    let database = Database::new().await;
+    let (inbox, store, group) = (&database.inbox, database.inbox.store(), database.inbox.group());
+    park(inbox, &[("a", "high", None)]).await;
+    let lease = store.take_batch(group, &from_lane("high")).await.unwrap().messages[0]
+        .message
+        .lease();
+    let noted = |then| Update::new(lease, then).notes(NOTES);
+    assert!(store.update_one(group, noted(AfterUpdate::KeepLease)).await.unwrap());
+    let delivery = Delivery::new(lease.id).with_lease(lease.token);
+    let outcome = inbox.process(delivery, async |tx| pay_and_fail(&database, tx)).await;
+    assert!(outcome.unwrap_err().may_have_effects());
+
+    let expected = [NOTES, PendingMessage::EFFECTS_NOTE].concat();
+    for (then, is_valid) in [(AfterUpdate::KeepLease, false), (AfterUpdate::Dead, true)] {
+        assert_eq!(store.update_one(group, noted(then)).await.unwrap(), is_valid);
+        let dead = inbox.find_pending(id("a")).await.unwrap().unwrap();
+        assert!(dead.may_have_effects(), "{dead:?}");
+        assert_eq!((&*dead.lane, &dead.notes), ("high", &expected));
+    }
 }
 
 #[tokio::test]

@@ -151,8 +151,8 @@ async fn takes_are_limited_in_bytes_and_connections_with_large_buffers_close() {
         WAIT.eventually("the writer has closed", is_alone).await;
         let mut take = Take::new(100, PATIENCE);
         take.bytes = 2 * PAYLOAD;
-        let taken = database.inbox.store().take_batch(database.inbox.group(), take).await;
-        assert_eq!(taken.unwrap().len(), 2);
+        let taken = database.inbox.store().take_batch(database.inbox.group(), &take).await;
+        assert_eq!(taken.unwrap().messages.len(), 2);
         WAIT.eventually("the reader has closed", is_alone).await;
     };
     join_all([burst(3), burst(30)]).await;

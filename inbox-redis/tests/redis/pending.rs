@@ -255,17 +255,10 @@ async fn work_per_message_does_not_grow_with_the_backlog() {
             database.run_words("SCRIPT FLUSH").await;
             let before = commands().await;
             let taken = store
-                .take_batch(group, Take::new(20, MINUTE).per_key(20))
+                .take_batch(group, &Take::new(20, MINUTE).per_key(20))
                 .await
                 .unwrap();
-            let leases: Vec<_> = taken
-                .iter()
-                .map(|PendingMessage { message, .. }| Lease {
-                    id: message.id,
-                    token: message.token,
-                    attempt: 1,
-                })
-                .collect();
+            let leases: Vec<_> = taken.messages.iter().map(|taken| taken.message.lease()).collect();
             assert_eq!(store.renew_batch(group, &leases, MINUTE).await.unwrap(), [true; 20]);
             assert_eq!(store.release_batch(group, &leases[10..]).await.unwrap(), [true; 10]);
             let mut tx = store.begin().await.unwrap();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::{StreamExt, stream};
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{
-    BoxError, Checkpoints, Delivery, ErrorKind, Inbox, Message, Outcome, PendingMessage, PendingState, Purge,
+    BoxError, Checkpoints, Delivery, ErrorKind, Inbox, Message, Outcome, Pending, PendingMessage, PendingState, Purge,
     Transactions, Upkeep,
 };
 use inbox_redis::redis::cmd;
@@ -14,6 +14,7 @@ use inbox_redis::{RedisInbox, RedisTx};
 use inbox_test_servers::Redis;
 use inbox_test_support::{OneMessage, OutageGauge};
 
+use crate::lanes::{from_lane, park};
 use crate::{Database, WAIT, id};
 
 /// What a consumer needs.
@@ -22,7 +23,7 @@ const COMMANDS: &str = "watch unwatch multi exec time get mget set del exists pe
 const CATEGORIES: &str = "@all @read @write @transaction @scripting @string @hash @set @sortedset @keyspace";
 
 /// The keys of an inbox, after its prefix.
-const KEYS: [&str; 15] = [
+const KEYS: [&str; 17] = [
     "????????-*",
     "schema",
     "absent",
@@ -34,6 +35,8 @@ const KEYS: [&str; 15] = [
     "created:*",
     "created-*",
     "waiting:*",
+    "lane:*",
+    "lanes:*",
     "running:*",
     "leased:*",
     "dead:*",
@@ -129,6 +132,10 @@ async fn least_permissions_that_check_accepts_are_enough() {
     let key = inbox.key(id("fails"));
     assert!(inbox.store().discard(&key).await.unwrap());
     assert!(inbox.store().forget(&key).await.unwrap());
+    park(inbox, &[("urgent", "high", None)]).await;
+    assert_eq!(inbox.store().lanes(inbox.group(), None, 9).await.unwrap(), ["high"]);
+    let taken = inbox.store().take_batch(inbox.group(), &from_lane("high")).await;
+    assert_eq!(taken.unwrap().messages.len(), 1);
 
     user.change("+info").await;
     let (store, group) = (inbox.store(), inbox.group());

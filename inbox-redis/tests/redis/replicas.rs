@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use inbox_core::{Acquired, ErrorKind, Inbox, NewMessage, Pending, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{
+    Acquired, AfterUpdate, ErrorKind, Inbox, NewMessage, Pending, PendingMessage, PendingState, Result, Transactions,
+    Update,
+};
 use inbox_redis::{RedisInbox, WaitFor};
 use inbox_test_servers::Redis;
 use inbox_test_support::OneMessage;
 
+use crate::lanes::{from_lane, park};
 use crate::{WAIT, id};
 
 const LEASE: Duration = Duration::from_secs(600);
@@ -64,11 +68,44 @@ async fn unconfirmed_take_returns_nothing_and_changes_nothing() {
     }
 
     replica.run("CLIENT UNPAUSE");
-    // The interrupted message still runs alone.
-    let mut taken = WAIT.find(async || take(&inbox).await.ok()).await;
-    taken.extend(WAIT.find(async || take(&inbox).await.ok()).await);
+    let taken = WAIT.find(async || take(&inbox).await.ok()).await;
     let taken: Vec<_> = taken.iter().map(|one| (one.state, one.message.attempt)).collect();
-    assert_eq!(taken, [(PendingState::Running, 2), (PendingState::Waiting, 1)]);
+    assert_eq!(taken, [(PendingState::Running, 0), (PendingState::Waiting, 0)]);
+}
+
+#[tokio::test]
+async fn unconfirmed_take_returns_a_message_to_its_lane() {
+    let (primary, replica, inbox) = replicated(Duration::from_millis(100)).await;
+    park(&open(&primary).await, &[("a", "high", None)]).await;
+    let (store, group) = (inbox.store(), inbox.group());
+    replica.run(STALL);
+    let taken = store.take_batch(group, &from_lane("high")).await;
+    assert_eq!(taken.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(store.lanes(group, None, 9).await.unwrap(), ["high"]);
+
+    replica.run("CLIENT UNPAUSE");
+    let taken = WAIT.find(async || store.take_batch(group, &from_lane("high")).await.ok());
+    assert_eq!(taken.await.messages[0].state, PendingState::Waiting);
+}
+
+/// A consumer records the start of an effect with an update.
+#[tokio::test]
+async fn update_succeeds_only_when_the_replica_has_it() {
+    let (primary, replica, inbox) = replicated(Duration::from_millis(100)).await;
+    let direct = open(&primary).await;
+    enqueue(&direct, "a").await.unwrap();
+    let lease = take(&direct).await.unwrap()[0].message.lease();
+    let start = Update::new(lease, AfterUpdate::KeepLease).attempts(1);
+    let update = async || inbox.store().update_one(inbox.group(), start.clone()).await;
+    replica.run(STALL);
+    assert_eq!(update().await.unwrap_err().kind(), ErrorKind::Unavailable);
+
+    replica.run("CLIENT UNPAUSE");
+    assert!(WAIT.find(async || update().await.ok()).await);
+    assert_eq!(
+        replica.run(&format!("HGET inbox:pending:{}:group attempts", id("a"))),
+        "1"
+    );
 }
 
 #[tokio::test]
@@ -87,7 +124,7 @@ async fn refused_undo_of_a_take_is_repeated() {
 
     primary.run("CONFIG SET min-replicas-to-write 0");
     replica.run("CLIENT UNPAUSE");
-    assert_eq!(take(&inbox).await.unwrap()[0].message.attempt, 1);
+    assert_eq!(take(&inbox).await.unwrap()[0].state, PendingState::Waiting);
 }
 
 #[tokio::test]

@@ -5,14 +5,15 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use inbox_core::{
     Acquired, BoxError, Delivery, ErrorKind, Fingerprint, Inbox, InboxStore, MessageId, Outcome, Pending, PendingState,
-    SchemaVersion, SetupProgress, Take, Transactions, Upkeep,
+    SchemaVersion, SetupProgress, Take, Transactions, Update, Upkeep,
 };
 use inbox_redis::RedisInbox;
-use inbox_redis::redis::cmd;
+use inbox_redis::redis::{Value, cmd};
 use inbox_test_servers::Redis;
 use inbox_test_support::OneMessage;
 use tokio::sync::Notify;
 
+use crate::lanes::park;
 use crate::{Database, id};
 
 const V1: &str = include_str!("../fixtures/v1.txt");
@@ -47,12 +48,8 @@ async fn is_duplicate(inbox: &Inbox<RedisInbox>, delivery: impl Into<Delivery>) 
 /// Processes the due messages, and returns their ids.
 async fn process_due(inbox: &Inbox<RedisInbox>) -> Vec<MessageId> {
     let mut ids = Vec::new();
-    for due in inbox
-        .store()
-        .take_batch(inbox.group(), Take::new(10, MINUTE).per_key(10))
-        .await
-        .unwrap()
-    {
+    let take = Take::new(10, MINUTE).per_key(10);
+    for due in inbox.store().take_batch(inbox.group(), &take).await.unwrap().messages {
         assert_eq!(due.message.payload, b"\x00\xffpayload");
         assert_eq!(due.message.headers.to_json(), r#"[["trace","1"]]"#);
         assert_eq!(due.error, "it failed");
@@ -253,11 +250,81 @@ async fn version_2_opens_whole() {
 }
 
 #[tokio::test]
+async fn version_3_needs_setup_which_changes_only_the_version() {
+    for rules in ["+scan", "-scan"] {
+        let (server, database) = restore(include_str!("../fixtures/v2.txt")).await;
+        server.run("HSET inbox:schema version 3");
+        let dump = async || -> Vec<Value> {
+            let mut dumps = inbox_redis::redis::pipe();
+            let mut keys: Vec<String> = database.run(cmd("KEYS").arg("inbox:*:eu:*")).await;
+            keys.sort();
+            for key in keys {
+                dumps.cmd("DUMP").arg(key);
+            }
+            dumps.query_async(&mut database.connection.clone()).await.unwrap()
+        };
+        let before = dump().await;
+        server.run(&format!("ACL SETUSER default {rules}"));
+        let inbox = open(&server, "inbox", GROUP).await;
+        assert_eq!(inbox.store().schema_version().await.unwrap(), Some(SchemaVersion::V3));
+        for refused in [database.process(&inbox, "a").await.map(drop), inbox.probe().await] {
+            assert_eq!(refused.unwrap_err().kind(), ErrorKind::Schema);
+        }
+        let health = inbox.check().await.unwrap();
+        assert!(
+            !health.is_healthy() && health.to_string().contains("inbox setup"),
+            "{health}"
+        );
+
+        let other = open(&server, "inbox", GROUP).await;
+        tokio::try_join!(other.store().setup(), other.store().setup()).unwrap();
+        assert_eq!(server.run("HGET inbox:schema version"), "4");
+        assert_eq!(dump().await, before);
+        assert!(is_duplicate(&inbox, id("done")).await);
+    }
+}
+
+#[tokio::test]
+async fn dequeue_of_version_3_fails_while_the_group_may_have_lanes_or_notes() {
+    let database = Database::new().await;
+    let (inbox, store, group) = (&database.inbox, database.inbox.store(), database.inbox.group());
+    let old_take = async || {
+        let mut take = cmd("EVAL");
+        take.arg((
+            include_str!("../fixtures/dff5c02e-take.lua"),
+            0,
+            &database.prefix,
+            "group",
+            60_000,
+        ));
+        take.arg((10, 1, 0, 1_000, 0));
+        let taken = take.query_async::<Vec<Value>>(&mut database.connection.clone()).await;
+        taken
+            .map(|taken| taken.len())
+            .map_err(|error| error.code().map(String::from))
+    };
+    for (name, lane, notes) in [("a", "high", ""), ("b", "", "{}")] {
+        park(inbox, &[(name, "", None)]).await;
+        assert_eq!(old_take().await, Ok(1));
+        let lease = store.take(group, 1, MINUTE).await.unwrap()[0].message.lease();
+        let update = Update::release(lease).lane(lane).notes(notes);
+        assert!(store.update_one(group, update).await.unwrap());
+
+        let before = inbox.find_pending(id(name)).await.unwrap();
+        assert_eq!(old_take().await, Err(Some("WRONGTYPE".into())));
+        assert_eq!(inbox.find_pending(id(name)).await.unwrap(), before);
+        assert_eq!(inbox.count_pending().await.unwrap().running, 0);
+        assert!(store.discard(&inbox.key(id(name))).await.unwrap());
+        assert!(store.forget(&inbox.key(id(name))).await.unwrap());
+    }
+}
+
+#[tokio::test]
 async fn newer_version_is_refused() {
     let database = Database::new().await;
     let inbox = &database.inbox;
     database
-        .run_words(&format!("HSET {}:schema version 4", database.prefix))
+        .run_words(&format!("HSET {}:schema version 5", database.prefix))
         .await;
     let claim = database.process(inbox, "a").await.map(drop);
     for refused in [claim, inbox.setup().await, inbox.store().ready().await] {

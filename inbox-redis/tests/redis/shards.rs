@@ -2,12 +2,15 @@
 
 use std::time::Duration;
 
-use inbox_core::{BoxError, ErrorKind, Inbox, Message, PendingMessage, PendingState, Result, Transactions, Upkeep};
+use inbox_core::{
+    BoxError, ErrorKind, Inbox, Message, Pending, PendingMessage, PendingState, Result, Transactions, Upkeep,
+};
 use inbox_redis::{RedisInbox, Servers, Shards};
 use inbox_test_servers::{Redis, redis_url, unique_name};
 use inbox_test_support::OneMessage;
 
 use crate::id;
+use crate::lanes::park;
 
 async fn connect(prefix: &str, count: usize) -> Result<Shards> {
     RedisInbox::builder()
@@ -101,6 +104,18 @@ async fn operators_see_all_shards_as_one_store() {
     let counts = all.count_pending().await.unwrap();
     assert_eq!([counts.waiting, counts.discarded, counts.dead], [1, 1, 5]);
     assert_eq!(all.store().begin().await.unwrap_err().kind(), ErrorKind::Unsupported);
+}
+
+#[tokio::test]
+async fn lanes_of_all_shards_are_listed_once_in_pages() {
+    let shards = connect(&unique_prefix(), 2).await.unwrap();
+    for (store, lanes) in shards.stores().iter().zip([["a", "c", "d"], ["b", "d", "e"]]) {
+        let inbox = Inbox::new(store.clone(), "group").unwrap();
+        park(&inbox, &lanes.map(|lane| (lane, lane, None))).await;
+    }
+    let group = "group".try_into().unwrap();
+    assert_eq!(shards.lanes(&group, None, 3).await.unwrap(), ["e", "d", "c"]);
+    assert_eq!(shards.lanes(&group, Some("c"), 3).await.unwrap(), ["b", "a"]);
 }
 
 #[tokio::test]

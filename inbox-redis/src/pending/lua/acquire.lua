@@ -10,5 +10,6 @@ end
 if retention then
   for _, old in ipairs(range('leased', 0, now - retention * 1000, 10)) do move(old) end
 end
+call('HINCRBY', hash(id), 'attempts', 1)
 lease(id, 'leased', ARGV[5])
 return {false, 0, get(id, 'token'), get(id, 'attempts')}

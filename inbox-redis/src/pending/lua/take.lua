@@ -1,19 +1,18 @@
--- Arguments: limit, limit per ordering key, lease, limit of bytes, whether a message whose lease has expired runs alone.
--- Returns the messages with the state that they had.
+-- Arguments: limit, limit per ordering key, lease, limit of bytes, whether to add the field `was_available_at`, with
+-- which the take can be undone, and pairs of lane and quota.
+-- Returns the messages with the state that they had, and whether a named lane has waiting messages.
 local limit, per_key, duration, bytes = tonumber(ARGV[4]), tonumber(ARGV[5]), ARGV[6], tonumber(ARGV[7])
-local isolates = ARGV[8] == '1'
--- A last argument asks for the field `was_available_at`, with which the take can be undone.
-local is_undoable = ARGV[9] == '1'
+local is_undoable = ARGV[8] == '1'
 local taken = {}
 
 -- Also if nothing is due, so that a consumer reports a missing permission before a message needs it.
 require_permissions()
 
--- Returns how many more messages may be taken.
-local function room() return bytes > 0 and limit - #taken or 0 end
+-- Returns how many more messages may be taken, for a total of at most `total`.
+local function room(total) return bytes > 0 and total - #taken or 0 end
 
 local function take(id, old_state)
-  local was_available_at = is_undoable and string.format('%.0f', available_at(id))
+  local was_available_at = is_undoable and string.format('%.0f', (available_at(id)))
   lease(id, 'running', duration)
   local fields = read(id)
   bytes = bytes - #fields[#fields]
@@ -22,13 +21,12 @@ local function take(id, old_state)
   taken[#taken + 1] = fields
 end
 
--- Takes the due messages that directly follow the first one of an ordering key.
-local function take_followers(ordering_key, count)
-  local queue = range(order(ordering_key), 0, '+inf', count + 1)
+-- Takes the due messages that directly follow the first one of an ordering key, and are in its state and lane.
+local function take_followers(head, head_state, total)
+  local queue = range(order(head.ordering_key), 0, '+inf', math.min(per_key, room(total) + 1))
   for i = 2, #queue do
-    local state = get(queue[i], 'state')
-    local may_follow = state == 'waiting' or state == 'running' and not isolates
-    if room() == 0 or not may_follow or available_at(queue[i]) > now then return end
+    local at, state, lane = available_at(queue[i])
+    if room(total) == 0 or state ~= head_state or lane ~= head.lane or at > now then return end
     take(queue[i], state)
   end
 end
@@ -61,30 +59,33 @@ local function is_free(ordering_key)
   return true
 end
 
--- Returns at most `count` due messages whose key is free. Reads `extra` more, to get past the others.
-local function due_heads(state, count, extra)
-  if count == 0 then return {} end
-  local heads, found = {}, range(state, 0, now, count + extra)
+-- Returns at most `count` due messages of a sorted set whose key is free. Reads `extra` more, to get past the others.
+local function due_heads(name, count, extra)
+  -- The lockout entry has the time 0.
+  local heads, found = {}, range(name, '(0', now, count + extra)
   for _, id in ipairs(found) do
-    local ordering_key = get(id, 'ordering_key')
-    if is_free(ordering_key) then heads[#heads + 1] = {id = id, state = state, ordering_key = ordering_key} end
+    local ordering_key, lane = unpack(call('HMGET', hash(id), 'ordering_key', 'lane'))
+    if is_free(ordering_key) then heads[#heads + 1] = {id = id, ordering_key = ordering_key, lane = lane or ''} end
     if #heads == count then return heads end
   end
-  return #found == count + extra and due_heads(state, count, 2 * #found) or heads
+  return #found == count + extra and due_heads(name, count, 2 * #found) or heads
 end
 
-local heads = due_heads('running', isolates and math.min(limit, 1) or limit, 0)
-if isolates and heads[1] then limit = 1 end
-for _, head in ipairs(due_heads('waiting', limit - #heads, 0)) do heads[#heads + 1] = head end
+local function take_from(state, lane, quota)
+  local total = math.min(limit, #taken + quota)
+  if room(total) == 0 then return end
+  local heads = due_heads(index(state, lane), room(total), 0)
+  for _, head in ipairs(heads) do
+    if room(total) == 0 then return end
+    for _, rival in ipairs(rivals_of(head.ordering_key)) do call('HSET', hash(rival), 'token', 0) end
+    take(head.id, state)
+  end
+  -- Followers only get the room that is left, because different keys can run at the same time.
+  for _, head in ipairs(heads) do
+    if head.ordering_key and per_key > 1 and room(total) > 0 then take_followers(head, state, total) end
+  end
+end
 
-for _, head in ipairs(heads) do
-  if room() == 0 then break end
-  for _, rival in ipairs(rivals_of(head.ordering_key)) do call('HSET', hash(rival), 'token', 0) end
-  take(head.id, head.state)
-end
--- Followers only get the room that is left, because different keys can run at the same time.
-for _, head in ipairs(heads) do
-  local count = math.min(per_key - 1, room())
-  if head.ordering_key and count > 0 then take_followers(head.ordering_key, count) end
-end
-return taken
+take_from('running', nil, limit)
+for i = 9, #ARGV, 2 do take_from('waiting', ARGV[i], ARGV[i + 1]) end
+return {taken, call('EXISTS', key('lanes'))}

@@ -6,7 +6,8 @@ call('SET', ARGV[4], '', 'PX', 1)
 for i = 5, #ARGV, 4 do
   local id, token, state, at = unpack(ARGV, i, i + 3)
   if leased(id, token) then
-    call('HINCRBY', hash(id), 'attempts', -1)
+    -- `acquire` has counted an attempt, whereas a dequeue counts none.
+    if state == 'leased' then call('HINCRBY', hash(id), 'attempts', -1) end
     call('HSET', hash(id), 'token', next_token(id))
     move(id, state, tonumber(at) or now)
   end

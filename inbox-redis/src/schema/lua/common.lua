@@ -9,6 +9,11 @@ local function key(name) return prefix .. ':' .. name .. ':' .. group end
 local function hash(id) return key('pending:' .. id) end
 local function order(ordering_key) return 'order:' .. #ordering_key .. ':' .. ordering_key end
 
+-- Returns the name of the sorted set that holds the time of a message in this state and lane.
+local function index(state, lane)
+  return state == 'waiting' and lane and lane ~= '' and 'lane:' .. #lane .. ':' .. lane or state
+end
+
 -- Redis does not undo the first writes of a script if it refuses a later command. So `require_permissions` fails
 -- unless the user may do all that scripts do. Some servers that imitate Redis cannot tell.
 local is_permitted = not redis.acl_check_cmd
@@ -26,6 +31,7 @@ local function require_permissions()
   need('HGET', fields, 0) need('HMGET', fields, 0) need('HSET', fields, 0, 0) need('HINCRBY', fields, 0, 0)
   need('ZADD', all, 0, 0) need('ZREM', all, 0) need('ZCARD', all) need('ZSCORE', all, 0)
   need('ZRANGE', all, 0, 0) need('ZRANGEBYSCORE', all, 0, 0) need('ZREM', key(order('k')), 0)
+  need('ZREM', key('lanes'), 0) need('ZREM', key(index('waiting', 'l')), 0)
   for _, state in ipairs({'waiting', 'running', 'leased', 'dead', 'discarded'}) do
     need('ZREM', key(state), 0) need('ZREM', key('created-' .. state), 0)
   end
@@ -60,8 +66,28 @@ local function clear_unfinished(id)
   if value then call('SET', key(id), value, 'KEEPTTL') end
 end
 
--- Returns the time when a message is due, or when its lease ends.
-local function available_at(id) return math.abs(call('ZSCORE', key(get(id, 'state')), id)) end
+-- Returns the time when a message is due or when its lease ends, and also its state and lane.
+local function available_at(id)
+  local state, lane = unpack(call('HMGET', hash(id), 'state', 'lane'))
+  return math.abs(call('ZSCORE', key(index(state, lane)), id)), state, lane or ''
+end
+
+-- The earliest due time that this script has given to a waiting message which is the first of its ordering key.
+local earliest_due = math.huge
+
+local function add_to_index(id, state, lane, score)
+  local name = index(state, lane)
+  call('ZADD', key(name), score, id)
+  if name ~= state then call('ZADD', key('lanes'), 0, lane) end
+  if state == 'waiting' and score > 0 then earliest_due = math.min(earliest_due, score) end
+end
+
+-- Removes a message from a sorted set. If that empties a lane, also removes the lane's name.
+local function remove_from(name, id)
+  call('ZREM', key(name), id)
+  local lane = name:match('^lane:%d+:(.*)')
+  if lane and call('EXISTS', key(name)) == 0 then call('ZREM', key('lanes'), lane) end
+end
 
 -- Returns a token that is greater than all earlier tokens of the message, even if it was deleted in between.
 local function next_token(id) return math.max(now, (get(id, 'token') or 0) + 1) end
@@ -76,16 +102,30 @@ end
 local function range(name, from, to, limit)
   local ids, found = {}, call('ZRANGEBYSCORE', key(name), from, to, 'LIMIT', 0, limit)
   for _, id in ipairs(found) do
-    if get(id, 'state') then ids[#ids + 1] = id else call('ZREM', key(name), id) end
+    if get(id, 'state') then ids[#ids + 1] = id else remove_from(name, id) end
   end
   if #ids == 0 and #found > 0 then return range(name, from, to, limit) end
   return ids
 end
 
+-- The id of the entry that stops the dequeue of schema version 3. See `pending/mod.rs`.
+local LOCKOUT = 'lockout'
+
+-- Writes the fields and values in a range of arguments.
+local function set_fields(id, first, last)
+  call('HSET', hash(id), unpack(ARGV, first, last))
+  for i = first, last, 2 do
+    local needs_lockout = (ARGV[i] == 'lane' or ARGV[i] == 'notes') and ARGV[i + 1] ~= ''
+    if needs_lockout and call('SET', hash(LOCKOUT), '', 'NX') then call('ZADD', key('running'), 0, LOCKOUT) end
+  end
+end
+
 -- Removes a message from the set of all messages. If it was the last one, also removes the group from the set of groups.
 local function unlist(id)
   call('ZREM', key('created'), id)
-  if call('EXISTS', key('created')) == 0 then call('SREM', prefix .. ':groups', group) end
+  if call('EXISTS', key('created')) == 1 then return end
+  call('SREM', prefix .. ':groups', group)
+  if call('DEL', hash(LOCKOUT)) == 1 then call('ZREM', key('running'), LOCKOUT) end
 end
 
 -- Removes discarded messages whose hash has expired from the sorted sets. Without a retention, another process may
@@ -104,12 +144,14 @@ end
 
 -- Changes the state of a message and the time when it is available. Without a state, deletes the message.
 -- `blocking` stands for a dead letter that stays among the messages with its ordering key.
+-- The lane of a waiting message must not have changed.
 local function move(id, state, at)
-  local old, created_at, ordering_key = unpack(call('HMGET', hash(id), 'state', 'created_at', 'ordering_key'))
-  local is_blocking = state == 'blocking'
+  local fields = call('HMGET', hash(id), 'state', 'created_at', 'ordering_key', 'lane')
+  local old, created_at, ordering_key, lane = unpack(fields)
+  local is_blocking, is_active = state == 'blocking', state == 'waiting' or state == 'running'
   if is_blocking then state = 'dead' end
   if old and old ~= state then
-    call('ZREM', key(old), id)
+    remove_from(index(old, lane), id)
     call('ZREM', key('created-' .. old), id)
   end
   if not state then
@@ -127,11 +169,9 @@ local function move(id, state, at)
     call('SADD', prefix .. ':groups', group)
     call('ZADD', key('created'), created_at, id)
     call('ZADD', key('created-' .. state), created_at, id)
-    call('ZADD', key(state), state == 'dead' and created_at or at, id)
+    add_to_index(id, state, lane, state == 'dead' and created_at or ordering_key and is_active and -at or at)
   end
   if not ordering_key then return end
-  local is_active = state == 'waiting' or state == 'running'
-  if is_active then call('ZADD', key(state), -at, id) end
   if is_active or is_blocking then
     call('ZADD', key(order(ordering_key)), created_at, id)
   else
@@ -139,24 +179,24 @@ local function move(id, state, at)
   end
   -- Only the first message can be due, so the second gets a negative time. All others already have one.
   for position, id in ipairs(range(order(ordering_key), 0, '+inf', 2)) do
-    local state, at = get(id, 'state'), available_at(id)
-    call('ZADD', key(state), (position == 1 or state == 'dead') and at or -at, id)
+    local at, state, lane = available_at(id)
+    add_to_index(id, state, lane, (position == 1 or state == 'dead') and at or -at)
   end
 end
 
 local function lease(id, state, duration)
-  call('HINCRBY', hash(id), 'attempts', 1)
   call('HSET', hash(id), 'token', next_token(id))
   move(id, state, now + duration)
 end
 
 local FIELDS = {'state', 'created_at', 'attempts', 'token', 'message_id', 'subject', 'origin', 'published_at',
-                'ordering_key', 'error', 'headers', 'payload'}
+                'ordering_key', 'lane', 'notes', 'error', 'headers', 'payload'}
 -- Returns the first fields of a message, with their names. The last of all is the payload.
 local function read(id, count)
   local values = call('HMGET', hash(id), unpack(FIELDS, 1, count))
   local state, ordering_key = values[1], values[9]
-  local fields = {'id', id, 'available_at', string.format('%.0f', available_at(id))}
+  local at = math.abs(call('ZSCORE', key(index(state, values[10])), id))
+  local fields = {'id', id, 'available_at', string.format('%.0f', at)}
   if state == 'dead' and ordering_key and call('ZSCORE', key(order(ordering_key)), id) then
     fields[5], fields[6] = 'blocks_key', ''
   end
@@ -174,7 +214,7 @@ local function park(first, start)
   local last = first + 3 + 2 * fields
   call('DEL', key('answer:' .. id))
   if get(id, 'state') then move(id) end
-  call('HSET', hash(id), unpack(ARGV, first + 4, last))
+  set_fields(id, first + 4, last)
   move(id, state, start + delay)
   call('PERSIST', key(id))
   clear_unfinished(id)
