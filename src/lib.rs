@@ -95,13 +95,14 @@ pub use inbox_consumer::{
 };
 #[doc(no_inline)]
 pub use inbox_core::{
-    Acquired, Answer, BatchResult, BlockedKey, Cancellation, Checkpoint, CheckpointRows, CheckpointSwap, Checkpoints,
-    ClaimIn, ConsumerGroup, Counts, Delay, EarlyEnd, EnqueueIn, Enqueued, ErrorCount, ErrorGroups, FailedAt, Finding,
-    Fingerprint, GroupStats, InFlight, Key, KeyQueue, Lease, MemoryTx, Pending, PendingChange, PendingCounts,
-    PendingFilter, PendingMessage, PendingState, Processed, Purge, PurgeCursor, Purged, Record, RecordAges,
-    RecordCounts, RetryOutcome, Revision, Scan, ScanPage, Scanned, SchemaVersion, Selection, SetupProgress, Severity,
-    Snapshot, Take, Transactions, Upkeep, async_trait, duration_to_ticks, for_consumers, from_ticks, input, operators,
-    propagate_traces, store, to_ticks, try_tables, uuid,
+    Acquired, AfterUpdate, Answer, BatchResult, BlockedKey, Cancellation, Checkpoint, CheckpointRows, CheckpointSwap,
+    Checkpoints, ClaimIn, ConsumerGroup, Counts, Delay, EarlyEnd, EnqueueIn, Enqueued, ErrorCount, ErrorGroups,
+    FailedAt, FailedAttempt, Finding, Fingerprint, GroupStats, InFlight, Key, KeyQueue, LaneQuota, Lease, MemoryTx,
+    Pending, PendingChange, PendingCounts, PendingFilter, PendingMessage, PendingState, Processed, Purge, PurgeCursor,
+    Purged, Record, RecordAges, RecordCounts, Resolution, RetryOutcome, Revision, Scan, ScanPage, Scanned,
+    SchemaVersion, Selection, SetupProgress, Severity, Snapshot, Take, Taken, Transactions, Update, Upkeep,
+    async_trait, duration_to_ticks, for_consumers, from_ticks, input, operators, propagate_traces, store, to_ticks,
+    try_tables, uuid,
 };
 
 // Inline only what most applications need, so that the crate's rustdoc front page stays short.
@@ -119,7 +120,7 @@ pub use inbox_consumer::{Probes, Service};
 #[doc(inline)]
 pub use inbox_core::{
     BatchOptions, BoxError, Claim, Delivery, Error, ErrorKind, Headers, Health, Inbox, InboxStore, MemoryInbox,
-    Message, MessageId, NewMessage, Outcome, Result, RetryPolicy, Risk, Timer, WaitPolicy,
+    Message, MessageId, NewMessage, Outcome, Priority, Result, RetryPolicy, Risk, Timer, WaitPolicy,
 };
 
 /// Makes HTTP requests idempotent, with a layer for axum and other tower services.

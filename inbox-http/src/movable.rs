@@ -51,6 +51,11 @@ impl<S: Transactions> InboxStore for MovableStore<S> {
         self.0.store().write_answer(tx, key, answer).await
     }
 
+    async fn write_outcome(&self, tx: &mut Self::Tx, key: &Key, outcome: &[u8]) -> Result<()> {
+        let tx = tx.as_mut().ok_or_else(tx_still_in_use)?;
+        self.0.store().write_outcome(tx, key, outcome).await
+    }
+
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         self.0.store().find_answer(key).await
     }

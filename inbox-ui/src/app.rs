@@ -229,14 +229,15 @@ pub(crate) async fn find<S: Upkeep + Pending>(app: &App<S>, inbox: &Inbox<S>, te
         // A processed message has only a deduplication record. A failed message also has a pending row, written in the
         // same transaction. Read the record first. If we read the pending row first, that transaction could commit
         // between our reads, and we would report a failed message as processed.
-        let record = app.with_timeout(inbox.find(id)).await?;
-        let ordered = input::ordered_form(text, id).filter(|_| record.is_some());
+        let has_record = app.with_timeout(inbox.store().find(&inbox.key(id))).await?.is_some();
+        let ordered = input::ordered_form(text, id).filter(|_| has_record);
         for id in [id].into_iter().chain(ordered) {
             if let Some(pending) = app.with_timeout(inbox.find_pending(id)).await? {
                 return Ok(Some(Found::Pending(Box::new(pending))));
             }
         }
-        if let Some(record) = record {
+        // Read how the message ended last, because it may have ended between the reads above.
+        if has_record && let Some(record) = app.with_timeout(inbox.find(id)).await? {
             return Ok(Some(Found::Processed(record)));
         }
     }

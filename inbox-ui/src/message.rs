@@ -6,7 +6,10 @@ use std::time::SystemTime;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use inbox_core::store::internal::cut_error;
-use inbox_core::{BlockedKey, MessageId, Pending, PendingChange, PendingMessage, PendingState, Record, Upkeep, input};
+use inbox_core::{
+    BlockedKey, FailedAttempt, MessageId, Pending, PendingChange, PendingMessage, PendingState, Priority, Record,
+    Resolution, Upkeep, input,
+};
 use maud::{Markup, html};
 use serde::Deserialize;
 
@@ -100,16 +103,73 @@ pub(crate) fn not_found_reasons(id: MessageId) -> Markup {
     }
 }
 
+/// The words for how a message ended.
+pub(crate) struct Ending {
+    pub(crate) name: &'static str,
+    explanation: &'static str,
+    /// What happened at the record's time.
+    event: &'static str,
+}
+
+impl Ending {
+    pub(crate) const fn of(record: &Record) -> Self {
+        let (name, explanation, event) = match record.resolution {
+            Resolution::Ignored => (
+                "Ignored",
+                "The consumer ignores messages of this type, so no handler ran.",
+                "Ignored",
+            ),
+            Resolution::Canceled => (
+                "Canceled",
+                "The application canceled it, so its handler never committed.",
+                "Stored",
+            ),
+            Resolution::FailureHandled(_) => (
+                "Failure handled",
+                "It failed for good, and the consumer's failure handler ran instead. There is no dead letter to retry.",
+                "Handled",
+            ),
+            _ => ("Processed", "The consumer has finished it.", "Processed"),
+        };
+        Self {
+            name,
+            explanation,
+            event,
+        }
+    }
+}
+
 fn processed(record: &Record) -> Markup {
+    let ending = Ending::of(record);
     html! {
-        div.state.good {
-            h2 { "Processed" }
-            p { "The consumer has finished it. If the broker delivers it again, it is skipped." }
+        div.state.good[record.resolution == Resolution::Processed] {
+            h2 { (ending.name) }
+            p { (ending.explanation) " If the broker delivers it again, it is skipped." }
         }
         dl {
-            @if let Some(at) = record.processed_at { dt { "Processed" } dd { (absolute(at)) } }
+            @if let Some(at) = record.processed_at { dt { (ending.event) } dd { (absolute(at)) } }
             dt { "Id in the database" } dd { code { (record.key.id()) } }
             @if let Some(fingerprint) = record.fingerprint { dt { "Fingerprint" } dd { code { (fingerprint) } } }
+        }
+        (history(record.resolution.failures()))
+    }
+}
+
+/// Renders a message's first failed attempt and its latest ones.
+fn history(failures: &[FailedAttempt]) -> Markup {
+    html! {
+        @if !failures.is_empty() {
+            h2 { "Failed attempts" }
+            ul.rows {
+                @for failed in failures {
+                    li {
+                        div {
+                            "Attempt " (failed.attempt) " " span.quiet { (absolute(failed.at)) }
+                            p.error { (failed.error) }
+                        }
+                    }
+                }
+            }
         }
     }
 }
@@ -136,6 +196,7 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
             h2 { "Last error" }
             pre.error { (shown_error(&pending.error)) }
         }
+        (history(&pending.failures()))
         @if pending.state != PendingState::Leased { (content("Payload", &message.payload, &message_url(pending, "payload"))) }
         @if let Some(original) = original { (content("Original payload", original, &message_url(pending, "original"))) }
         h2 { "Details" }
@@ -147,6 +208,8 @@ fn pending(pending: &PendingMessage, blocked: Option<&BlockedKey>, here: &str, m
                 @else { "None counted. The count starts again when an operator retries a message." }
             }
             @if !message.subject.is_empty() { dt { "Subject" } dd { (input::exact_subject(&message.subject)) } }
+            @if pending.priority() != Priority::Normal { dt { "Priority" } dd { (pending.priority().as_str()) } }
+            @if let Some(source) = pending.source() { dt { "Source" } dd { (source) } }
             @if !message.origin.is_empty() { dt { "Position at the broker" } dd { (message.origin) } }
             @if let Some(key) = &pending.ordering_key { dt { "Ordering key" } dd { (key) } }
             @if let Some(at) = message.published_at { dt { "Published" } dd { (absolute(at)) } }
@@ -220,13 +283,7 @@ fn state(pending: &PendingMessage) -> Markup {
                 @if !after_attempts.is_empty() { "," (after_attempts) " so far" } "."
             }
         },
-        PendingState::Waiting => html! {
-            h2 { "Waiting for a consumer" }
-            p {
-                "It was due " (relative(at)) ". If it stays here, the group is paused, none of its consumers is running, or "
-                "an earlier message with the same ordering key must be processed first."
-            }
-        },
+        PendingState::Waiting => due(pending, at),
         PendingState::Running if at > now => html! {
             h2 { "Running" }
             p { "A consumer is processing it. If that consumer has crashed, another one can take over " (relative(at)) "." }
@@ -246,6 +303,29 @@ fn state(pending: &PendingMessage) -> Markup {
                 "or when somebody runs " code { "inbox exec" } " with this id again. A purge deletes this entry."
             }
         },
+    }
+}
+
+/// Explains why a message that has been due since `at` has not started.
+fn due(pending: &PendingMessage, at: SystemTime) -> Markup {
+    html! {
+        @if pending.is_throttled() {
+            h2 { "Waiting for a limit" }
+            p { "It starts when the rate limit or concurrency limit of its route has room." }
+        } @else if pending.is_skipped() {
+            h2 { "Waiting for a consumer that can run it" }
+            p {
+                "It needs a consumer that "
+                @if let Some(source) = pending.source() { "reads " code { (source) } " and " }
+                "has a route for it. That is normal during a deployment. If it stays here, ask the developers."
+            }
+        } @else {
+            h2 { "Waiting for a consumer" }
+            p {
+                "It was due " (relative(at)) ". If it stays here, the group is paused, its consumers are busy or not "
+                "running, or an earlier message with the same ordering key must be processed first."
+            }
+        }
     }
 }
 

@@ -15,12 +15,12 @@ const MAX_INDENT_DEPTH: usize = 20;
 
 /// A human-readable preview of a payload, as shown by the CLI.
 ///
-/// JSON is indented but otherwise unchanged: long numbers stay exact, and fields keep their order. A byte order mark is
-/// omitted. Binary payloads are shown as a hex dump.
+/// JSON is split into indented lines, but each line is unchanged, so a search finds the text that an operator copies
+/// from it. A byte order mark is omitted. Binary payloads are shown as a hex dump.
 ///
 /// ```
 /// let payload = inbox_ui::PayloadText::new(br#"{"order":17}"#);
-/// assert_eq!(payload.text, "{\n  \"order\": 17\n}");
+/// assert_eq!(payload.text, "{\n  \"order\":17\n}");
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -52,8 +52,8 @@ impl PayloadText {
     }
 }
 
-/// A payload as the web UI shows it. Unlike [`PayloadText`], it adds no characters to JSON, so that a search finds the
-/// text that an operator copies from it.
+/// A payload as the web UI shows it. Unlike [`PayloadText`], it adds no characters to JSON, so that a search also finds
+/// text that spans several lines.
 pub(crate) struct Preview {
     pub(crate) format: &'static str,
     pub(crate) html: Markup,
@@ -124,16 +124,18 @@ pub(crate) fn truncate(text: &str) -> (String, bool) {
     (beginning.into(), beginning.len() < text.len())
 }
 
-/// Pretty-prints JSON by changing only whitespace, so long numbers stay exact and fields keep their order. Stops once
-/// the output exceeds [`LIMIT`] bytes.
+/// Puts each member of an object or array on an indented line, and changes whitespace only at the ends of lines. Stops
+/// once the output exceeds [`LIMIT`] bytes.
 fn indented(json: &str) -> String {
     let new_line = |text: &mut String, depth: usize| {
+        text.truncate(text.trim_end().len());
         text.push('\n');
         text.extend(std::iter::repeat_n("  ", depth.min(MAX_INDENT_DEPTH)));
     };
     let (mut text, mut depth) = (String::new(), 0_usize);
     let (mut in_string, mut is_escaped) = (false, false);
-    for c in json.chars() {
+    let mut previous = ',';
+    for c in json.trim().chars() {
         if text.len() > LIMIT {
             break;
         }
@@ -163,12 +165,14 @@ fn indented(json: &str) -> String {
                 text.push(c);
                 new_line(&mut text, depth);
             }
-            ':' => text.push_str(": "),
-            c if c.is_whitespace() => {}
+            c if c.is_whitespace() && matches!(previous, '{' | '[' | ',') => {}
             c => {
                 text.push(c);
                 in_string = c == '"';
             }
+        }
+        if !c.is_whitespace() {
+            previous = c;
         }
     }
     text
@@ -202,9 +206,9 @@ mod tests {
         let json = r#"{"b": 12345678901234567890.10, "a" :[{"text":"x, \"{y}\\"},[ ],{}]}"#;
         let expected = r#"{
   "b": 12345678901234567890.10,
-  "a": [
+  "a" :[
     {
-      "text": "x, \"{y}\\"
+      "text":"x, \"{y}\\"
     },
     [],
     {}

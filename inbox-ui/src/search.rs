@@ -6,14 +6,15 @@ use axum::extract::{Query, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use inbox_core::{
-    ConsumerGroup, Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Result, Upkeep, input,
+    ConsumerGroup, Inbox, MessageId, Pending, PendingFilter, PendingMessage, PendingState, Resolution, Result, Upkeep,
+    input,
 };
 use maud::{Markup, html};
 use serde::Deserialize;
 
 use crate::app::{App, Found, MAX_SCAN_ROWS, find};
 use crate::html::{Page, link, relative, short};
-use crate::message::not_found_reasons;
+use crate::message::{Ending, not_found_reasons};
 use crate::names::message_url;
 use crate::patience::with_long_timeout;
 use crate::problem::Problem;
@@ -145,8 +146,11 @@ fn state(found: &Found) -> Markup {
             @if let Some(error) = pending.error.lines().next() { p.error { (short(error)) } }
         },
         Found::Processed(record) => html! {
-            "processed "
-            @if let Some(at) = record.processed_at { span.quiet { "(" (relative(at)) ")" } }
+            (Ending::of(record).name.to_lowercase()) " "
+            // A cancellation does not change the record's time.
+            @if let Some(at) = record.processed_at.filter(|_| record.resolution != Resolution::Canceled) {
+                span.quiet { "(" (relative(at)) ")" }
+            }
         },
     }
 }

@@ -25,6 +25,7 @@ mod operators;
 mod ordered_id;
 mod process;
 mod purging;
+mod resolutions;
 mod retry;
 mod robustness;
 mod selection;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use inbox_core::{
-    Error, ErrorCount, Inbox, MemoryInbox, Message, MessageId, Pending, PendingFilter, PendingMessage, PendingState,
-    Transactions,
+    AfterUpdate, Error, ErrorCount, Inbox, MemoryInbox, Message, MessageId, Pending, PendingFilter, PendingMessage,
+    PendingState, Transactions, Update,
 };
 use inbox_test_support::OneMessage;
 
@@ -143,8 +143,9 @@ async fn outcome_of_a_retry_is_reported() {
         let (first, second) = (next(), next());
         let dead = first.id;
         for (message, pause) in [(first, None), (second, Some(MINUTE))] {
-            let key = inbox.key(message.id);
-            assert!(store.fail(&key, message.token, "new\ndetails", pause).await.unwrap());
+            let update = Update::new(message.lease(), pause.map_or(AfterUpdate::Dead, AfterUpdate::Due));
+            let update = update.attempts(1).error("new\ndetails");
+            assert!(store.update_one(inbox.group(), update).await.unwrap());
         }
         let outcome = inbox.retry_outcome(&ids).await.unwrap();
         let left = count - 3;

@@ -129,7 +129,7 @@ impl Upkeep for Table {
 async fn purge(span_of_step: Duration, backlog: Duration) -> (Duration, usize) {
     let inbox = Inbox::new(Table::new(span_of_step), "billing").unwrap();
     sleep(backlog).await;
-    let purging = inbox.purge_every(MINUTE, Purge::older_than(4 * MINUTE)).unwrap();
+    let purging = inbox.purge_every(MINUTE, Purge::older_than(3 * MINUTE)).unwrap();
     timeout(120 * MINUTE, purging).await.unwrap_err();
     let state = inbox.store().state.lock().unwrap();
     assert!(
@@ -172,7 +172,7 @@ async fn steps_of_a_purge_that_is_behind_grow_while_they_are_quick_and_allowed()
         table.time_per_record = Duration::from_micros(micros_per_record);
         table.limit = limit;
         let inbox = Inbox::new(table, "billing").unwrap();
-        sleep(2 * MINUTE).await;
+        sleep(3 * MINUTE).await;
         timeout(2 * MINUTE, inbox.purge_every(MINUTE, purge).unwrap())
             .await
             .unwrap_err();

@@ -9,6 +9,7 @@ use tokio::time::{Instant, timeout};
 use crate::store::{id, ids};
 use crate::traits::Minimal;
 
+const MINUTE: Duration = Duration::from_secs(60);
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 
 async fn process_all(inbox: &Inbox<MemoryInbox>) {
@@ -59,9 +60,25 @@ async fn regular_purges_delete_records_when_they_are_old_enough() {
     process_all(&inbox).await;
     tokio::time::sleep(DAY).await;
     assert!(inbox.find(id("m0")).await.unwrap().is_some());
-    tokio::time::sleep(DAY / 24).await;
+    tokio::time::sleep(DAY / 24 + MINUTE).await;
     assert_eq!(inbox.find(id("m0")).await.unwrap(), None);
     assert!(!purging.is_finished());
+}
+
+/// A job's record can be dated a minute before the job was processed.
+#[tokio::test(start_paused = true)]
+async fn only_regular_purges_keep_records_a_minute_longer() {
+    let (inbox, second) = (Inbox::new(MemoryInbox::new(), "billing").unwrap(), MINUTE / 60);
+    let other = inbox.for_group("mail").unwrap();
+    tokio::spawn(inbox.purge_every(second, Purge::older_than(MINUTE)).unwrap());
+    process_all(&inbox).await;
+    process_all(&other).await;
+    tokio::time::sleep(MINUTE + second).await;
+    assert_eq!(other.purge(MINUTE).await.unwrap(), 7);
+    tokio::time::sleep(MINUTE - 2 * second).await;
+    assert!(inbox.find(id("m0")).await.unwrap().is_some());
+    tokio::time::sleep(3 * second).await;
+    assert_eq!(inbox.find(id("m0")).await.unwrap(), None);
 }
 
 #[tokio::test(start_paused = true)]

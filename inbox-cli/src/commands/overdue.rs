@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use inbox::for_consumers::state::{GroupState, LimitRow, is_refusal};
 use inbox::for_consumers::timers::{FIRED, Slot};
-use inbox::stored_texts::{CONSUMER_SCOPE, waits_for_a_limit};
+use inbox::stored_texts::CONSUMER_SCOPE;
 use inbox::{ConsumerGroup, Health, Inbox, PendingFilter, PendingMessage, PendingState, Result, to_ticks};
 
 use crate::session::{Session, Store};
@@ -28,7 +28,7 @@ impl WorkKind {
     /// message that waits for a rate limit, or a timer that has already fired.
     fn due_time(self, row: &PendingMessage) -> Option<SystemTime> {
         match self {
-            Self::Messages if waits_for_a_limit(&row.error) => None,
+            Self::Messages if row.is_throttled() => None,
             Self::Messages => row.available_at,
             Self::Timers if row.message.origin == FIRED => None,
             // Timers are stored as pending messages. A timer for a fixed time keeps that time in the `published_at`

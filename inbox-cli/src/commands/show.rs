@@ -6,12 +6,14 @@ use std::time::SystemTime;
 
 use inbox::input::exact_subject;
 use inbox::ui::PayloadText;
-use inbox::{BlockedKey, Inbox, Key, MessageId, PendingMessage, PendingState, Record};
+use inbox::{
+    BlockedKey, FailedAttempt, Inbox, Key, MessageId, PendingMessage, PendingState, Priority, Record, Resolution,
+};
 use serde_json::{Value, json};
 
 use crate::args::{Id, Show};
 use crate::commands::pause;
-use crate::commands::pending::{self, blocks_key};
+use crate::commands::pending::{self, WaitsFor, blocks_key, is_due};
 use crate::failure::{Failure, Result};
 use crate::session::{Session, Store, display_id, id_in_group, print, print_json};
 use crate::suggest::Suggester;
@@ -20,6 +22,7 @@ use crate::text::{age, clean, clean_lines, count, echo, time};
 /// The status of a message in one consumer group.
 struct MessageStatus {
     key: Key,
+    /// Only set if the message has ended.
     record: Option<Record>,
     pending: Option<PendingMessage>,
     /// The state of the message's ordering key, if the message blocks later messages or waits for an earlier one.
@@ -67,8 +70,14 @@ async fn find<S: Store>(inbox: &Inbox<S>, id: MessageId) -> Result<Option<Messag
     // The order of these reads matters. A processed message has only a deduplication record. A failed message has a
     // record and a pending row, which are written together. If we read the pending row first and the message failed
     // between our reads, we would see only the record, and wrongly report the message as processed.
-    let record = inbox.find(id).await?;
+    let key = inbox.key(id);
+    let has_record = inbox.store().find(&key).await?.is_some();
     let pending = inbox.find_pending(id).await?;
+    // Read how the message ended last, because it may have ended between the reads above.
+    let record = match pending {
+        None if has_record => inbox.find(id).await?,
+        _ => None,
+    };
     let is_queued = |pending: &&PendingMessage| {
         matches!(pending.state, PendingState::Waiting | PendingState::Running) || blocks_key(pending)
     };
@@ -85,7 +94,6 @@ async fn find<S: Store>(inbox: &Inbox<S>, id: MessageId) -> Result<Option<Messag
         Some(PendingState::Waiting) => inbox.paused_since().await.unwrap_or_default(),
         _ => None,
     };
-    let key = inbox.key(id);
     Ok((pending.is_some() || record.is_some()).then_some(MessageStatus {
         key,
         record,
@@ -140,15 +148,24 @@ impl MessageStatus {
         self.record.as_ref()?.processed_at
     }
 
+    fn resolution(&self) -> &Resolution {
+        self.record
+            .as_ref()
+            .map_or(&Resolution::Processed, |record| &record.resolution)
+    }
+
     fn json(&self, id: &Id) -> Value {
         let Some(pending) = &self.pending else {
             return json!({
                 "id": self.key.id().to_string(), "message_id": id.text, "group": self.key.group().as_str(),
                 "state": "done", "processed_at": self.processed_at().map(time),
+                "resolution": self.resolution().as_str(), "failures": history_json(self.resolution().failures()),
             });
         };
         let message = &pending.message;
         let mut json = json!(pending::Json::from(pending));
+        json["failures"] = history_json(&pending.failures());
+        json["source"] = json!(pending.source());
         json["origin"] = json!(message.origin);
         json["published_at"] = json!(message.published_at.map(time));
         json["headers"] = json!(headers(pending).collect::<Vec<_>>());
@@ -168,9 +185,15 @@ impl MessageStatus {
             let at = self
                 .processed_at()
                 .map(|at| format!(" at {} ({} ago)", time(at), age(at)));
+            let ended = match (self.resolution(), at) {
+                // A cancellation does not change the record's time.
+                (Resolution::Canceled, Some(at)) => format!("canceled; it was stored{at}"),
+                (resolution, at) => ending(resolution).to_owned() + &at.unwrap_or_default(),
+            };
             // Print the UUID too, so that the user can search the application's logs for it. An application that
             // computes its own ids (`IdSource::from_fn`) logs only the UUID.
-            return format!("{group}: processed{}\n", at.unwrap_or_default())
+            return format!("{group}: {ended}\n")
+                + &history(self.resolution().failures())
                 + &field("id", &self.key.id().to_string());
         };
         let state = self.blocker().map_or_else(
@@ -178,6 +201,7 @@ impl MessageStatus {
             |first| format!("waiting for the earlier message {}", display_id(first)),
         );
         let mut text = format!("{group}: {state}\n") + &lines("error", &pending.error);
+        text += &history(&pending.failures());
         if let Some(BlockedKey { first, behind, .. }) = &self.blocked {
             text += &field(
                 "order",
@@ -237,6 +261,31 @@ impl MessageStatus {
     }
 }
 
+/// Describes how a message ended.
+const fn ending(resolution: &Resolution) -> &'static str {
+    match resolution {
+        Resolution::Ignored => "ignored",
+        Resolution::Canceled => "canceled",
+        Resolution::FailureHandled(_) => "failed, and ended in its failure handler",
+        _ => "processed",
+    }
+}
+
+/// Formats one line for each failed attempt.
+fn history(failures: &[FailedAttempt]) -> String {
+    let line = |failed: &FailedAttempt| {
+        let error = clean(failed.error.lines().next().unwrap_or_default());
+        format!("attempt {} at {}: {error}", failed.attempt, time(failed.at))
+    };
+    lines("history", &failures.iter().map(line).collect::<Vec<_>>().join("\n"))
+}
+
+fn history_json(failures: &[FailedAttempt]) -> Value {
+    let entry =
+        |failed: &FailedAttempt| json!({"attempt": failed.attempt, "at": time(failed.at), "error": failed.error});
+    failures.iter().map(entry).collect()
+}
+
 /// The headers that the producer has set.
 fn headers(pending: &PendingMessage) -> impl Iterator<Item = (&str, Cow<'_, str>)> {
     let headers = pending.message.headers.iter();
@@ -251,11 +300,14 @@ fn message(pending: &PendingMessage) -> Option<String> {
         return None;
     }
     let message = &pending.message;
+    let priority = Some(pending.priority()).filter(|priority| *priority != Priority::Normal);
     let mut text = [
         field("message id", &message.original_id),
         field("id", &message.id.to_string()),
         field("subject", &exact_subject(&message.subject)),
         field("key", pending.ordering_key.as_deref().unwrap_or_default()),
+        field("priority", priority.map(Priority::as_str).unwrap_or_default()),
+        field("source", &pending.source().unwrap_or_default()),
         field("origin", &message.origin),
         field("published", &message.published_at.map(time).unwrap_or_default()),
     ]
@@ -291,12 +343,6 @@ fn lines(heading: &str, value: &str) -> String {
     format!("  {heading:10} {value}\n")
 }
 
-/// Returns whether `available_at` has passed. For a waiting message, this means that the next attempt is due. For a
-/// message that is being processed, it means that the lease has expired.
-fn is_due(pending: &PendingMessage) -> bool {
-    pending.available_at.is_none_or(|until| until <= SystemTime::now())
-}
-
 /// Describes the state of a message, as in "waiting for attempt 3".
 fn state(pending: &PendingMessage) -> String {
     let (attempt, since) = (pending.message.attempt, pending.created_at);
@@ -304,16 +350,25 @@ fn state(pending: &PendingMessage) -> String {
     let until = pending.available_at.unwrap_or(since);
     let is_due = is_due(pending);
     match pending.state {
-        PendingState::Waiting if is_due => format!(
-            "waiting for attempt {}, which was due {} ago; is a consumer of this group running?",
-            attempt + 1,
-            age(until)
-        ),
+        PendingState::Waiting if is_due => match WaitsFor::of(pending) {
+            Some(WaitsFor::Limit) => "waiting for its route's rate limit or concurrency limit".into(),
+            Some(WaitsFor::Consumer) if pending.source().is_some() => {
+                "waiting for a consumer that reads its source and has a route for it".into()
+            }
+            Some(WaitsFor::Consumer) => "waiting for a consumer that has a route for it".into(),
+            None => format!(
+                "waiting for attempt {}, which was due {} ago; is a consumer of this group running?",
+                attempt + 1,
+                age(until)
+            ),
+        },
         PendingState::Waiting if pending.is_scheduled() => {
             format!("scheduled for {}, and has never failed", time(until))
         }
         PendingState::Waiting => format!("waiting for attempt {} at {}", attempt + 1, time(until)),
-        PendingState::Running if is_due => format!("attempt {attempt} was interrupted; the next one is due now"),
+        // A running message's count may or may not include the current attempt, so we show no number.
+        PendingState::Running if is_due => "interrupted, because its consumer stopped; it is due again now".into(),
+        PendingState::Running => "running, or about to start".into(),
         PendingState::Leased if is_due => {
             let failed = if pending.error.is_empty() {
                 "was interrupted"
@@ -322,7 +377,7 @@ fn state(pending: &PendingMessage) -> String {
             };
             format!("attempt {attempt} {failed}; the next delivery, or the next `inbox exec`, tries again")
         }
-        PendingState::Running | PendingState::Leased => format!("attempt {attempt} is running"),
+        PendingState::Leased => format!("attempt {attempt} is running"),
         PendingState::Dead => format!(
             "dead letter since {} ({} ago), after {}",
             time(since),

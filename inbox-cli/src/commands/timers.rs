@@ -69,7 +69,15 @@ async fn export<S: Store>(session: &Session<S>) -> Result<()> {
             let (pending, _) = message.into_pending(inbox.group().clone());
             let message: Value = serde_json::from_str(&pending.to_json())?;
             let mut timer = json!({"name": name, "request": request, "error": row.error});
-            for field in ["group", "message_id", "subject", "ordering_key", "headers", "payload"] {
+            for field in [
+                "group",
+                "message_id",
+                "subject",
+                "priority",
+                "ordering_key",
+                "headers",
+                "payload",
+            ] {
                 timer[field] = message[field].clone();
             }
             print_json(&timer)?;

@@ -64,13 +64,9 @@ fn stats_counts_the_messages_of_each_group(store: &Store) {
 
 fn show_tells_what_happened(store: &Store) {
     store.process("mail", &["order-17"]);
-    store.park(
-        "billing",
-        vec![
-            dead("order-17", "no such customer"),
-            failed("order-18", PendingState::Waiting, "timeout\ndetails"),
-        ],
-    );
+    let mut retry = failed("order-18", PendingState::Waiting, "timeout\ndetails");
+    retry.notes = r#"{"source":"topic orders"}"#.into();
+    store.park("billing", vec![dead("order-17", "no such customer"), retry]);
     let uuid = MessageId::new("order-17").unwrap().to_string();
     for id in ["order-17", &uuid] {
         let text = store.run(["show", id]).success();
@@ -81,10 +77,14 @@ fn show_tells_what_happened(store: &Store) {
             "{text}"
         );
         assert!(text.contains("), after 2 attempts\n"), "{text}");
-        assert!(text.contains("  \"cents\": 12345678901234567890\n"), "{text}");
+        assert!(text.contains("  \"cents\":12345678901234567890\n"), "{text}");
     }
     let text = store.run(["show", "order-18"]).success();
     assert!(text.starts_with("billing: waiting for attempt 3 at 2"), "{text}");
+    assert!(text.contains("  source     topic orders\n"), "{text}");
+    for command in ["show order-18 --json", "pending export order-18"] {
+        assert_eq!(store.shell(command).json()[0]["source"], "topic orders");
+    }
 
     let json = store.run(["show", "order-17", "--json"]).json();
     assert_eq!((&json[0]["state"], &json[1]["state"]), (&json!("dead"), &json!("done")));

@@ -17,6 +17,7 @@ mod ordered_ids;
 mod overdue;
 mod page;
 mod pause;
+mod questions;
 mod repair;
 mod scheduled;
 mod search;

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use inbox::for_consumers::queue::{Lane, Owner};
 use inbox::for_consumers::state::{GroupState, LimitRow};
 use inbox::sqlite::rusqlite::Connection;
 use inbox::{ConsumerGroup, PendingMessage, PendingState, Timer, to_ticks};
@@ -84,16 +85,15 @@ fn message_behind_a_key_or_a_limit_is_not_overdue() {
         message.blocks_key = message.state == PendingState::Dead;
         message
     };
+    let (mut limited, mut lane) = (waiting("limited", ""), Lane::default());
+    lane.owner = Owner::route("mails");
+    limited.lane = lane.to_string();
     let messages = vec![
         with_key("a", waiting("retry", "no answer")),
         with_key("a", waiting("behind-retry", "")),
         with_key("b", dead("blocker", "no amount")),
         with_key("b", waiting("behind-blocker", "")),
-        waiting("limited", r#"it waits for the rate limit of the route "mails""#),
-        waiting(
-            "marked",
-            "it was stored without an id. it waits for the rate limit of the consumer",
-        ),
+        limited,
         dead("discarded", "no amount"),
     ];
     store.park("billing", messages);

@@ -127,6 +127,7 @@ const fn empty_text(tab: Tab) -> &'static str {
 
 fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
     let next = message.available_at.filter(|_| message.state == PendingState::Waiting);
+    let has_other_reason = message.is_scheduled() || message.is_throttled() || message.is_skipped();
     html! {
         li id={ "message-" (message.message.id) } {
             @if view.has_buttons() && PendingChange::Retry.applies_to(message) {
@@ -142,12 +143,15 @@ fn row(message: &PendingMessage, view: &View, here: &str) -> Markup {
                     (relative(message.created_at))
                     @if message.message.attempt > 0 { ", " (count(message.message.attempt.into(), "attempt")) }
                     @if let Some(next) = next {
-                        @if next > SystemTime::now() { ", runs " (relative(next)) } @else { ", due now" }
+                        @if next > SystemTime::now() { ", runs " (relative(next)) }
+                        @else if message.is_throttled() { ", waits for a limit" }
+                        @else if message.is_skipped() { ", waits for a consumer that can run it" }
+                        @else { ", due now" }
                     }
                 }
                 @if let Some(error) = message.error.lines().next() {
                     p.error { (short(error)) }
-                } @else if let Some(key) = message.ordering_key.as_ref().filter(|_| !message.is_scheduled()) {
+                } @else if let Some(key) = message.ordering_key.as_ref().filter(|_| !has_other_reason) {
                     p { "Waits for earlier messages with the ordering key " (short(key)) }
                 }
                 (blocked::blocking_notice(message))

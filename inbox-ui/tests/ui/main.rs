@@ -11,6 +11,7 @@ mod checkpoints;
 mod down;
 mod filter;
 mod forms;
+mod history;
 mod input;
 mod options;
 mod pages;

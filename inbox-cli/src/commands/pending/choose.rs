@@ -1,6 +1,8 @@
 //! Resolves ids and filter options to the pending messages that a command should act on. This module only reads.
 
-use inbox::{Inbox, PendingChange, PendingFilter, PendingMessage, PendingState, Selection, Snapshot, input};
+use inbox::{
+    Inbox, PendingChange, PendingFilter, PendingMessage, PendingState, Resolution, Selection, Snapshot, input,
+};
 
 use crate::args::{Choice, Filter, Id};
 use crate::failure::{Failure, Result, code};
@@ -195,8 +197,15 @@ pub(super) async fn find<S: Store>(session: &Session<S>, id: &Id, verb: &str) ->
     for inbox in session.inboxes().await? {
         if let Some(record) = inbox.find(id.id).await? {
             let at = record.processed_at.map(|at| format!(" at {}", time(at)));
+            let (ended, at) = match record.resolution {
+                // A cancellation does not change the record's time.
+                Resolution::Canceled => ("canceled", None),
+                Resolution::Ignored => ("ignored", at),
+                Resolution::FailureHandled(_) => ("run the failure handler for", at),
+                _ => ("processed", at),
+            };
             return Err(Failure::not_found(format!(
-                "nothing was {verb}, because {} has already processed the message {name}{}",
+                "nothing was {verb}, because {} has already {ended} the message {name}{}",
                 clean(inbox.group().as_str()),
                 at.unwrap_or_default()
             )));

@@ -22,6 +22,8 @@ pub(crate) struct Json<'a> {
     state: &'a str,
     is_scheduled: bool,
     blocks_key: bool,
+    waits_for: Option<WaitsFor>,
+    priority: &'a str,
     attempts: u32,
     error: &'a str,
     subject: &'a str,
@@ -39,6 +41,8 @@ impl<'a> From<&'a PendingMessage> for Json<'a> {
             state: pending.state.as_str(),
             is_scheduled: pending.is_scheduled(),
             blocks_key: blocks_key(pending),
+            waits_for: WaitsFor::of(pending),
+            priority: pending.priority().as_str(),
             attempts: message.attempt,
             error: &pending.error,
             subject: &message.subject,
@@ -46,6 +50,34 @@ impl<'a> From<&'a PendingMessage> for Json<'a> {
             created_at: time(pending.created_at),
         }
     }
+}
+
+/// Why a message that is due has not started, if a consumer has recorded a reason.
+#[derive(Clone, Copy, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum WaitsFor {
+    /// Its route's rate limit or concurrency limit.
+    Limit,
+    /// A consumer that has a route for it, and reads its source.
+    Consumer,
+}
+
+impl WaitsFor {
+    pub(crate) fn of(pending: &PendingMessage) -> Option<Self> {
+        if !is_due(pending) {
+            None
+        } else if pending.is_throttled() {
+            Some(Self::Limit)
+        } else {
+            pending.is_skipped().then_some(Self::Consumer)
+        }
+    }
+}
+
+/// Returns whether `available_at` has passed. For a waiting message, this means that the next attempt is due. For a
+/// message that is being processed, it means that the lease has expired.
+pub(crate) fn is_due(pending: &PendingMessage) -> bool {
+    pending.available_at.is_none_or(|until| until <= SystemTime::now())
 }
 
 /// Returns whether the message is a dead letter that blocks later messages with the same ordering key.
@@ -90,12 +122,12 @@ pub(super) fn row(message: &PendingMessage) -> Vec<String> {
     vec![
         display_id(message),
         clean(message.group.as_str()),
-        if blocks_key(message) {
-            "dead, blocking"
-        } else if message.is_scheduled() {
-            "scheduled"
-        } else {
-            message.state.as_str()
+        match WaitsFor::of(message) {
+            Some(WaitsFor::Limit) => "waiting, throttled",
+            Some(WaitsFor::Consumer) => "waiting, no consumer",
+            None if blocks_key(message) => "dead, blocking",
+            None if message.is_scheduled() => "scheduled",
+            None => message.state.as_str(),
         }
         .into(),
         age(message.created_at),

@@ -15,7 +15,7 @@ use inbox::{Inbox, Pending, Timer, Transactions, Upkeep};
 use inbox_test_servers::MongoDb;
 use inbox_test_support::Wait;
 
-use self::shop::{PLACES, Shop};
+use self::shop::{PLACES, Shop, opaque_id};
 use crate::store::Store;
 
 const ERASED: &str = "ann@example.com";
@@ -35,7 +35,8 @@ async fn check(cli: &Store, store: impl Transactions + Upkeep + Pending, dump: i
     }
     let kept = recipe::search(cli, KEPT);
 
-    recipe::erase_now(cli, ERASED, ["POST", "/orders", "key-1", ERASED]);
+    let handled = opaque_id(ERASED, "handled").to_string();
+    recipe::erase_now(cli, ERASED, ["POST", "/orders", "key-1", ERASED], &handled);
     let wait = Wait::seconds(60).every_millis(200);
     wait.until("the search finds nothing", || recipe::search(cli, ERASED).is_empty())
         .await;

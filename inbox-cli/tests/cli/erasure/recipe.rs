@@ -28,8 +28,9 @@ pub(super) fn search(cli: &Store, text: &str) -> BTreeSet<String> {
     found
 }
 
-/// `request` is the method, path, key and caller of the person's HTTP request.
-pub(super) fn erase_now(cli: &Store, text: &str, request: [&str; 4]) {
+/// `request` is the method, path, key and caller of the person's HTTP request. `handled` is the id of their
+/// message that ended in a failure handler.
+pub(super) fn erase_now(cli: &Store, text: &str, request: [&str; 4], handled: &str) {
     let [discard, cancel, end_hold] = commands("Discard and wait").try_into().unwrap();
     let [forget, show] = commands("Erase now").try_into().unwrap();
     let field = |json: &Value, name: &str| json[name].as_str().unwrap().to_owned();
@@ -68,4 +69,5 @@ pub(super) fn erase_now(cli: &Store, text: &str, request: [&str; 4]) {
     for record in cli.shell(&show).json() {
         run(&forget, &field(&record, "group"), "ID", &field(&record, "id"));
     }
+    run(&forget, "billing", "ID", handled);
 }

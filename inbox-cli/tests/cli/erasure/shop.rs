@@ -8,8 +8,8 @@ use std::time::Duration;
 use inbox::http::IdempotencyLayer;
 use inbox::http::axum::{self, Router, routing::post};
 use inbox::{
-    BoxError, Consumer, Error, Inbox, MessageId, NewMessage, Outbox, Pending, PendingState, Route, Routes, Timer,
-    Transactions, Upkeep,
+    BoxError, Consumer, Error, Failed, Inbox, Message, MessageId, NewMessage, Outbox, Pending, PendingState, Route,
+    Routes, Timer, Transactions, Upkeep,
 };
 use inbox_test_support::{Wait, eventually};
 use tokio::net::TcpListener;
@@ -17,7 +17,7 @@ use tokio::net::TcpListener;
 use crate::store::Store;
 
 /// The marker in each of these places is `PERSON/PLACE/`.
-pub(super) const PLACES: [&str; 18] = [
+pub(super) const PLACES: [&str; 20] = [
     "id",
     "payload",
     "binary-payload",
@@ -26,6 +26,8 @@ pub(super) const PLACES: [&str; 18] = [
     "ordering-key",
     "dead",
     "error",
+    "history",
+    "handled-failure",
     "discarded",
     "discarded-header",
     "original-payload",
@@ -54,6 +56,18 @@ async fn reject<Tx: Send>(_: &mut Tx, payload: String) -> Result<(), BoxError> {
     Err(Error::poison(error.unwrap_or_else(|| "invalid".into())).into())
 }
 
+/// Only the first attempt's error names the person. The payload is that error, reversed so that no search finds it.
+async fn reject_later<Tx: Send>(_: &mut Tx, payload: String, message: &Message) -> Result<(), BoxError> {
+    if message.attempt > 1 {
+        return Err(Error::poison("invalid").into());
+    }
+    Err(payload.chars().rev().collect::<String>().into())
+}
+
+async fn give_up<Tx: Send>(_: &mut Tx, _: Failed<String>) -> Result<(), BoxError> {
+    Ok(())
+}
+
 async fn hold<Tx: Send>(_: &mut Tx, person: String) -> Result<(), BoxError> {
     Err(Error::hold_back(LATER, format!("{person}/hold/")).into())
 }
@@ -63,9 +77,13 @@ impl<S: Transactions + Upkeep + Pending> Shop<S> {
     pub(super) async fn start(store: S) -> Self {
         let inbox = Inbox::new(store, "billing").unwrap();
         let limited = |subject: &str| Route::subject(subject).rate_limit(100, Duration::from_secs(1));
+        let impatient = |subject: &str| Route::subject(subject).backoff(Duration::ZERO, Duration::ZERO);
         let routes = Routes::new(())
             .on("succeed", succeed::<S::Tx>)
             .on("reject", reject::<S::Tx>)
+            .on(impatient("reject-later"), reject_later::<S::Tx>)
+            .on(impatient("give-up"), reject_later::<S::Tx>)
+            .or_else(give_up::<S::Tx>)
             .on(limited("print"), hold::<S::Tx>)
             .on(limited("mail"), hold::<S::Tx>);
         let consumer = Consumer::from_store(inbox.clone()).run_parallel(routes);
@@ -100,7 +118,10 @@ impl<S: Transactions + Upkeep + Pending> Shop<S> {
             message("discarded", &marker("discarded")),
             message("discarded-header", "").header("Customer", marker("discarded-header")),
         ];
+        let reversed = |place: &str| marker(place).chars().rev().collect::<String>();
         let due = [
+            message("history", &reversed("history")).subject("reject-later"),
+            message("handled", &reversed("handled-failure")).subject("give-up"),
             message("processed", person).subject("succeed"),
             message("dead", &marker("dead")).subject("reject"),
             message("repaired", &marker("original-payload")).subject("reject"),
@@ -150,6 +171,8 @@ impl<S: Transactions + Upkeep + Pending> Shop<S> {
         self.wait_for(person, "held", Some(PendingState::Waiting)).await;
         self.wait_for(person, "repaired", Some(PendingState::Dead)).await;
         self.wait_for(person, "dead", Some(PendingState::Dead)).await;
+        self.wait_for(person, "history", Some(PendingState::Dead)).await;
+        self.wait_for(person, "handled", None).await;
         self.wait_for(person, "processed", None).await;
     }
 
@@ -184,6 +207,6 @@ impl<S: Transactions + Upkeep + Pending> Shop<S> {
 }
 
 /// Returns an id that does not reveal the person.
-fn opaque_id(person: &str, name: &str) -> MessageId {
+pub(super) fn opaque_id(person: &str, name: &str) -> MessageId {
     MessageId::from_parts([person, name]).unwrap()
 }
