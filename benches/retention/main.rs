@@ -34,6 +34,9 @@ const BATCH: usize = 250;
 
 const RETENTION: Duration = Duration::from_secs(20);
 
+/// The library's background purge keeps records for a minute longer than the retention.
+const KEPT_FOR: Duration = RETENTION.saturating_add(Duration::from_secs(60));
+
 const PERIOD: Duration = Duration::from_secs(10);
 
 /// The rate on an empty table is the median of this many short runs before the long ones, and as many after them.
@@ -41,7 +44,7 @@ const EMPTY_RUNS: usize = 3;
 const EMPTY_RUN: Duration = Duration::from_secs(4);
 
 /// The first records have come faster than later ones, so a purge has to catch up.
-const SETTLING: Duration = Duration::from_secs(40);
+const SETTLING: Duration = Duration::from_secs(100);
 
 #[derive(Parser)]
 struct Arguments {
@@ -54,7 +57,7 @@ struct Arguments {
     #[arg(long, default_values = ["library", "by-hand"])]
     purger: Vec<Purger>,
     /// How long each run with a purge takes.
-    #[arg(long, default_value_t = 90, value_parser = clap::value_parser!(u64).range(50..))]
+    #[arg(long, default_value_t = 150, value_parser = clap::value_parser!(u64).range(110..))]
     seconds: u64,
     /// Purges nothing, and runs until the table has this many records.
     #[arg(long)]
@@ -218,7 +221,7 @@ async fn keep_purging<D: Database>(database: &D, table: &Table<D::Store>, purger
                 .await;
         }
         Some(Purger::ByHand) => loop {
-            let (deleted, ()) = tokio::join!(database.delete_by_hand(table, RETENTION), sleep(RETENTION / 6));
+            let (deleted, ()) = tokio::join!(database.delete_by_hand(table, KEPT_FOR), sleep(RETENTION / 6));
             deleted?;
         },
     }
