@@ -1,6 +1,8 @@
 //! Claims messages, and reads and writes their records.
 
-use inbox_core::{Claim, ConsumerGroup, Delivery, Fingerprint, Key, MessageId, Processed, Result, from_ticks};
+use inbox_core::{
+    Claim, ConsumerGroup, Delivery, ErrorKind, Fingerprint, Key, MessageId, Processed, Result, from_ticks,
+};
 use rusqlite::Connection;
 
 use crate::connection::{execute, query};
@@ -57,6 +59,16 @@ impl Claims {
     pub(crate) fn write_answer(&self, tx: &Connection, key: &Key, answer: &[u8]) -> rusqlite::Result<()> {
         let params = (*key.id().as_bytes(), key.group().as_str(), answer);
         execute(tx, &self.write_answer, params).map(drop)
+    }
+
+    /// Like [`write_answer`](Self::write_answer), but writes nothing if the table has no `answer` column.
+    pub(crate) fn write_outcome(&self, tx: &Connection, key: &Key, outcome: &[u8]) -> Result<()> {
+        error::ensure_open(tx)?;
+        match self.write_answer(tx, key, outcome) {
+            // SQLite has no specific code for a missing column. A trigger's error has the same kind, and can roll back.
+            Err(error) if error::kind_of(&error) == ErrorKind::Schema => error::ensure_open(tx),
+            written => written.map_err(error::could_not("store how the message ended")),
+        }
     }
 
     pub(crate) fn find_answer(&self, connection: &Connection, key: &Key) -> rusqlite::Result<Option<Vec<u8>>> {

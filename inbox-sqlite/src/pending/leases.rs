@@ -1,20 +1,14 @@
-//! Acquires and ends leases, and makes postponed messages due.
+//! Acquires and ends leases.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use inbox_core::{Acquired, InFlight, Lease, MessageId, PendingState, from_ticks, to_ticks};
-use rusqlite::{OptionalExtension, Result};
+use inbox_core::store::{AfterUpdate, Update};
+use inbox_core::{Acquired, InFlight, Lease, MessageId, PendingState};
+use rusqlite::{OptionalExtension, Result, params, params_from_iter};
 
 use super::Messages;
 use super::row::{millis, new_token, read_state};
 use crate::connection::{execute, query, query_value};
-use crate::schema::MILLISECOND;
-
-pub(crate) struct Postponed {
-    position: i64,
-    token: i64,
-    pub(crate) due: Option<SystemTime>,
-}
 
 impl Messages<'_> {
     pub(crate) fn acquire(self, id: MessageId, lease: Duration) -> Result<Acquired> {
@@ -50,36 +44,24 @@ impl Messages<'_> {
         Ok(state)
     }
 
-    pub(crate) fn fail(self, id: MessageId, token: i64, error: &str, delay: Option<Duration>) -> Result<bool> {
-        let params = (id.as_bytes(), self.group.as_str(), token, error, delay.map(millis));
-        execute(self.connection, &self.sql.fail, params)
-    }
-
-    pub(crate) fn block(self, id: MessageId, token: i64, error: &str) -> Result<bool> {
-        let state = PendingState::Waiting.as_str();
-        let params = (id.as_bytes(), self.group.as_str(), token, error, state);
-        execute(self.connection, &self.sql.block, params)
-    }
-
-    pub(crate) fn release(self, lease: &Lease, reason: Option<&str>, delay: Duration) -> Result<bool> {
-        let id = lease.id.as_bytes();
-        let params = (id, self.group.as_str(), lease.token, millis(delay), reason);
-        execute(self.connection, &self.sql.release, params)
-    }
-
-    pub(crate) fn find_postponed(self, reason: &str, from: SystemTime, limit: u32) -> Result<Vec<Postponed>> {
-        let params = (self.group.as_str(), reason, to_ticks(from, MILLISECOND), limit);
-        query(self.connection, &self.sql.find_postponed, params, |row| {
-            let (position, token, available_at) = row.try_into()?;
-            let due = from_ticks(available_at, MILLISECOND);
-            Ok(Postponed { position, token, due })
-        })
-    }
-
-    pub(crate) fn bring_forward(self, postponed: &[Postponed]) -> Result<()> {
-        for Postponed { position, token, .. } in postponed {
-            execute(self.connection, &self.sql.bring_forward, (position, token))?;
-        }
-        Ok(())
+    pub(crate) fn update(self, update: &Update) -> Result<bool> {
+        let (sql, argument) = match update.then {
+            AfterUpdate::KeepLease => (&self.sql.update, None),
+            AfterUpdate::Due(delay) => (&self.sql.update_to_due, Some(millis(delay))),
+            AfterUpdate::Dead => (&self.sql.update_to_dead, Some(0)),
+            AfterUpdate::Block => (&self.sql.update_to_dead, Some(1)),
+        };
+        let params = params![
+            *update.id.as_bytes(),
+            self.group.as_str(),
+            update.token,
+            update.attempts,
+            update.error,
+            update.notes,
+            update.lane,
+            argument,
+        ];
+        let used = params.len() - usize::from(argument.is_none());
+        execute(self.connection, sql, params_from_iter(&params[..used]))
     }
 }

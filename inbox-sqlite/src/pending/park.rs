@@ -52,6 +52,8 @@ impl Messages<'_> {
             message.payload,
             blocker.is_some(),
             message.token,
+            pending.lane,
+            pending.notes,
         ];
         let rowid = self.connection.last_insert_rowid();
         execute(self.connection, &self.sql.park, params)

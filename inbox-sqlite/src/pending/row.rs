@@ -51,6 +51,8 @@ pub(crate) fn read(row: &Row<'_>, group: &ConsumerGroup) -> rusqlite::Result<Pen
     let mut pending = PendingMessage::new(group.clone(), message, read_state(row)?);
     pending.ordering_key = row.get("ordering_key")?;
     pending.error = row.get("error")?;
+    pending.lane = row.get("lane")?;
+    pending.notes = row.get("notes")?;
     pending.created_at = time("created_at")?.unwrap_or(SystemTime::UNIX_EPOCH);
     if row.get::<_, Option<i64>>("available_at")? == Some(NEVER) {
         pending.state = PendingState::Dead;

@@ -15,7 +15,7 @@ const IS_HELD: &str = "event_id = ?1 AND consumer_group = ?2 AND token = ?3 AND 
 
 /// The columns of a message, without headers and payload. SQLite loads every selected column, even if we never read it.
 const SUMMARY: &str = "event_id, message_id, state, attempts, error, available_at, created_at, published_at, subject,
-    origin, ordering_key, token";
+    origin, ordering_key, token, lane, notes";
 
 /// Returns an SQL expression for the state that we report to callers.
 ///
@@ -36,20 +36,12 @@ pub(crate) struct Pending {
     pub(crate) remove: String,
     pub(crate) set_time: String,
     pub(crate) renew: String,
-    pub(crate) fail: String,
-    pub(crate) block: String,
-    /// Ends a lease without counting it as an attempt.
-    ///
-    /// Parameters: id, group, fencing token, delay until the message is due, and the new error text (NULL keeps the
-    /// current text).
-    pub(crate) release: String,
-    /// Finds waiting messages that have a given error text and are not due yet. Returns each row's position, fencing
-    /// token and due time.
-    ///
-    /// Parameters: group, error text, earliest due time, limit.
-    pub(crate) find_postponed: String,
-    /// Makes a waiting message due now. Parameters: the row's position and its expected fencing token.
-    pub(crate) bring_forward: String,
+    /// Writes to a leased message. Parameters from `?4`: attempts, error, notes and lane, where NULL keeps the value.
+    pub(crate) update: String,
+    /// Like `update`, but also ends the lease. The message is due after the delay `?8`.
+    pub(crate) update_to_due: String,
+    /// Like `update`, but also makes the message a dead letter, which blocks its ordering key if `?8` is true.
+    pub(crate) update_to_dead: String,
     pub(crate) is_blocked: String,
     pub(crate) find: String,
     pub(crate) list: String,
@@ -66,6 +58,11 @@ impl Pending {
             table, pending, by_key, ..
         } = names;
         let state = state();
+        let update = format!(
+            "UPDATE {pending} SET attempts = coalesce(?4, attempts), error = coalesce(?5, error),
+                 notes = coalesce(?6, notes), lane = coalesce(?7, lane)"
+        );
+        let blocks = "?8 AND ordering_key IS NOT NULL";
         Self {
             last_rowid: LastRowid::new(names),
             take: Take::new(names),
@@ -73,9 +70,9 @@ impl Pending {
             // Replaces the message's row, unless another consumer holds a lease.
             park: format!(
                 "REPLACE INTO {pending} (event_id, consumer_group, token, state, attempts, available_at, message_id,
-                     error, published_at, subject, origin, ordering_key, headers, payload)
+                     error, published_at, subject, origin, ordering_key, headers, payload, lane, notes)
                  SELECT ?1, ?2, ?3, ?4, ?5, iif(?15, {NEVER}, {NOW} + ?6), ?7,
-                     ?8, ?9, ?10, ?11, ?12, ?13, ?14
+                     ?8, ?9, ?10, ?11, ?12, ?13, ?14, ?17, ?18
                  WHERE NOT EXISTS (SELECT 1 FROM {pending} WHERE event_id = ?1 AND consumer_group = ?2
                                    AND state IN ('running', 'leased') AND token <> ?16 AND available_at > {NOW})"
             ),
@@ -98,30 +95,15 @@ impl Pending {
             ),
             set_time: format!("UPDATE {table} SET processed_at = {NOW} WHERE event_id = ?1 AND consumer_group = ?2"),
             renew: format!("UPDATE {pending} SET available_at = {NOW} + ?4 WHERE {IS_HELD}"),
-            fail: format!(
-                "UPDATE {pending} SET error = ?4, available_at = {NOW} + ?5, token = token + 1,
-                     state = CASE WHEN ?5 IS NULL THEN 'dead' WHEN state = 'running' THEN 'waiting' ELSE state END
+            update: format!("{update} WHERE {IS_HELD}"),
+            update_to_due: format!(
+                "{update}, token = token + 1, state = iif(state = 'running', 'waiting', state), available_at = {NOW} + ?8
                  WHERE {IS_HELD}"
             ),
-            block: format!(
-                "UPDATE {pending} SET error = ?4, token = token + 1, state = iif(ordering_key IS NULL, 'dead', ?5),
-                     available_at = iif(ordering_key IS NULL, NULL, {NEVER})
+            update_to_dead: format!(
+                "{update}, token = token + 1, state = iif({blocks}, 'waiting', 'dead'),
+                     available_at = iif({blocks}, {NEVER}, NULL)
                  WHERE {IS_HELD}"
-            ),
-            release: format!(
-                "UPDATE {pending} SET attempts = attempts - 1, available_at = {NOW} + ?4, token = token + 1,
-                     error = coalesce(?5, error), state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
-                 WHERE {IS_HELD}"
-            ),
-            find_postponed: format!(
-                "SELECT position, token, available_at FROM {pending} INDEXED BY {due}
-                 WHERE consumer_group = ?1 AND state = 'waiting' AND error = ?2
-                     AND available_at >= max(?3, {NOW} + 1) AND available_at < {NEVER}
-                 ORDER BY available_at LIMIT ?4",
-                due = names.of_pending("due"),
-            ),
-            bring_forward: format!(
-                "UPDATE {pending} SET available_at = {NOW} WHERE position = ?1 AND token = ?2 AND state = 'waiting'"
             ),
             is_blocked: format!(
                 "SELECT 1 FROM {pending} INDEXED BY {by_key}
@@ -153,8 +135,12 @@ impl Pending {
 
 /// The statements that find due messages and lease them.
 pub(crate) struct Take {
-    pub(crate) is_due: String,
+    /// Selects the due heads in the state `?2` and the lane `?3`. All running heads are in the default lane.
     pub(crate) due_heads: String,
+    /// Selects the greatest named lane with a waiting head.
+    pub(crate) last_lane: String,
+    /// Like `last_lane`, among the lanes that sort before `?2`.
+    pub(crate) previous_lane: String,
     pub(crate) leases: String,
     pub(crate) revoke: String,
     pub(crate) followers: String,
@@ -166,15 +152,14 @@ impl Take {
         let Names {
             pending, heads, by_key, ..
         } = names;
+        let lanes = format!("SELECT lane FROM {heads} WHERE consumer_group = ?1 AND state = 'waiting' AND lane > ''");
         Self {
-            is_due: format!(
-                "SELECT 1 FROM {heads}
-                 WHERE consumer_group = ?1 AND state IN ('waiting', 'running') AND available_at <= {NOW}"
-            ),
             due_heads: format!(
                 "SELECT position, ordering_key FROM {heads}
-                 WHERE consumer_group = ?1 AND state = ?2 AND available_at <= {NOW} ORDER BY available_at"
+                 WHERE consumer_group = ?1 AND state = ?2 AND lane = ?3 AND available_at <= {NOW} ORDER BY available_at"
             ),
+            last_lane: format!("{lanes} ORDER BY lane DESC LIMIT 1"),
+            previous_lane: format!("{lanes} AND lane < ?2 ORDER BY lane DESC LIMIT 1"),
             leases: format!(
                 "SELECT ordering_key, position, available_at > {NOW} FROM {pending} INDEXED BY {due}
                  WHERE consumer_group = ?1 AND state = 'running' AND ordering_key IS NOT NULL AND token <> 0",
@@ -182,13 +167,12 @@ impl Take {
             ),
             revoke: format!("UPDATE {pending} SET token = 0 WHERE position = ?1"),
             followers: format!(
-                "SELECT position, state, available_at <= {NOW} AS is_due FROM {pending} INDEXED BY {by_key}
+                "SELECT position, state = ?4 AND lane = ?5 AND available_at <= {NOW} FROM {pending} INDEXED BY {by_key}
                  WHERE consumer_group = ?1 AND ordering_key = ?2 AND state IN ('waiting', 'running') AND position > ?3
                  ORDER BY position"
             ),
             lease: format!(
-                "UPDATE {pending}
-                 SET state = 'running', attempts = attempts + 1, token = max(token + 1, ?2), available_at = {NOW} + ?3
+                "UPDATE {pending} SET state = 'running', token = max(token + 1, ?2), available_at = {NOW} + ?3
                  WHERE position = ?1 RETURNING *"
             ),
         }

@@ -139,6 +139,10 @@ impl InboxStore for SqliteInbox {
         written.map_err(|error| error::of_answer(error, &self.table.sql.names.table))
     }
 
+    async fn write_outcome(&self, tx: &mut SqliteTx, key: &Key, outcome: &[u8]) -> Result<()> {
+        self.table.sql.claims.write_outcome(tx, key, outcome)
+    }
+
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         let key = key.clone();
         self.read("look up the answer", move |sql, connection| {

@@ -2,9 +2,9 @@
 //! thread.
 
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use inbox_core::store::Due;
+use inbox_core::store::{Due, Taken, Update};
 use inbox_core::{
     Acquired, ConsumerGroup, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
     Result, Revision, ScanPage, Scanned, SchemaVersion, Take, async_trait, to_ticks,
@@ -20,7 +20,6 @@ use crate::transaction::{HeldLease, SqliteTx};
 // Each constant completes the error message "could not ...".
 const TAKE: &str = "take due messages";
 const RENEW: &str = "renew the lease";
-const FAIL: &str = "record that the message failed";
 
 #[async_trait]
 impl Pending for SqliteInbox {
@@ -32,15 +31,35 @@ impl Pending for SqliteInbox {
             .collect()
     }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
+        let take = take.clone();
         // Check for due messages on the reader first, so that an idle poll does not wait for the write lock, which
         // another consumer's handler may hold.
-        let is_due = on_messages(group, |messages: Messages<'_>| messages.is_due());
-        if !self.read(TAKE, is_due).await? {
-            return Ok(Vec::new());
-        }
-        self.write(TAKE, on_messages(group, move |messages| messages.take(take)))
-            .await
+        let peek = on_messages(group, move |messages| {
+            let has_named_lanes = !messages.lanes(None, 1)?.is_empty();
+            Ok((messages.is_due(&take)?.then_some(take), has_named_lanes))
+        });
+        let (due, has_named_lanes) = self.read(TAKE, peek).await?;
+        let Some(take) = due else {
+            return Ok(Taken {
+                messages: Vec::new(),
+                has_named_lanes,
+            });
+        };
+        let take = on_messages(group, move |messages| {
+            Ok(Taken {
+                messages: messages.take(&take)?,
+                // Ask again, because the handler for whose lock we have waited may have enqueued messages.
+                has_named_lanes: has_named_lanes || !messages.lanes(None, 1)?.is_empty(),
+            })
+        });
+        self.write(TAKE, take).await
+    }
+
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        let before = before.map(str::to_owned);
+        let list = on_messages(group, move |messages| messages.lanes(before.as_deref(), limit));
+        self.read("list the lanes", list).await
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -77,13 +96,12 @@ impl Pending for SqliteInbox {
         .await
     }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let id = key.id();
-        let error = error.to_owned();
-        let fail = on_messages(key.group(), move |messages| {
-            messages.fail(id, token, &error, retry_after)
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        let updates = updates.to_vec();
+        let update_all = on_messages(group, move |messages| {
+            updates.iter().map(|update| messages.update(update)).collect()
         });
-        self.write(FAIL, fail).await
+        self.write("update the leased messages", update_all).await
     }
 
     async fn replace(
@@ -93,30 +111,6 @@ impl Pending for SqliteInbox {
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         self.table.sql.messages(tx, key.group()).replace(key.id(), new)
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        let id = key.id();
-        let error = error.to_owned();
-        self.write(
-            FAIL,
-            on_messages(key.group(), move |messages| messages.block(id, token, &error)),
-        )
-        .await
-    }
-
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.give_back(group, leases, None, Duration::ZERO).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.give_back(group, leases, Some(reason), delay).await
     }
 
     async fn blocked_keys(&self, tx: &mut SqliteTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
@@ -145,26 +139,6 @@ impl Pending for SqliteInbox {
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
         let count = on_messages(group, |messages: Messages<'_>| messages.count());
         self.inspect("count the pending messages", count).await
-    }
-
-    async fn bring_forward(
-        &self,
-        group: &ConsumerGroup,
-        reason: &str,
-        from: SystemTime,
-        limit: u32,
-    ) -> Result<Vec<SystemTime>> {
-        let reason = reason.to_owned();
-        // Finding the postponed messages may scan many unrelated rows, so do that on the reader connection, without
-        // the write lock.
-        let search = on_messages(group, move |messages| messages.find_postponed(&reason, from, limit));
-        let found = self.read("look for postponed messages", search).await?;
-        let times = found.iter().filter_map(|postponed| postponed.due).collect();
-        if !found.is_empty() {
-            let change = on_messages(group, move |messages| messages.bring_forward(&found));
-            self.write("make postponed messages due", change).await?;
-        }
-        Ok(times)
     }
 
     async fn scan_pending(&self, group: &ConsumerGroup, page: ScanPage<'_>) -> Result<Vec<Scanned>> {
@@ -206,16 +180,19 @@ impl Pending for SqliteInbox {
 }
 
 impl SqliteInbox {
-    /// Like [`read`](Self::read), but fails on schema version 1. That version keeps dead letters in a separate table,
-    /// so they would be missing from the result.
+    /// Like [`read`](Self::read), but fails on an older schema version. Version 1 keeps dead letters in a separate
+    /// table, so they would be missing from the result.
     async fn inspect<T: Send + 'static>(&self, what: &'static str, work: impl Work<T>) -> Result<T> {
-        let read = self.read(what, |sql, connection| {
-            Ok((sql.version(connection)?, work(sql, connection)?))
-        });
-        match read.await? {
-            (Some(old @ SchemaVersion::V1), value) => old.require_current().map(|()| value),
-            (_, value) => Ok(value),
-        }
+        self.read(what, |sql, connection| {
+            let old = sql
+                .version(connection)?
+                .filter(|version| *version < SchemaVersion::CURRENT);
+            match old.map_or(Ok(()), SchemaVersion::require_current) {
+                Ok(()) => work(sql, connection).map(Ok),
+                Err(error) => Ok(Err(error)),
+            }
+        })
+        .await?
     }
 
     fn settle_one(&self, tx: &SqliteTx, group: &ConsumerGroup, lease: &Lease) -> Result<Option<PendingState>> {
@@ -226,24 +203,6 @@ impl SqliteInbox {
             self.renewals.settled(held(group, lease));
         }
         Ok(state)
-    }
-
-    /// Releases leases, without counting an attempt against their messages. `reason` becomes each message's stored
-    /// error text. If it is `None`, the text is unchanged.
-    async fn give_back(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: Option<&str>,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        let leases = leases.to_vec();
-        let reason = reason.map(str::to_owned);
-        let release_all = on_messages(group, move |messages| {
-            let release = |lease| messages.release(lease, reason.as_deref(), delay);
-            leases.iter().map(release).collect()
-        });
-        self.write("release the leases", release_all).await
     }
 
     /// Renews leases without taking the write lock, for when a handler's transaction holds that lock.

@@ -5,8 +5,8 @@ use std::fmt;
 use inbox_core::for_consumers::Enqueuing;
 use inbox_core::for_consumers::timers::{Rest, TimerChange};
 use inbox_core::{
-    Cancellation, Claim, ConsumerGroup, Delivery, Enqueued, MessageId, NewMessage, Result, SchemaVersion, Timer,
-    check_name,
+    Cancellation, Claim, ConsumerGroup, Delivery, Enqueued, Key, MessageId, NewMessage, Resolution, Result,
+    SchemaVersion, Timer, check_name,
 };
 use rusqlite::{Connection, Transaction};
 
@@ -184,7 +184,12 @@ impl SqliteTable {
     /// Returns the same errors as [`Inbox::cancel`](inbox_core::Inbox::cancel).
     pub fn cancel_in(&self, tx: &Transaction<'_>, group: &ConsumerGroup, id: MessageId) -> Result<Cancellation> {
         let deleted = self.messages(tx, group).replace(id, None)?;
-        if deleted.is_none() {
+        if deleted.is_some() {
+            let key = Key::new(group.clone(), id);
+            self.sql
+                .claims
+                .write_outcome(tx, &key, &Resolution::Canceled.to_bytes())?;
+        } else {
             sync_log_once(tx)?;
         }
         Ok(Cancellation::of(deleted.as_ref()))

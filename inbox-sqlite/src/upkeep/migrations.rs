@@ -1,4 +1,4 @@
-//! The SQL that creates and migrates the tables. Every script is idempotent.
+//! The SQL that creates and migrates the tables. Every script except [`add_column`] is idempotent.
 
 use inbox_core::SchemaVersion;
 
@@ -7,12 +7,11 @@ use crate::schema::{NOW, Names, quote};
 /// The suffixes of the triggers' names.
 pub(crate) const TRIGGERS: [&str; 4] = ["inserted", "updated", "deleted", "replaced"];
 
-/// Returns a script that creates any missing tables, indexes and triggers.
-pub(crate) fn create(names: &Names) -> String {
-    [tables(names), heads(names)].join("\n")
-}
+/// An SQL expression for the lane under which the heads table lists a pending row.
+const HEAD_LANE: &str = "iif(state = 'waiting', lane, '')";
 
-fn tables(names: &Names) -> String {
+/// Returns a script that creates any missing tables and their indexes, as in schema version 3.
+pub(crate) fn tables(names: &Names) -> String {
     let Names {
         table, pending, by_key, ..
     } = names;
@@ -57,16 +56,45 @@ CREATE INDEX IF NOT EXISTS {by_key} ON {pending} (consumer_group, ordering_key, 
     )
 }
 
-/// Returns a script that creates and fills the *heads* table.
+/// The columns that schema version 4 adds to the pending table.
+pub(crate) const NEW_COLUMNS: [&str; 2] = ["lane", "notes"];
+
+/// Returns a statement that adds one of the [`NEW_COLUMNS`]. It fails if the column exists, because SQLite has no
+/// `ADD COLUMN IF NOT EXISTS`.
+pub(crate) fn add_column(Names { pending, .. }: &Names, column: &str) -> String {
+    format!("ALTER TABLE {pending} ADD COLUMN {column} TEXT NOT NULL DEFAULT '';\n")
+}
+
+/// Returns a script that locks out consumers and relays of schema version 3 that are still running. They would ignore
+/// lanes, and leave outdated notes behind.
+///
+/// Only their dequeue counts an attempt while it grants a lease, so they can still claim, enqueue and finish their
+/// current messages. They wait after a "datatype mismatch", which the trigger provokes with an invalid `LIMIT`. After
+/// `RAISE`, they would exit, together with the application's HTTP server.
+pub(crate) fn lockout(names: &Names) -> String {
+    format!(
+        "CREATE TRIGGER IF NOT EXISTS {} BEFORE UPDATE OF attempts ON {}
+WHEN NEW.state = 'running' AND NEW.token > OLD.token AND NEW.attempts = OLD.attempts + 1 BEGIN
+    SELECT 1 LIMIT 'consumers of schema version 3 must not dequeue';
+END;
+",
+        names.of_pending("lockout"),
+        names.pending
+    )
+}
+
+/// Returns a script that creates or recreates the *heads* table, and fills it.
 ///
 /// A head is a waiting or running message that is not queued behind an earlier message with the same ordering key.
-/// Dequeuing reads only heads to find due messages, so it never scans long queues.
+/// Dequeuing reads only heads to find due messages, so it never scans long queues. Running heads are listed under the
+/// default lane, so that one index lookup finds the expired leases of all lanes.
 ///
 /// Triggers maintain the table, so it stays correct whichever statement changes a pending row.
-fn heads(names: &Names) -> String {
+pub(crate) fn heads(names: &Names) -> String {
     let Names { pending, heads, .. } = names;
     let due = names.of_pending("heads_due");
     let [inserted, updated, deleted, replaced] = TRIGGERS.map(|suffix| names.of_pending(suffix));
+    let columns = format!("position, consumer_group, ordering_key, state, available_at, {HEAD_LANE}");
     // Build the trigger bodies, which keep the first message of each ordering key in the heads table. A change to a
     // pending row can only affect two entries: the row's own, and that of the next message with the same key.
     //
@@ -77,7 +105,7 @@ fn heads(names: &Names) -> String {
             "DELETE FROM {heads} WHERE position = {row}.position;
     DELETE FROM {heads} WHERE position = (
         {first} AND position > {row}.position);
-    INSERT INTO {heads} SELECT position, consumer_group, ordering_key, state, available_at FROM {pending}
+    INSERT INTO {heads} SELECT {columns} FROM {pending}
     WHERE state IN ('waiting', 'running') AND position = {head}
     ON CONFLICT (position) DO NOTHING;",
             first = first_with_key_of(names, row),
@@ -86,29 +114,33 @@ fn heads(names: &Names) -> String {
     });
     let head = head_of(names, "message");
     format!(
-        "CREATE TABLE IF NOT EXISTS {heads} ( -- the pending messages that no earlier message blocks
+        "DROP TRIGGER IF EXISTS {inserted};
+DROP TRIGGER IF EXISTS {updated};
+DROP TRIGGER IF EXISTS {deleted};
+DROP TABLE IF EXISTS {heads};
+CREATE TABLE {heads} ( -- the pending messages that no earlier message blocks
     position       INTEGER PRIMARY KEY,
     consumer_group TEXT NOT NULL,
     ordering_key   TEXT,
     state          TEXT NOT NULL,
-    available_at   INTEGER
+    available_at   INTEGER,
+    lane           TEXT NOT NULL DEFAULT '' -- empty while the message is running
 ) STRICT;
-CREATE INDEX IF NOT EXISTS {due} ON {heads} (consumer_group, state, available_at);
-CREATE TRIGGER IF NOT EXISTS {inserted} AFTER INSERT ON {pending} BEGIN
+CREATE INDEX {due} ON {heads} (consumer_group, state, lane, available_at);
+CREATE TRIGGER {inserted} AFTER INSERT ON {pending} BEGIN
     {refresh_new}
 END;
-CREATE TRIGGER IF NOT EXISTS {updated} AFTER UPDATE OF state, available_at ON {pending} BEGIN
+CREATE TRIGGER {updated} AFTER UPDATE OF state, available_at, lane ON {pending} BEGIN
     {refresh_new}
 END;
-CREATE TRIGGER IF NOT EXISTS {deleted} AFTER DELETE ON {pending} BEGIN
+CREATE TRIGGER {deleted} AFTER DELETE ON {pending} BEGIN
     {refresh_old}
 END;
 -- REPLACE would delete the previous row without running the trigger above.
 CREATE TRIGGER IF NOT EXISTS {replaced} BEFORE INSERT ON {pending} WHEN NEW.state <> 'leased' BEGIN
     DELETE FROM {pending} WHERE event_id = NEW.event_id AND consumer_group = NEW.consumer_group;
 END;
-DELETE FROM {heads};
-INSERT INTO {heads} SELECT position, consumer_group, ordering_key, state, available_at FROM {pending} message
+INSERT INTO {heads} SELECT {columns} FROM {pending} message
     WHERE state IN ('waiting', 'running') AND position = {head};
 "
     )
@@ -139,15 +171,17 @@ pub(crate) fn has_wrong_heads(names: &Names) -> String {
     );
     let is_same = "head.position = message.position AND head.consumer_group = message.consumer_group
         AND head.ordering_key IS message.ordering_key AND head.state = message.state
-        AND head.available_at IS message.available_at";
+        AND head.available_at IS message.available_at AND head.lane = message.lane";
+    let messages = format!(
+        "SELECT position, consumer_group, ordering_key, state, available_at, {HEAD_LANE} AS lane FROM {pending}"
+    );
     format!(
         "SELECT EXISTS (
-             SELECT 1 FROM (SELECT position, consumer_group, ordering_key, state, available_at
-                            FROM {pending} LIMIT ?1) message
+             SELECT 1 FROM ({messages} LIMIT ?1) message
              WHERE {is_head} AND NOT EXISTS (SELECT 1 FROM {heads} head WHERE {is_same})
          ) OR EXISTS (
              SELECT 1 FROM (SELECT * FROM {heads} LIMIT ?1) head
-             WHERE NOT EXISTS (SELECT 1 FROM {pending} message WHERE {is_same} AND {is_head}))"
+             WHERE NOT EXISTS (SELECT 1 FROM ({messages}) message WHERE {is_same} AND {is_head}))"
     )
 }
 

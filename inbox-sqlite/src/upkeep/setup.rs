@@ -3,7 +3,7 @@
 use inbox_core::{Result, SchemaVersion};
 use rusqlite::{Connection, TransactionBehavior};
 
-use super::migrations;
+use super::migrations::{self, NEW_COLUMNS};
 use crate::connection::query_value;
 use crate::store::{SqliteTable, Statements};
 use crate::{checkpoints, error};
@@ -21,7 +21,7 @@ const LARGE_TABLE: u32 = 100_000;
 pub(super) enum Step {
     /// Moved this many dead letters from the schema version 1 table.
     Moved(u64),
-    /// Migrated this many pending messages from schema version 2.
+    /// Migrated this many pending messages from schema version 2 or 3.
     Indexed(u64),
     /// Nothing is left to do.
     Reached(SchemaVersion),
@@ -29,14 +29,20 @@ pub(super) enum Step {
 
 impl SqliteTable {
     /// Returns the SQL that creates the tables or migrates them from an older [`SchemaVersion`]. Use it if another tool
-    /// manages your database schema. The script is idempotent. Run it in one transaction.
+    /// manages your database schema. Run it in one transaction.
+    ///
+    /// SQLite cannot add a column conditionally, so the script fails with "duplicate column name" if the tables are
+    /// already up to date. To check the tables on every startup, call [`setup`](Self::setup) instead.
     ///
     /// A table from schema version 1 lacks the `answer` column, which stores handler results, and the script does not
     /// add it. If you later try to store a result, the error message contains the statement that adds the column.
     pub fn setup_sql(&self) -> String {
         let names = &self.sql.names;
         [
-            migrations::create(names),
+            migrations::tables(names),
+            NEW_COLUMNS.map(|column| migrations::add_column(names, column)).concat(),
+            migrations::lockout(names),
+            migrations::heads(names),
             checkpoints::create_sql(names),
             migrations::move_dead_letters(names, None),
             migrations::finish(names),
@@ -77,7 +83,14 @@ pub(super) fn step(sql: &Statements, tx: &Connection) -> rusqlite::Result<Step> 
         return Ok(Step::Reached(newer));
     }
     if ensure_usable(sql, tx).is_err() {
-        tx.execute_batch(&migrations::create(names))?;
+        tx.execute_batch(&migrations::tables(names))?;
+        for column in NEW_COLUMNS {
+            if tx.prepare(&format!("SELECT {column} FROM {}", names.pending)).is_err() {
+                tx.execute_batch(&migrations::add_column(names, column))?;
+            }
+        }
+        tx.execute_batch(&migrations::lockout(names))?;
+        tx.execute_batch(&migrations::heads(names))?;
         ensure_usable(sql, tx)?;
     }
     if version == Some(SchemaVersion::V1) {
@@ -92,11 +105,11 @@ pub(super) fn step(sql: &Statements, tx: &Connection) -> rusqlite::Result<Step> 
         }
     }
     if has_wrong_heads(sql, tx, None)? {
-        tx.execute_batch(&migrations::create(names))?;
+        tx.execute_batch(&migrations::heads(names))?;
     }
     tx.execute_batch(&checkpoints::create_sql(names))?;
     tx.execute_batch(&migrations::finish(names))?;
-    if version == Some(SchemaVersion::V2) {
+    if matches!(version, Some(SchemaVersion::V2 | SchemaVersion::V3)) {
         return Ok(Step::Indexed(count(tx, &names.pending, u32::MAX)?.into()));
     }
     Ok(Step::Reached(SchemaVersion::CURRENT))
