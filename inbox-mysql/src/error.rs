@@ -127,6 +127,11 @@ pub(crate) fn is_duplicate(error: &sqlx::Error) -> bool {
     number(error) == DUPLICATE_KEY
 }
 
+/// Returns whether a statement named a column that does not exist, or that the user may not use.
+pub(crate) fn is_column_unavailable(error: &sqlx::Error) -> bool {
+    number(error) == UNKNOWN_COLUMN || MISSING_PRIVILEGE.contains(&number(error))
+}
+
 pub(crate) fn is_connection_limit(error: &sqlx::Error) -> bool {
     CONNECTION_LIMIT.contains(&number(error))
 }

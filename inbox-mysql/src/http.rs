@@ -34,4 +34,8 @@ impl EnqueueIn<Tx<Self>> for MySqlInbox {
     ) -> Result<Option<PendingMessage>> {
         EnqueueIn::<MySqlTx>::replace_in(self, tx, key, new).await
     }
+
+    async fn write_outcome_in(&self, tx: &mut Tx<Self>, key: &Key, outcome: &[u8]) -> Result<()> {
+        EnqueueIn::<MySqlTx>::write_outcome_in(self, tx, key, outcome).await
+    }
 }

@@ -1,7 +1,7 @@
 //! SQL for the records table.
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Delivery};
+use inbox_core::{ConsumerGroup, Delivery, Key};
 use sqlx::{MySql, QueryBuilder, SqlStr};
 
 use crate::schema::Schema;
@@ -111,6 +111,15 @@ impl RecordSql {
              {extra_column} FROM {} r {index} WHERE {condition} {}",
             self.table,
             lock.clause()
+        )
+    }
+
+    pub(crate) fn write_outcome(&self, key: &Key, outcome: &[u8]) -> String {
+        format!(
+            "UPDATE {} FORCE INDEX (PRIMARY) SET answer = {} WHERE {}",
+            self.table,
+            literal(outcome),
+            is_message(key.group(), key.id().as_uuid())
         )
     }
 

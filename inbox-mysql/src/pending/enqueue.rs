@@ -35,7 +35,7 @@ type Duplicates = HashMap<Uuid, Processed>;
 /// Statements with database-qualified table names, which still work after a handler has sent `USE`.
 pub(super) struct QualifiedSql {
     schema: Schema,
-    records: RecordSql,
+    pub(super) records: RecordSql,
     pub(super) pending: Statements,
 }
 

@@ -132,7 +132,7 @@ impl<'s> Inserts<'s> {
         // Send the contents ahead in user variables. A row that is too large as hex literals can then go in pieces. And
         // if the INSERT waits for a lock, the slow statement that sqlx logs contains no payload.
         let variables_of = |row| std::array::from_fn(|column| format!("@inbox_content_{row}_{column}"));
-        let variables: Vec<[String; 6]> = (0..rows.len()).map(variables_of).collect();
+        let variables: Vec<[String; 8]> = (0..rows.len()).map(variables_of).collect();
         let contents = rows.iter().flat_map(NewRow::contents);
         let contents: Vec<(&String, &[u8])> = variables.iter().flatten().zip(contents).collect();
         let clear = set_variables(contents.iter().map(|&(variable, _)| (variable, &[][..])));
@@ -204,14 +204,16 @@ impl<'m> NewRow<'m> {
         self.ordering_key.as_deref().map(str::as_bytes)
     }
 
-    /// Returns the variable-length values that make up the last six columns of the `INSERT`.
-    fn contents(&self) -> [&[u8]; 6] {
+    /// Returns the variable-length values that make up the last eight columns of the `INSERT`.
+    fn contents(&self) -> [&[u8]; 8] {
         let message = &self.pending.message;
         [
             message.original_id.as_bytes(),
             self.pending.error.as_bytes(),
             message.subject.as_bytes(),
             message.origin.as_bytes(),
+            self.pending.lane.as_bytes(),
+            self.pending.notes.as_bytes(),
             self.headers.as_bytes(),
             &message.payload,
         ]
@@ -233,8 +235,8 @@ impl<'m> NewRow<'m> {
     }
 
     /// Returns the row as a `VALUES` tuple of literals. `contents` holds the literals or user variables for the last
-    /// six columns.
-    fn in_script(&self, contents: &[String; 6]) -> String {
+    /// eight columns.
+    fn in_script(&self, contents: &[String; 8]) -> String {
         let PendingMessage { group, message, .. } = self.pending;
         let number = |number: Option<i64>| number.map_or("NULL".into(), |number| number.to_string());
         format!(

@@ -3,22 +3,21 @@
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
+use inbox_core::store::Update;
 use inbox_core::uuid::Uuid;
-use inbox_core::{
-    Acquired, ConsumerGroup, InFlight, Key, Lease, PendingMessage, PendingState, Result, duration_to_micros,
-};
+use inbox_core::{Acquired, ConsumerGroup, InFlight, Key, Lease, PendingMessage, PendingState, Result};
 
 use super::PendingMessages;
 use super::ordering::Queues;
 use super::row;
 use crate::claim::find_records;
 use crate::connection::script::{self, get};
+use crate::connection::statement_log;
 use crate::error;
-use crate::schema::fragments::{MAX_IN_LIST, ReadLock, bind_key, for_ids, keyed, query};
+use crate::schema::fragments::{MAX_IN_LIST, ReadLock, for_ids, keyed};
 use crate::transaction::MySqlTx;
 
-/// Leases messages that the transaction has already locked, and increments their attempt counts. Returns the messages
-/// in the order of `ids`.
+/// Leases messages that the transaction has already locked. Returns the messages in the order of `ids`.
 pub(super) async fn grant(queues: &mut Queues<'_>, ids: &[Uuid], duration: Duration) -> Result<Vec<PendingMessage>> {
     let Queues { tx, sql, group } = queues;
     let mut statements = for_ids(ids, |ids| sql.lease(group, ids, duration));
@@ -136,35 +135,15 @@ impl PendingMessages {
         Ok(leases.iter().map(|lease| valid.contains(&lease.id.as_uuid())).collect())
     }
 
-    /// Releases leases without counting the attempts. If given, `reason` replaces each message's error text.
-    pub(crate) async fn release(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: Option<&str>,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
+    /// Sends one statement per update, because an `IN` list could block on another handler's row. They share a round trip
+    /// up to [`script::REQUEST_SIZE`].
+    pub(crate) async fn update(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
         let mut tx = self.sessions.begin_internal().await?;
-        let release = |lease| self.sql.release(group, lease, reason, delay);
-        let changed = tx.script(leases.iter().map(release).collect()).await?.changed;
+        let statements = updates.iter().map(|update| self.sql.update(group, update)).collect();
+        // An error can quote a payload.
+        let changed = statement_log::hidden(tx.script(statements)).await?.changed;
         tx.commit().await?;
         Ok(changed.into_iter().map(|rows| rows > 0).collect())
-    }
-
-    pub(crate) async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let fail = || {
-            query(&self.sql.fail)
-                .bind(error.as_bytes())
-                .bind(retry_after.map(duration_to_micros))
-                .bind(retry_after.is_none())
-        };
-        self.sessions.change(|| bind_key(fail(), key).bind(token)).await
-    }
-
-    pub(crate) async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        let state = PendingState::Waiting.as_str();
-        let block = || query(&self.sql.block).bind(error.as_bytes()).bind(state);
-        self.sessions.change(|| bind_key(block(), key).bind(token)).await
     }
 
     /// Returns whether a consumer is processing the pending message, in which case modifying its row would block on

@@ -1,10 +1,10 @@
 //! Stores pending messages (retries, dead letters and leases) in a separate table.
 
 mod bounds;
-mod bring_forward;
 mod enqueue;
 mod insert;
 mod key_conflicts;
+mod lanes;
 mod lease;
 mod operators;
 mod ordering;

@@ -87,8 +87,8 @@ impl<'t> Queues<'t> {
         self.heads(keys).await
     }
 
-    /// Locks the entries that are waiting or whose lease has expired. Returns those whose state and position have not
-    /// changed since they were read, with their current values and in the original order.
+    /// Locks the entries that are waiting or whose lease has expired. Returns those whose state, lane and position have
+    /// not changed since they were read, with their current values and in the original order.
     pub(super) async fn lock(&mut self, entries: &[&Entry], if_locked: IfLocked) -> Result<Vec<Entry>> {
         let ids = ids(entries.iter().copied());
         let lock = |ids: &[Uuid]| self.sql.lock(self.group, ids, if_locked);
@@ -100,7 +100,8 @@ impl<'t> Queues<'t> {
         let mut locked: HashMap<Uuid, Entry> = locked.into_iter().map(|entry| (entry.id, entry)).collect();
         let unchanged = entries.iter().filter_map(|read| {
             let now = locked.remove(&read.id)?;
-            ((now.state, now.cursor.position) == (read.state, read.cursor.position)).then_some(now)
+            let is_same = now.state == read.state && now.lane == read.lane;
+            (is_same && now.cursor.position == read.cursor.position).then_some(now)
         });
         Ok(unchanged.collect())
     }
@@ -126,12 +127,18 @@ impl<'t> Queues<'t> {
         }
         let read = |(key, length)| self.sql.waiting_of_key(self.group, key, length);
         let mut first = Entry::select(self.tx, lengths.into_iter().map(read).collect()).await?;
+        let left_lanes: HashMap<_, _> = leaving.iter().map(|entry| (entry.key(), &entry.lane)).collect();
         let leaving: HashSet<Uuid> = leaving.iter().map(|entry| entry.id).collect();
         first.retain(|entry| !leaving.contains(&entry.id));
         first.dedup_by(|next, previous| next.ordering_key == previous.ordering_key);
 
         let locked = by_key(self.lock(&first.iter().collect::<Vec<_>>(), if_locked).await?);
-        let mut unmarked = ids(locked.values().filter(|predecessor| predecessor.is_behind));
+        let marked = locked.values().filter(|predecessor| predecessor.is_behind);
+        let mut unmarked = ids(marked.clone());
+        // Searches of another lane have skipped the marked message, so their bounds may have passed its due time.
+        let raised = ids(marked.filter(|next| left_lanes.get(&next.key()).is_some_and(|lane| **lane != next.lane)));
+        let raise = for_ids(&raised, |ids| self.sql.raise_due_time(self.group, ids));
+        self.tx.script(raise).await?;
         if self.tx.session.features.replication == Replication::Galera {
             unmarked = ids(locked.values());
             self.set_behind(&unmarked, true).await?;

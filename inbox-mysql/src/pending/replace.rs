@@ -10,8 +10,8 @@ use sqlx::MySqlConnection;
 
 use super::insert::{Inserts, NewRow};
 use super::{PendingMessages, row};
-use crate::connection::last_insert_id;
 use crate::connection::script::{self, SendMode, get};
+use crate::connection::{last_insert_id, statement_log};
 use crate::error;
 use crate::schema::fragments::MICROSECOND;
 use crate::transaction::Owner;
@@ -65,5 +65,22 @@ impl PendingMessages {
         }
         enqueues.finish();
         Ok(previous)
+    }
+
+    /// Stores how a message ended in its record, if the table and the user's privileges allow that. A rejected statement
+    /// does not abort the transaction.
+    ///
+    /// A cancellation calls this after [`replace`](Self::replace), so this too prepares no statement and survives `USE`.
+    pub(crate) async fn write_outcome(&self, conn: &mut MySqlConnection, key: &Key, outcome: &[u8]) -> Result<()> {
+        let write = self
+            .qualified_statements(conn)
+            .await?
+            .records
+            .write_outcome(key, outcome);
+        // The outcome holds errors, which can quote a payload.
+        match statement_log::hidden(script::try_run(conn, vec![write])).await {
+            Err(error) if !error::is_column_unavailable(&error) => Err(error::of_statement(error)),
+            _ => Ok(()),
+        }
     }
 }

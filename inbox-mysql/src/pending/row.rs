@@ -24,18 +24,29 @@ const ORDERING_KEY: usize = 8;
 const PUBLISHED_AT: usize = 9;
 const CREATED_AT: usize = 10;
 const AVAILABLE_AT: usize = 11;
-const HEADERS: usize = 12;
-const PAYLOAD: usize = 13;
+const LANE: usize = 12;
+const NOTES: usize = 13;
+const HEADERS: usize = 14;
+const PAYLOAD: usize = 15;
 
 // Extra columns returned by `Statements::remove`.
-pub(super) const POSITION: usize = 14;
-pub(super) const SERVER_TIME: usize = 15;
+pub(super) const POSITION: usize = 16;
+pub(super) const SERVER_TIME: usize = 17;
 
 // Extra columns returned by `Statements::scan`.
-pub(super) const IS_WHOLE: usize = 14;
-pub(super) const SCAN_POSITION: usize = 15;
+pub(super) const IS_WHOLE: usize = 16;
+pub(super) const SCAN_POSITION: usize = 17;
 
-type EntryColumns<'r> = (Uuid, Option<Vec<u8>>, &'r str, bool, Option<i64>, i64, Option<i64>);
+type EntryColumns<'r> = (
+    Uuid,
+    Option<Vec<u8>>,
+    &'r str,
+    bool,
+    Option<i64>,
+    i64,
+    Option<i64>,
+    Vec<u8>,
+);
 
 /// The scheduling columns of a pending message, which determine when it can be dequeued.
 #[derive(Clone)]
@@ -45,6 +56,7 @@ pub(crate) struct Entry {
     /// The raw `state` column. A dead letter that holds up later messages with its ordering key appears here as waiting
     /// or running. It has no due time, so it is never dequeued.
     pub(crate) state: PendingState,
+    pub(crate) lane: Vec<u8>,
     pub(crate) is_behind: bool,
     pub(crate) cursor: Cursor,
     /// Zero if the message is due.
@@ -58,11 +70,12 @@ impl Entry {
     }
 
     pub(crate) fn read(row: &MySqlRow) -> Result<Self> {
-        let (id, ordering_key, name, is_behind, available_at, position, due_in) = columns::<EntryColumns>(row)?;
+        let (id, ordering_key, name, is_behind, available_at, position, due_in, lane) = columns::<EntryColumns>(row)?;
         Ok(Self {
             id,
             ordering_key,
             state: state(name),
+            lane,
             is_behind,
             cursor: Cursor {
                 available_at: available_at.unwrap_or_default(),
@@ -112,6 +125,8 @@ pub(crate) fn message(row: &MySqlRow, group: &ConsumerGroup) -> Result<PendingMe
     message.headers = Headers::from_json(get(row, HEADERS)?)?;
     let mut pending = PendingMessage::new(group.clone(), message, state(get(row, STATE)?));
     pending.error = get(row, ERROR)?;
+    pending.lane = String::from_utf8_lossy(get(row, LANE)?).into_owned();
+    pending.notes = get(row, NOTES)?;
     let ordering_key: Option<Vec<u8>> = get(row, ORDERING_KEY)?;
     pending.ordering_key = ordering_key.map(|key| String::from_utf8_lossy(&key).into_owned());
     pending.created_at = time(CREATED_AT)?.unwrap_or(SystemTime::UNIX_EPOCH);

@@ -1,4 +1,4 @@
-//! Finds and locks due messages that are at the head of their ordering key's queue.
+//! Finds and locks due messages that are at the head of their ordering key's queue, and the messages right after them.
 //!
 //! The search pages through due messages, the *candidates*, and checks whether each is first in its key's queue. It
 //! collects the candidates that are stuck behind another waiting message, and the caller [marks](super::ordering) those
@@ -6,13 +6,14 @@
 
 use std::collections::{HashMap, HashSet};
 
-use inbox_core::{PendingState, Result, Take};
+use inbox_core::uuid::Uuid;
+use inbox_core::{Result, Take};
 
 use super::bounds::Bounds;
 use super::key_conflicts::BusyKeys;
 use super::ordering::{ByKey, Queues};
 use super::row::Entry;
-use super::sql::queue::{Cursor, IfLocked};
+use super::sql::queue::{Cursor, IfLocked, Source};
 
 const MAX_PAGE: usize = 1_000;
 
@@ -24,17 +25,17 @@ const GROWTH: usize = 10;
 /// long queue therefore does not lose all progress.
 const MAX_MARKS: usize = 1_000;
 
-/// The progress of a search, with one cursor for running messages whose lease has expired and one for waiting messages.
-pub(super) struct Search {
-    after: [Cursor; 2],
+/// The progress of a search, with one cursor per source.
+pub(super) struct Search<'t> {
+    sources: Vec<(Source<'t>, Cursor)>,
 }
 
 /// What a search has found in one transaction.
 #[derive(Default)]
 pub(super) struct SearchResult {
-    /// The messages that the search has locked for dequeuing, in the order in which they became due. Each is first in
-    /// line for its ordering key, or has no key.
-    pub(super) heads: Vec<Entry>,
+    /// The messages that the search has locked for dequeuing. The heads of each source come first, in the order in which
+    /// they became due, and then the messages that follow them in their queues.
+    pub(super) chosen: Vec<Entry>,
     /// Waiting messages that are stuck behind another waiting message with the same ordering key. They still need the
     /// `is_behind` flag, which makes later searches skip them.
     pub(super) followers: Vec<Entry>,
@@ -42,39 +43,37 @@ pub(super) struct SearchResult {
     first_waiting: HashMap<Vec<u8>, i64>,
 }
 
-impl Search {
-    pub(super) fn within(bounds: Option<Bounds>) -> Self {
+impl<'t> Search<'t> {
+    pub(super) fn within(sources: &[Source<'t>], bounds: Option<&Bounds>) -> Self {
+        let start = |source: &Source<'t>| (*source, Bounds::start(bounds, *source));
         Self {
-            after: Cursor::at(bounds),
+            sources: sources.iter().map(start).collect(),
         }
     }
 
     /// Continues the search from the saved cursors.
     ///
-    /// - `due`: the first due message of each kind, which the caller has already read. We search a state (running or
-    ///   waiting) only if `due` shows that there is something to dequeue in it.
+    /// - `due`: the first due message of each source, which the caller has already read. We search only the sources that
+    ///   have one.
     /// - `busy`: the ordering keys to skip, because other consumers are using them.
     pub(super) async fn run(
         &mut self,
         queues: &mut Queues<'_>,
-        take: Take,
+        take: &Take,
         due: &[Entry],
         busy: &BusyKeys,
     ) -> Result<SearchResult> {
         let mut found = SearchResult::default();
-        for (state, after) in [PendingState::Running, PendingState::Waiting]
-            .into_iter()
-            .zip(&mut self.after)
-        {
-            if !due.iter().any(|entry| entry.state == state && !entry.is_behind) {
+        for (source, after) in &mut self.sources {
+            if !due.iter().any(|entry| source.has(entry)) {
                 continue;
             }
-            let is_isolated = state == PendingState::Running && take.isolates_interrupted;
-            let limit = if is_isolated { take.limit.min(1) } else { take.limit } as usize;
+            let start = found.chosen.len();
+            let limit = start.saturating_add(source.quota).min(take.limit as usize);
             let mut heads = ByKey::new();
-            let mut page = MAX_PAGE.min(limit);
-            while found.heads.len() < limit && !found.has_many_followers() {
-                let read = queues.sql.due(queues.group, state, *after, page);
+            let mut page = MAX_PAGE.min(limit - start);
+            while found.chosen.len() < limit && !found.has_many_followers() {
+                let read = queues.sql.due(queues.group, *source, *after, page);
                 let mut candidates = Entry::select(queues.tx, vec![read]).await?;
                 *after = candidates.last().map_or(*after, |last| last.cursor);
                 let is_last_page = candidates.len() < page;
@@ -91,9 +90,7 @@ impl Search {
                 }
                 page = MAX_PAGE.min(page * GROWTH);
             }
-            if is_isolated && !found.heads.is_empty() {
-                break;
-            }
+            extend_queues(queues, &mut found.chosen, start, limit, take.per_key as usize).await?;
         }
         Ok(found)
     }
@@ -105,7 +102,7 @@ impl SearchResult {
         self.followers.len() >= MAX_MARKS
     }
 
-    /// Locks candidates that are at the head of their queues, until `self.heads` has `limit` messages.
+    /// Locks candidates that are at the head of their queues, until `self.chosen` has `limit` messages.
     async fn add_heads(
         &mut self,
         queues: &mut Queues<'_>,
@@ -115,7 +112,7 @@ impl SearchResult {
     ) -> Result<()> {
         // Never pick two messages with the same ordering key. Both could look first in line if the earlier message was
         // committed between two of our reads.
-        let chosen: HashSet<&[u8]> = self.heads.iter().filter_map(Entry::key).collect();
+        let chosen: HashSet<&[u8]> = self.chosen.iter().filter_map(Entry::key).collect();
         let is_next = |entry: &&Entry| {
             entry
                 .key()
@@ -123,10 +120,10 @@ impl SearchResult {
         };
         let wanted: Vec<&Entry> = candidates.iter().filter(is_next).collect();
         let mut remaining = wanted.as_slice();
-        while !remaining.is_empty() && self.heads.len() < limit {
-            let (next, rest) = remaining.split_at(remaining.len().min(limit - self.heads.len()));
+        while !remaining.is_empty() && self.chosen.len() < limit {
+            let (next, rest) = remaining.split_at(remaining.len().min(limit - self.chosen.len()));
             let locked = queues.lock(next, IfLocked::Skip).await?;
-            self.heads.extend(locked.into_iter().filter(Entry::is_due));
+            self.chosen.extend(locked.into_iter().filter(Entry::is_due));
             remaining = rest;
         }
         Ok(())
@@ -145,4 +142,54 @@ impl SearchResult {
         };
         self.followers.extend(candidates.iter().filter(follows).cloned());
     }
+}
+
+/// Fills `chosen` up to `limit`, by locking the messages that directly follow the heads from `start` on in their queues.
+/// The ordering keys share the remaining space equally. Space that a key does not use goes to the others in the next
+/// iteration.
+async fn extend_queues(
+    queues: &mut Queues<'_>,
+    chosen: &mut Vec<Entry>,
+    start: usize,
+    limit: usize,
+    per_key: usize,
+) -> Result<()> {
+    // For each ordering key that may have more messages, `ends` holds the last message chosen so far. `length` is how
+    // many messages each of those keys has in the batch.
+    let mut ends: Vec<Entry> = chosen[start..]
+        .iter()
+        .filter(|head| head.key().is_some())
+        .cloned()
+        .collect();
+    let mut length = 1;
+    while !ends.is_empty() && length < per_key && chosen.len() < limit {
+        let remaining = limit - chosen.len();
+        let share = remaining.div_ceil(ends.len()).min(per_key - length);
+        let read = |end: &Entry| Some(queues.sql.of_key(queues.group, end.key()?, end.cursor.position, share));
+        let next = Entry::select(queues.tx, ends.iter().filter_map(read).collect()).await?;
+        let runs: Vec<&[Entry]> = next.chunk_by(|previous, next| previous.key() == next.key()).collect();
+        let end_of: HashMap<_, _> = ends.iter().map(|end| (end.key(), end)).collect();
+        let can_follow = |entry: &&Entry| {
+            let end = end_of.get(&entry.key());
+            entry.is_due() && end.is_some_and(|end| end.state == entry.state && end.lane == entry.lane)
+        };
+        let mut wanted = Vec::new();
+        for run in &runs {
+            wanted.extend(run.iter().take_while(can_follow));
+        }
+        wanted.truncate(remaining);
+        let locked = queues.lock(&wanted, IfLocked::Skip).await?;
+        let mut locked: HashMap<Uuid, Entry> = locked.into_iter().map(|entry| (entry.id, entry)).collect();
+        ends.clear();
+        for run in runs {
+            let before = chosen.len();
+            chosen.extend(
+                run.iter()
+                    .map_while(|entry| locked.remove(&entry.id).filter(Entry::is_due)),
+            );
+            ends.extend(chosen[before..].get(share - 1).cloned());
+        }
+        length += share;
+    }
+    Ok(())
 }

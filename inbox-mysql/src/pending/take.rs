@@ -2,15 +2,16 @@
 //!
 //! Messages with the same ordering key form a queue. A dequeue has these steps:
 //!
-//! 1. [Find](super::search) the heads of as many queues as fit in the batch.
-//! 2. Fill the remaining space with the messages that follow those heads.
+//! 1. [Find](super::search) the heads of as many queues as fit in a lane's quota.
+//! 2. Fill the rest of the quota with the messages that follow those heads, and go on to the next lane.
 //! 3. [Clear `is_behind`](super::ordering) on the message that is now next in each queue, so that searches find it.
 //! 4. Lease the batch and commit.
 //! 5. Check whether [another consumer](key_conflicts) has leased a message with one of the same keys.
 
 use std::collections::HashMap;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use inbox_core::store::Taken;
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, PendingMessage, Result, Take};
 
@@ -19,7 +20,7 @@ use super::key_conflicts::{self, BusyKeys};
 use super::ordering::Queues;
 use super::row::{Entry, ids};
 use super::search::{Search, SearchResult};
-use super::sql::queue::IfLocked;
+use super::sql::queue::{IfLocked, Source};
 use super::{PendingMessages, lease};
 use crate::connection::script::{get, parse};
 use crate::schema::fragments::MAX_IN_LIST;
@@ -29,57 +30,63 @@ use crate::transaction::{MySqlTx, retry_on_conflict};
 const INITIAL_SAMPLE_SIZE: usize = 8;
 
 impl PendingMessages {
-    pub(crate) async fn take(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    pub(crate) async fn take(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         self.release_unconfirmed(group).await?;
         let mut busy = BusyKeys::new();
         loop {
             let mut taken = self.commit_leases(group, take, &mut busy).await?;
-            if taken.is_empty() {
+            if taken.messages.is_empty() {
                 return Ok(taken);
             }
-            let keys = retry_on_conflict(|| self.resolve_key_conflicts(group, &taken)).await;
+            let keys = retry_on_conflict(|| self.resolve_key_conflicts(group, &taken.messages)).await;
             if keys.is_err() {
-                // The leases are already committed, so release them. Letting them expire would cost each message an
-                // attempt.
-                let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
-                let _ = self.release(group, &leases, None, Duration::ZERO).await;
+                // The leases are already committed. If they expired, their messages would count as interrupted.
+                let _ = self.undo_leases(group, &taken.messages).await;
             }
             busy.extend(keys?);
-            taken.retain(|pending| !key_conflicts::is_busy(&busy, pending));
-            if !taken.is_empty() {
+            taken.messages.retain(|pending| !key_conflicts::is_busy(&busy, pending));
+            if !taken.messages.is_empty() {
                 return Ok(taken);
             }
         }
     }
 
+    async fn undo_leases(&self, group: &ConsumerGroup, leased: &[PendingMessage]) -> Result<()> {
+        let mut tx = self.sessions.begin_internal().await?;
+        let undo = |pending: &PendingMessage| self.sql.undo_lease(group, &pending.message.lease(), pending.state);
+        tx.script(leased.iter().map(undo).collect()).await?;
+        tx.commit().await
+    }
+
     /// Finds due messages, leases them and commits. If nothing is due, this takes one round trip besides the begin and
     /// the commit.
-    async fn commit_leases(
-        &self,
-        group: &ConsumerGroup,
-        take: Take,
-        busy: &mut BusyKeys,
-    ) -> Result<Vec<PendingMessage>> {
+    async fn commit_leases(&self, group: &ConsumerGroup, take: &Take, busy: &mut BusyKeys) -> Result<Taken> {
+        let sources = Source::all(take);
         let mut search = None;
         loop {
-            let (mut tx, due) = self.begin_with_due(group).await?;
-            let begin_search = || Search::within(self.bounds_tracker.bounds(group, Instant::now()));
+            let (mut tx, due, has_named_lanes) = self.begin_with_due(group, &sources).await?;
+            let begin_search = || Search::within(&sources, self.bounds_tracker.bounds(group, Instant::now()).as_ref());
             let mut queues = Queues::new(&mut tx, &self.sql, group);
             let found = search
                 .get_or_insert_with(begin_search)
                 .run(&mut queues, take, &due, busy)
                 .await?;
-            let taken = lease_found(&mut queues, take, &found, busy).await?;
-            let needs_sweep = due.iter().any(|entry| entry.is_behind) && self.sweeps.is_due(group, taken.is_empty());
+            let messages = lease_found(&mut queues, take, &found, busy).await?;
+            let is_idle = messages.is_empty();
+            let needs_sweep = due.iter().any(|entry| entry.is_behind) && self.sweeps.is_due(group, is_idle);
             let has_unmarked = needs_sweep && self.sweeps.run(&mut tx, &self.sql, group).await?;
-            self.commit_and_track(tx, group, &taken).await?;
-            if !taken.is_empty() {
+            self.commit_and_track(tx, group, &messages).await?;
+            let taken = Taken {
+                messages,
+                has_named_lanes,
+            };
+            if !is_idle {
                 return Ok(taken);
             }
             // Search again from the start in two cases. The sweep may have cleared stale `is_behind` marks that hid due
             // messages. Or we found messages but leased none, because other transactions were using their ordering
             // keys; the next search skips those keys.
-            if has_unmarked || !found.heads.is_empty() {
+            if has_unmarked || !found.chosen.is_empty() {
                 search = None;
             } else if !found.has_many_followers() {
                 return Ok(taken);
@@ -87,42 +94,44 @@ impl PendingMessages {
         }
     }
 
-    /// Begins a transaction, and returns at most one due message of each kind: running with an expired lease, waiting,
-    /// and marked as queued behind another message (`is_behind`).
-    async fn begin_with_due(&self, group: &ConsumerGroup) -> Result<(MySqlTx, Vec<Entry>)> {
+    /// Begins a transaction. Returns the first due message of each source, one that is marked as queued behind another
+    /// message (`is_behind`), and whether a named lane has waiting messages.
+    async fn begin_with_due(
+        &self,
+        group: &ConsumerGroup,
+        sources: &[Source<'_>],
+    ) -> Result<(MySqlTx, Vec<Entry>, bool)> {
         let requested_at = Instant::now();
         let mut tx = self.sessions.begin_internal().await?;
         let began = Instant::now();
         let bounds = self.bounds_tracker.bounds(group, began);
-        let rows = tx.script(self.sql.any_due(group, bounds)).await?.rows;
+        let rows = tx.script(self.sql.any_due(group, sources, bounds.as_ref())).await?.rows;
         let due: Vec<Entry> = rows.iter().skip(1).map(Entry::read).collect::<Result<_>>()?;
         let now = rows.first().map(|row| get(row, 0)).transpose()?;
-        let found = Bounds::after(&due, now.unwrap_or_default());
+        let has_named_lanes = rows.first().map(|row| parse(row, 1)).transpose()?.unwrap_or(true);
+        let found = Bounds::after(sources, &due, now.unwrap_or_default(), has_named_lanes);
         if bounds.is_some() {
             self.bounds_tracker.advance(group, found);
         } else {
             let delay = began.elapsed().saturating_sub(began - requested_at);
             self.bounds_tracker.restart(group, found, delay, Instant::now());
         }
-        Ok((tx, due))
+        Ok((tx, due, has_named_lanes))
     }
 }
 
-/// Leases `found.heads`, the first messages of their ordering keys, and as many of the messages after them as fit. Also
-/// sets `is_behind` on `found.followers`, so that later searches skip them.
+/// Leases as many of `found.chosen` as fit in the byte limit. Also sets `is_behind` on `found.followers`, so that later
+/// searches skip them.
 ///
 /// For each key, we must also lock the waiting message that will be first afterwards, to clear its `is_behind`. If that
 /// fails, we lease nothing for the key and add it to `busy`.
 async fn lease_found(
     queues: &mut Queues<'_>,
-    take: Take,
+    take: &Take,
     found: &SearchResult,
     busy: &mut BusyKeys,
 ) -> Result<Vec<PendingMessage>> {
-    let mut chosen = found.heads.clone();
-    if chosen.iter().all(|head| can_batch(head, take)) {
-        add_followers(queues, take, &mut chosen).await?;
-    }
+    let mut chosen = found.chosen.clone();
     chosen.truncate(count_fitting(queues, &ids(&chosen), take.bytes.max(1)).await?);
 
     let keys: Vec<&[u8]> = found.followers.iter().filter_map(Entry::key).collect();
@@ -137,49 +146,6 @@ async fn lease_found(
         pending.state = states[&pending.message.id.as_uuid()]; // the row has the new state
     }
     Ok(leased)
-}
-
-/// Returns whether a message is due and may share a batch with others. With `take.isolates_interrupted`, a message
-/// whose lease has expired must run alone, because it may have crashed its process.
-fn can_batch(entry: &Entry, take: Take) -> bool {
-    entry.is_due() && (entry.is_waiting() || !take.isolates_interrupted)
-}
-
-/// Fills the batch by locking the messages that directly follow the `chosen` ones in their queues, and appending them.
-/// The ordering keys share the remaining space equally. Space that a key does not use goes to the others in the next
-/// iteration.
-async fn add_followers(queues: &mut Queues<'_>, take: Take, chosen: &mut Vec<Entry>) -> Result<()> {
-    let limit = take.limit as usize;
-    let per_key = take.per_key as usize;
-    // For each ordering key that may have more messages, `ends` holds the last message chosen so far. `length` is how
-    // many messages each of those keys has in the batch.
-    let mut ends: Vec<Entry> = chosen.iter().filter(|head| head.key().is_some()).cloned().collect();
-    let mut length = 1;
-    while !ends.is_empty() && length < per_key && chosen.len() < limit {
-        let remaining = limit - chosen.len();
-        let share = remaining.div_ceil(ends.len()).min(per_key - length);
-        let read = |end: &Entry| Some(queues.sql.of_key(queues.group, end.key()?, end.cursor.position, share));
-        let next = Entry::select(queues.tx, ends.iter().filter_map(read).collect()).await?;
-        let runs: Vec<&[Entry]> = next.chunk_by(|previous, next| previous.key() == next.key()).collect();
-        let mut wanted = Vec::new();
-        for run in &runs {
-            wanted.extend(run.iter().take_while(|entry| can_batch(entry, take)));
-        }
-        wanted.truncate(remaining);
-        let locked = queues.lock(&wanted, IfLocked::Skip).await?;
-        let mut locked: HashMap<Uuid, Entry> = locked.into_iter().map(|entry| (entry.id, entry)).collect();
-        ends.clear();
-        for run in runs {
-            let before = chosen.len();
-            chosen.extend(
-                run.iter()
-                    .map_while(|entry| locked.remove(&entry.id).filter(Entry::is_due)),
-            );
-            ends.extend(chosen[before..].get(share - 1).cloned());
-        }
-        length += share;
-    }
-    Ok(())
 }
 
 /// Returns how many of `ids` fit in a payload budget of `bytes`, including the message that reaches the budget.

@@ -2,7 +2,7 @@
 //!
 //! With semi-synchronous replication, the commit of a lease waits while no replica is connected, and the caller may
 //! time out. The server keeps the rows locked, and completes the commit when a replica reconnects. Nobody would then
-//! process the messages, and each would use up an attempt when its lease expires.
+//! process the messages, and each would count as interrupted when its lease expires.
 //!
 //! We therefore remember such leases. The group's next dequeue or `acquire` releases them first, and leases nothing new
 //! until that succeeds.

@@ -1,6 +1,7 @@
-//! The tables, their version, and the migration.
+//! The tables, their version, and the migrations.
 
 pub(crate) mod fragments;
+mod migrations;
 
 use inbox_core::uuid::Uuid;
 use inbox_core::{ConsumerGroup, Key, MessageId, Result, SchemaVersion};
@@ -11,11 +12,23 @@ use self::fragments::{is_message, literal};
 /// comment changes atomically with the `ALTER TABLE`, and reading it needs no extra privilege.
 pub(crate) const VERSION_COMMENT: &str = "inbox schema version ";
 
-// The column and index added in schema version 3. `is_behind` lets the search for due messages skip those that are
-// queued behind another with the same ordering key. The default suits migrated rows, because ordering does not depend
-// on the column.
+/// Lets the search for due messages skip those that are queued behind another with the same ordering key. The default
+/// suits migrated rows, because ordering does not depend on the column.
 const IS_BEHIND: &str = "is_behind      BOOLEAN NOT NULL DEFAULT FALSE";
-const BY_TURN: &str = "KEY by_turn (consumer_group, state, is_behind, available_at, position)";
+
+/// The columns added in schema version 4.
+///
+/// - `due_lane` is the lane under which `by_turn` lists the message. It is empty for running and marked messages, so
+///   that one index lookup finds those in all lanes.
+/// - `leased_token` serves the [lockout](Schema::migration).
+const LANE_COLUMNS: [&str; 4] = [
+    "lane           VARBINARY(255) NOT NULL DEFAULT (SPACE(0))",
+    "notes          LONGTEXT NOT NULL DEFAULT (SPACE(0))",
+    "due_lane       VARBINARY(255) AS (LEFT(lane, IF(state = 'waiting' AND is_behind = 0, 255, 0))) STORED",
+    "leased_token   BIGINT NOT NULL DEFAULT (token)",
+];
+
+const BY_TURN: &str = "KEY by_turn (consumer_group, state, is_behind, due_lane, available_at, position)";
 
 #[derive(Clone)]
 pub(crate) struct Schema {
@@ -75,6 +88,7 @@ impl Schema {
     pub(crate) fn create(&self) -> String {
         let Self { table, pending, .. } = self;
         let version = SchemaVersion::CURRENT;
+        let lane_columns = LANE_COLUMNS.join(",\n    ");
         // - Groups are VARBINARY, so that they compare byte for byte, including trailing spaces.
         // - Times are DATETIME, because TIMESTAMP ends in 2038. They are in UTC, regardless of the session's time zone.
         // - Empty defaults use SPACE(0), because MariaDB's EMPTY_STRING_IS_NULL mode treats '' as NULL.
@@ -111,6 +125,7 @@ CREATE TABLE IF NOT EXISTS {pending} (
     payload        LONGBLOB NOT NULL DEFAULT (SPACE(0)),
     blocked_key    VARBINARY(2000) AS (IF(state IN ('waiting', 'running'), ordering_key, NULL)) VIRTUAL,
     {IS_BEHIND},
+    {lane_columns},
     PRIMARY KEY (event_id, consumer_group),
     UNIQUE KEY by_position (position),
     KEY by_due_time (consumer_group, state, available_at),
@@ -121,33 +136,12 @@ CREATE TABLE IF NOT EXISTS {pending} (
         )
     }
 
-    /// Migrates from schema version 2. This is a single statement, so the migration is atomic.
-    pub(crate) fn migrate(&self) -> String {
-        format!(
-            "ALTER TABLE {}\n    ADD {IS_BEHIND},\n    ADD {BY_TURN},\n    COMMENT = '{VERSION_COMMENT}{}'",
-            self.pending,
-            SchemaVersion::CURRENT
-        )
-    }
-
-    /// Returns SQL that runs [`migrate`](Self::migrate) only if the table has not been migrated yet. It uses `PREPARE`
-    /// because MySQL has no `ADD COLUMN IF NOT EXISTS`.
-    pub(crate) fn migrate_once(&self) -> String {
-        format!(
-            "SET @inbox_migration = IF({}, 'DO 0', {});\n\
-             PREPARE inbox_migration FROM @inbox_migration;\n\
-             EXECUTE inbox_migration;\n\
-             DEALLOCATE PREPARE inbox_migration;\n",
-            self.is_migrated(),
-            text(&self.migrate())
-        )
-    }
-
-    /// Selects the pending table's comment, and whether the table has the `is_behind` column added in version 3.
+    /// Selects the pending table's comment, and the version that its columns suggest.
     pub(crate) fn version(&self) -> String {
         format!(
-            "SELECT table_comment, {} FROM information_schema.tables WHERE {}",
-            self.is_migrated(),
+            "SELECT table_comment, 2 + {} + {} FROM information_schema.tables WHERE {}",
+            self.has_column("is_behind"),
+            self.has_column("lane"),
             self.is_pending
         )
     }
@@ -216,9 +210,10 @@ CREATE TABLE IF NOT EXISTS {pending} (
         )
     }
 
-    fn is_migrated(&self) -> String {
+    /// Returns a condition that is true if the pending table has this column.
+    fn has_column(&self, name: &str) -> String {
         format!(
-            "EXISTS (\n    SELECT 1 FROM information_schema.columns\n    WHERE {} AND column_name = 'is_behind'\n)",
+            "EXISTS (\n    SELECT 1 FROM information_schema.columns\n    WHERE {} AND column_name = '{name}'\n)",
             self.is_pending
         )
     }

@@ -96,6 +96,11 @@ impl InboxStore for MySqlInbox {
         self.claims.write_answer(tx, key, answer).await
     }
 
+    async fn write_outcome(&self, tx: &mut MySqlTx, key: &Key, outcome: &[u8]) -> Result<()> {
+        let written = self.pending.write_outcome(&mut tx.conn, key, outcome).await;
+        tx.close_if_broken(written)
+    }
+
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         self.claims.find_answer(key).await
     }

@@ -1,8 +1,8 @@
 //! Implements the traits for pending messages.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use inbox_core::store::{Due, UnfinishedEnqueues};
+use inbox_core::store::{Due, Taken, UnfinishedEnqueues, Update};
 use inbox_core::{
     Acquired, ConsumerGroup, EnqueueIn, Enqueued, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts,
     PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait,
@@ -21,8 +21,12 @@ impl Pending for MySqlInbox {
         self.pending.park(tx, messages).await
     }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         retry_on_conflict(|| self.pending.take(group, take)).await
+    }
+
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        retry_on_conflict(|| self.pending.lanes(group, before, limit)).await
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -43,8 +47,8 @@ impl Pending for MySqlInbox {
         retry_on_conflict(|| self.pending.renew(group, leases, duration)).await
     }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        self.pending.fail(key, token, error, retry_after).await
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        retry_on_conflict(|| self.pending.update(group, updates)).await
     }
 
     async fn replace(
@@ -64,24 +68,6 @@ impl Pending for MySqlInbox {
         tx.close_if_broken(previous)
     }
 
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.pending.block(key, token, error).await
-    }
-
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        retry_on_conflict(|| self.pending.release(group, leases, None, Duration::ZERO)).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        retry_on_conflict(|| self.pending.release(group, leases, Some(reason), delay)).await
-    }
-
     async fn blocked_keys(&self, tx: &mut MySqlTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
         self.pending.blocked_keys(tx, group, keys).await
     }
@@ -98,16 +84,6 @@ impl Pending for MySqlInbox {
         limit: u32,
     ) -> Result<Vec<PendingMessage>> {
         self.pending.list(group, state, after, limit).await
-    }
-
-    async fn bring_forward(
-        &self,
-        group: &ConsumerGroup,
-        reason: &str,
-        from: SystemTime,
-        limit: u32,
-    ) -> Result<Vec<SystemTime>> {
-        retry_on_conflict(|| self.pending.bring_forward(group, reason, from, limit)).await
     }
 
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
@@ -177,5 +153,9 @@ impl<'c> EnqueueIn<Transaction<'c, MySql>> for MySqlInbox {
             self.pending.replace(conn, Owner::Application, enqueues, key, new).await
         })
         .await
+    }
+
+    async fn write_outcome_in(&self, tx: &mut Transaction<'c, MySql>, key: &Key, outcome: &[u8]) -> Result<()> {
+        self.pending.write_outcome(tx, key, outcome).await
     }
 }

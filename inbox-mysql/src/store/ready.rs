@@ -48,12 +48,7 @@ pub(crate) fn version_of(table: &MySqlRow) -> Result<SchemaVersion> {
     let number = comment.and_then(|comment| comment.strip_prefix(VERSION_COMMENT)?.parse().ok());
     // Infer the version from the columns if the table has no version comment. Version 2 never had one, and tools that
     // copy tables may drop it.
-    let by_columns = if parse(table, 1)? {
-        SchemaVersion::CURRENT
-    } else {
-        SchemaVersion::V2
-    };
-    Ok(number.map_or(by_columns, SchemaVersion::new))
+    Ok(SchemaVersion::new(number.unwrap_or(parse(table, 1)?)))
 }
 
 /// Returns statements that fail unless the user has the privileges that consumers need. They lock and change nothing.

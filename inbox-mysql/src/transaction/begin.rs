@@ -109,17 +109,6 @@ impl Sessions {
         Ok(rows)
     }
 
-    /// Runs a statement in a separate transaction. Returns whether it changed a row.
-    pub(crate) async fn change(self: &Arc<Self>, query: impl Fn() -> MySqlQuery) -> Result<bool> {
-        retry_on_conflict(|| async {
-            let mut tx = self.begin_internal().await?;
-            let is_changed = tx.change(query()).await?;
-            tx.commit().await?;
-            Ok(is_changed)
-        })
-        .await
-    }
-
     /// Returns the pool's database, which is detected when the first transaction begins.
     pub(crate) fn database(&self) -> Result<&Database> {
         let message = "the pool's connections have no database; name one in the URL";

@@ -6,7 +6,7 @@ use inbox_core::store::internal::write_test_message;
 use inbox_core::{Error, ErrorKind, Key, Message, Pending, PendingMessage, PendingState, Result};
 
 use crate::connection::script::{self, get};
-use crate::pending::sql::queue::Cursor;
+use crate::pending::sql::queue::{Cursor, Source};
 use crate::schema::{Schema, unused_key};
 use crate::store::MySqlInbox;
 use crate::store::ready::probe_consumer_privileges;
@@ -37,8 +37,8 @@ pub(crate) async fn probe_queue(store: &MySqlInbox, tx: &mut MySqlTx, view: Opti
     }
     if !new_message_is_last(store, tx).await? {
         let message = format!(
-            "consumers would not find a new message in {}, or not after the older ones; compare its columns position \
-             and blocked_key with `setup_sql`, and remove its triggers",
+            "consumers would not find a new message in {}, or not after the older ones; compare its columns position, \
+             blocked_key and due_lane with `setup_sql`, and remove its triggers",
             schema.pending
         );
         return Err(Error::new(ErrorKind::Schema, message));
@@ -49,7 +49,7 @@ pub(crate) async fn probe_queue(store: &MySqlInbox, tx: &mut MySqlTx, view: Opti
 /// Stores a test message, and checks that a consumer's queries find it after all existing messages.
 ///
 /// This catches a trigger that modifies the row. It also catches a badly copied table, in which `position` has lost its
-/// `AUTO_INCREMENT` or `blocked_key` is no longer a generated column.
+/// `AUTO_INCREMENT` or `blocked_key` or `due_lane` is no longer a generated column.
 async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<bool> {
     let sql = &store.pending.sql;
     let key = unused_key()?;
@@ -61,10 +61,11 @@ async fn new_message_is_last(store: &MySqlInbox, tx: &mut MySqlTx) -> Result<boo
     let group = key.group();
     let ordering_key = key.id().to_string();
     let searches = vec![
-        sql.due(group, PendingState::Waiting, Cursor::default(), 1),
+        sql.due(group, Source::waiting(&ordering_key, 1), Cursor::default(), 1),
         sql.of_key(group, ordering_key.as_bytes(), last, 1),
     ];
     let mut message = PendingMessage::new(group.clone(), Message::new(key.id(), ""), PendingState::Waiting);
+    message.lane.clone_from(&ordering_key);
     message.ordering_key = Some(ordering_key);
     let parked = store.park_batch(tx, &[(&message, Duration::ZERO)]).await?;
     Ok(parked == [true] && tx.script(searches).await?.rows.len() == 2)

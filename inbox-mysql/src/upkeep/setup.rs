@@ -51,8 +51,10 @@ impl MySqlInbox {
     async fn create_or_migrate(&self, progress: Progress<'_>) -> Result<()> {
         if let Some(version) = self.schema_version().await? {
             version.require_known()?;
-            if version < SchemaVersion::CURRENT {
-                self.migrate(progress).await?;
+            for from in [SchemaVersion::V2, SchemaVersion::V3] {
+                if version <= from {
+                    self.migrate(from, progress).await?;
+                }
             }
         }
         // Run CREATE TABLE only if the tables are not usable yet. It needs extra privileges, and some clusters stop all
@@ -71,14 +73,14 @@ impl MySqlInbox {
         self.probe_tables().await
     }
 
-    async fn migrate(&self, progress: Progress<'_>) -> Result<()> {
+    async fn migrate(&self, from: SchemaVersion, progress: Progress<'_>) -> Result<()> {
         for wait in MIGRATION_LOCK_TIMEOUTS {
             progress(SetupProgress::new("indexing pending messages", 0));
-            let Err(error) = self.change_schema(self.sessions.schema.migrate(), wait).await else {
+            let Err(error) = self.change_schema(self.sessions.schema.migration(from), wait).await else {
                 return Ok(());
             };
             // Another process may have finished the migration in the meantime.
-            if self.schema_version().await? >= Some(SchemaVersion::CURRENT) {
+            if self.schema_version().await? > Some(from) {
                 return Ok(());
             }
             if !matches!(error.kind(), ErrorKind::Busy | ErrorKind::Conflict) {

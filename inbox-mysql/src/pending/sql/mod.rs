@@ -1,13 +1,13 @@
 //! Statements that create, read, change and delete pending messages.
 
-mod bring_forward;
 mod operators;
 pub(crate) mod queue;
 
 use std::time::Duration;
 
+use inbox_core::store::{AfterUpdate, Update};
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Lease, PendingState, duration_to_micros};
+use inbox_core::{ConsumerGroup, Lease, PendingMessage, PendingState, duration_to_micros};
 use sqlx::SqlStr;
 
 use crate::schema::fragments::{BYTES, EPOCH, IS_KEY, NOW, are_messages, is_group, is_message, literal, shared};
@@ -35,8 +35,6 @@ pub(crate) struct Statements {
     pub(crate) remaining: SqlStr,
     pub(crate) create_lease: SqlStr,
     pub(crate) find_any_lease: SqlStr,
-    pub(crate) fail: SqlStr,
-    pub(crate) block: SqlStr,
     /// Replaces a message's content. Bind the headers, the payload and the key, in that order.
     pub(crate) replace_content: SqlStr,
     pub(crate) forget_discarded: SqlStr,
@@ -51,7 +49,7 @@ impl Statements {
         let columns = format!(
             "event_id, state, attempts, token, message_id, error, subject, origin, ordering_key, \
              TIMESTAMPDIFF(MICROSECOND, {EPOCH}, published_at), TIMESTAMPDIFF(MICROSECOND, {EPOCH}, created_at), \
-             TIMESTAMPDIFF(MICROSECOND, {EPOCH}, available_at)"
+             TIMESTAMPDIFF(MICROSECOND, {EPOCH}, available_at), lane, notes"
         );
         let next_token = format!("GREATEST(token + 1, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, {NOW}))");
         Self {
@@ -64,17 +62,6 @@ impl Statements {
             )),
             find_any_lease: shared(format!(
                 "SELECT 1 FROM {row} WHERE {IS_KEY} AND {STATE} IN ('running', 'leased')"
-            )),
-            fail: shared(format!(
-                "UPDATE {row} SET error = {BYTES}, available_at = {NOW} + INTERVAL ? MICROSECOND, \
-                     token = {next_token}, \
-                     state = CASE WHEN ? THEN 'dead' WHEN state = 'running' THEN 'waiting' ELSE state END \
-                 WHERE {IS_KEY} AND token = ? AND {IS_LEASED}"
-            )),
-            block: shared(format!(
-                "UPDATE {row} SET error = {BYTES}, available_at = NULL, token = {next_token}, \
-                     state = IF(ordering_key IS NULL, 'dead', ?) \
-                 WHERE {IS_KEY} AND token = ? AND {IS_LEASED}"
             )),
             forget_discarded: shared(format!("DELETE p FROM {row} WHERE {IS_KEY} AND state = 'discarded'")),
             find: shared(format!("SELECT {columns}, headers, payload FROM {row} WHERE {IS_KEY}")),
@@ -92,7 +79,7 @@ impl Statements {
             )),
             entries: format!(
                 "SELECT event_id, ordering_key, state, is_behind, TIMESTAMPDIFF(MICROSECOND, {EPOCH}, available_at), \
-                     position, TIMESTAMPDIFF(MICROSECOND, {NOW}, available_at) FROM {table}"
+                     position, TIMESTAMPDIFF(MICROSECOND, {NOW}, available_at), lane FROM {table}"
             ),
             table: table.to_owned(),
             row,
@@ -105,7 +92,7 @@ impl Statements {
     pub(crate) fn park(&self, messages: usize) -> String {
         let values = format!(
             "(?, ?, ?, ?, {NOW} + INTERVAL ? MICROSECOND, ?, {EPOCH} + INTERVAL ? MICROSECOND, ?, \
-              IF(?, {BYTES}, NULL), {BYTES}, {BYTES}, {BYTES}, {BYTES}, {BYTES}, {BYTES})"
+              IF(?, {BYTES}, NULL), {BYTES}, {BYTES}, {BYTES}, {BYTES}, {BYTES}, {BYTES}, {BYTES}, {BYTES})"
         );
         self.insert(&vec![values; messages])
     }
@@ -113,7 +100,8 @@ impl Statements {
     pub(crate) fn insert(&self, rows: &[String]) -> String {
         format!(
             "INSERT INTO {} (event_id, consumer_group, state, attempts, available_at, token, published_at, is_behind, \
-                             ordering_key, message_id, error, subject, origin, headers, payload) VALUES {}",
+                             ordering_key, message_id, error, subject, origin, lane, notes, headers, payload) \
+             VALUES {}",
             self.table,
             rows.join(", ")
         )
@@ -184,12 +172,14 @@ impl Statements {
         )
     }
 
+    /// Grants leases. Counts an attempt only for a message that the broker still has.
     pub(crate) fn lease(&self, group: &ConsumerGroup, ids: &[Uuid], duration: Duration) -> String {
+        let Self { row, next_token, .. } = self;
+        // `token` comes after `leased_token`, because an assignment can see the results of earlier ones.
         format!(
-            "UPDATE {} SET attempts = attempts + 1, token = {}, available_at = {NOW} + INTERVAL {} MICROSECOND, \
+            "UPDATE {row} SET attempts = attempts + (state = 'leased'), leased_token = {next_token}, \
+                 token = {next_token}, available_at = {NOW} + INTERVAL {} MICROSECOND, \
                  state = IF(state = 'waiting', 'running', state), is_behind = FALSE WHERE {}",
-            self.row,
-            self.next_token,
             duration_to_micros(duration),
             are_messages(group, ids)
         )
@@ -218,10 +208,11 @@ impl Statements {
     /// row just before committing, so the dead letter persists only if the handler sends its own `COMMIT`.
     pub(crate) fn settle_as_dead(&self, group: &ConsumerGroup, lease: &Lease, error: &str) -> String {
         format!(
-            "UPDATE {} SET state = 'dead', available_at = NULL, error = {} \
+            "UPDATE {} SET state = 'dead', available_at = NULL, error = {}, notes = CONCAT(notes, {}) \
              WHERE {} AND token = {} AND state = 'running'",
             self.row,
             literal(error),
+            literal(PendingMessage::EFFECTS_NOTE),
             is_message(group, lease.id.as_uuid()),
             lease.token
         )
@@ -255,8 +246,9 @@ impl Statements {
     /// Undoes a lease that its holder never used. `state` is the message's state before the lease.
     pub(crate) fn undo_lease(&self, group: &ConsumerGroup, lease: &Lease, state: PendingState) -> String {
         format!(
-            "UPDATE {} SET attempts = attempts - 1, available_at = {NOW}, token = 0, state = '{}' WHERE {}",
+            "UPDATE {} SET attempts = attempts - {}, available_at = {NOW}, token = 0, state = '{}' WHERE {}",
             self.row,
+            u8::from(state == PendingState::Leased),
             state.as_str(),
             is_valid(group, lease)
         )
@@ -267,23 +259,30 @@ impl Statements {
         format!("UPDATE {} SET token = 0 WHERE {}", self.row, is_message(group, id))
     }
 
-    /// Ends a lease without counting its attempt. Keeps the message's error unless there is a `reason`.
-    pub(crate) fn release(
-        &self,
-        group: &ConsumerGroup,
-        lease: &Lease,
-        reason: Option<&str>,
-        delay: Duration,
-    ) -> String {
-        format!(
-            "UPDATE {} SET attempts = attempts - 1, available_at = {NOW} + INTERVAL {} MICROSECOND, token = {}, \
-                 error = {}, state = IF(state = 'running', 'waiting', state) WHERE {}",
-            self.row,
-            duration_to_micros(delay),
-            self.next_token,
-            reason.map_or_else(|| "error".to_owned(), literal),
-            is_valid(group, lease)
-        )
+    pub(crate) fn update(&self, group: &ConsumerGroup, update: &Update) -> String {
+        let Self { row, next_token, .. } = self;
+        let texts = [
+            ("error", &update.error),
+            ("notes", &update.notes),
+            ("lane", &update.lane),
+        ];
+        let set_text =
+            |(column, text): (&str, &Option<String>)| Some(format!("{column} = {}", literal(text.as_ref()?)));
+        let mut changes: Vec<String> = texts.into_iter().filter_map(set_text).collect();
+        changes.extend(update.attempts.map(|attempts| format!("attempts = {attempts}")));
+        let end_lease = |state, due: &str| format!("token = {next_token}, state = {state}, available_at = {due}");
+        changes.push(match update.then {
+            // The server reports a matching row even if no value changes.
+            AfterUpdate::KeepLease => "token = token".into(),
+            AfterUpdate::Due(delay) => end_lease(
+                "IF(state = 'running', 'waiting', state)",
+                &format!("{NOW} + INTERVAL {} MICROSECOND", duration_to_micros(delay)),
+            ),
+            AfterUpdate::Dead => end_lease("'dead'", "NULL"),
+            AfterUpdate::Block => end_lease("IF(ordering_key IS NULL, 'dead', 'waiting')", "NULL"),
+        });
+        let is_valid = is_valid(group, &update.lease());
+        format!("UPDATE {row} SET {} WHERE {is_valid}", changes.join(", "))
     }
 }
 
