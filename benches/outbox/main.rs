@@ -120,9 +120,9 @@ async fn abandon(setup: &Setup, messages: u32) {
     let inbox = setup.outbox.inbox();
     let taken = inbox
         .store()
-        .take_batch(inbox.group(), Take::new(messages, LEASE))
+        .take_batch(inbox.group(), &Take::new(messages, LEASE))
         .await;
-    assert_eq!(taken.unwrap().len(), messages as usize);
+    assert_eq!(taken.unwrap().messages.len(), messages as usize);
     sleep(2 * LEASE).await;
 }
 

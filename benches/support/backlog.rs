@@ -91,8 +91,9 @@ impl<S: Transactions + Upkeep + Pending> Backlog<S> {
         let start = Instant::now();
         let taken = self
             .store
-            .take_batch(&self.group, Take::new(BATCH, HOUR).per_key(BATCH))
-            .await?;
+            .take_batch(&self.group, &Take::new(BATCH, HOUR).per_key(BATCH))
+            .await?
+            .messages;
         let leases: Vec<Lease> = taken.iter().map(|taken| taken.message.lease()).collect();
         assert!(!leases.is_empty(), "messages are due, but the store returned none");
         let mut tx = self.store.begin().await?;

@@ -35,4 +35,8 @@ impl<P: Pool> EnqueueIn<Tx<Self>> for PostgresInbox<P> {
     ) -> Result<Option<PendingMessage>> {
         EnqueueIn::<PostgresTx<P>>::replace_in(self, tx, key, new).await
     }
+
+    async fn write_outcome_in(&self, tx: &mut Tx<Self>, key: &Key, outcome: &[u8]) -> Result<()> {
+        EnqueueIn::<PostgresTx<P>>::write_outcome_in(self, tx, key, outcome).await
+    }
 }

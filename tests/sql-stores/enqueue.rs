@@ -242,7 +242,7 @@ async fn message_behind_a_duplicate_of_its_batch_is_due_at_once() {
 
 /// A constraint keeps the store from revoking the expired lease of the later message.
 #[tokio::test]
-async fn take_that_fails_after_its_leases_costs_no_attempt() {
+async fn take_that_fails_after_its_leases_undoes_them() {
     let database = Database::new(3).await;
     let inbox = database.inbox().await;
     let (mut slow, mut fast) = (
@@ -256,7 +256,7 @@ async fn take_that_fails_after_its_leases_costs_no_attempt() {
     assert_eq!(take().await.unwrap().len(), 1);
     slow.commit().await.unwrap();
     database
-        .run("ALTER TABLE inbox_pending ADD CHECK (token <> 0 OR attempts = 0)")
+        .run("ALTER TABLE inbox_pending ADD CHECK (token <> 0 OR state <> 'running')")
         .await;
     take().await.unwrap_err();
     let untouched = format!("{PENDING} WHERE state = 'waiting' AND attempts = 0");

@@ -4,7 +4,7 @@ BEGIN;
 CREATE TEMPORARY TABLE old_events (event_id uuid, consumer_group text, processed_at bigint, fingerprint uuid, answer text);
 CREATE TEMPORARY TABLE old_pending (position bigint, event_id uuid, consumer_group text, state text, attempts bigint,
     token bigint, available_at bigint, created_at bigint, published_at bigint, message_id text, error text, subject text,
-    origin text, ordering_key text, headers text, payload text);
+    origin text, ordering_key text, headers text, payload text, lane text, notes text);
 \copy old_events FROM 'events.csv' CSV
 \copy old_pending FROM 'pending.csv' CSV
 \copy inbox_checkpoints (consumer_group, name, value) FROM 'checkpoints.csv' CSV
@@ -24,13 +24,14 @@ SELECT event_id, consumer_group, pg_temp.as_time(processed_at), fingerprint, dec
 -- PostgreSQL's store orders exports and bulk retries by created_at, then by id. SQLite stores only milliseconds, so we
 -- add 0, 1, 2, ... microseconds to keep the order within each millisecond.
 INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token, available_at, created_at, published_at,
-    message_id, error, subject, origin, ordering_key, headers, payload)
+    message_id, error, subject, origin, ordering_key, headers, payload, lane, notes)
 SELECT event_id, consumer_group, state, attempts, token,
     pg_temp.as_time(available_at),
     pg_temp.as_time(created_at) + interval '1 microsecond'
         * (row_number() OVER (PARTITION BY consumer_group, created_at ORDER BY position) - 1),
     pg_temp.as_time(published_at),
     pg_temp.as_text(message_id), pg_temp.as_text(error), pg_temp.as_text(subject), pg_temp.as_text(origin),
-    pg_temp.as_key(pg_temp.as_text(ordering_key)), headers, decode(payload, 'hex')
+    pg_temp.as_key(pg_temp.as_text(ordering_key)), headers, decode(payload, 'hex'),
+    pg_temp.as_text(lane), pg_temp.as_text(notes)
 FROM old_pending ORDER BY position;
 COMMIT;

@@ -19,7 +19,7 @@ pub(crate) use self::find::Found;
 use self::optimistic::OptimisticBatch;
 use self::predictor::DuplicatePredictor;
 use self::sql::{ClaimSql, Inserts};
-pub(crate) use self::sql::{find_records, fingerprint};
+pub(crate) use self::sql::{find_records, fingerprint, write_answer};
 use self::violations::{Violations, may_be_a_race};
 use crate::connection::{Spares, TableSize};
 use crate::driver::{Connection, Pool, Query};
@@ -114,9 +114,18 @@ impl Records {
     }
 
     pub(crate) async fn write_answer<C: Connection>(&self, conn: &mut C, key: &Key, answer: &[u8]) -> Result<()> {
-        let written = conn
-            .query(self.key_query(&self.sql.write_answer, key).bind(answer))
-            .await;
+        self.write_answer_with(&self.sql.write_answer, conn, key, answer).await
+    }
+
+    /// Runs `sql`, a [`write_answer`](sql::write_answer) statement for some spelling of the table's name.
+    pub(crate) async fn write_answer_with<C: Connection>(
+        &self,
+        sql: &str,
+        conn: &mut C,
+        key: &Key,
+        answer: &[u8],
+    ) -> Result<()> {
+        let written = conn.query(self.key_query(sql, key).bind(answer)).await;
         for mut row in written.map_err(|error| error::from_answer::<C>(error, &self.sql.table))? {
             self.size.set(row.take(0)?);
         }

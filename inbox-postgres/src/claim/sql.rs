@@ -34,8 +34,6 @@ pub(crate) struct ClaimSql {
     /// Returns a `(table size, id)` row for each id that has a record. If no id has one, returns a single
     /// `(table size, NULL)` row. We use the size to decide when the server must replan our statements.
     pub(crate) find_ids: String,
-    /// Stores the handler's result (`$3`) in a record. Returns the table size, which we use to decide when the server
-    /// must replan our statements.
     pub(crate) write_answer: String,
     pub(crate) find_answer: String,
 }
@@ -77,10 +75,7 @@ impl ClaimSql {
                 size = size(table),
                 find = find_records(table, "$2"),
             ),
-            write_answer: format!(
-                "UPDATE {table} SET answer = $3 WHERE consumer_group = $1 AND event_id = $2 RETURNING {}",
-                size(table)
-            ),
+            write_answer: write_answer(table),
             find_answer: format!(
                 "SELECT answer, {HAS_STANDBYS} FROM {table} WHERE consumer_group = $1 AND event_id = $2"
             ),
@@ -151,6 +146,13 @@ pub(crate) fn find_records(table: &str, ids: &str) -> String {
              WHERE t.event_id = a.event_id AND t.consumer_group = (SELECT $1) LIMIT 1) AS record",
         size = size(table),
     )
+}
+
+/// Returns a statement that stores the handler's result (`$3`) in a record. It returns the table size, which we use to
+/// decide when the server must replan our statements.
+pub(crate) fn write_answer(table: &str) -> String {
+    let size = size(table);
+    format!("UPDATE {table} SET answer = $3 WHERE consumer_group = $1 AND event_id = $2 RETURNING {size}")
 }
 
 /// Returns an expression for the size of the table in bytes. The server reports 0 for a partitioned table, so this then

@@ -8,7 +8,7 @@ use inbox_core::{ConsumerGroup, Enqueued, Error, PendingMessage, Processed, Resu
 use super::PendingTable;
 use super::cancellation::{CancelGuard, Cursor};
 use super::park::{Delayed, bind_all, chunks};
-use super::row::{bind_message, stored_key};
+use super::row::{bind_message, stored_key, text};
 use super::sql::enqueue::Enqueues;
 use super::sql::signatures::enqueued_row;
 use super::wakeup::Messages;
@@ -121,6 +121,8 @@ impl<P: Pool> PendingTable<'_, P> {
                 .bind(duration_to_micros(delay))
                 .bind(message.published_at.map(ticks))
                 .bind(pending.ordering_key.as_deref().map(stored_key))
+                .bind(text(&pending.lane))
+                .bind(text(&pending.notes))
                 .bind(id(pending))
                 .bind(fingerprint(pending));
         }

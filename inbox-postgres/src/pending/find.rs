@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Key, PendingMessage, PendingState, Result, SchemaVersion};
+use inbox_core::{ConsumerGroup, Key, PendingMessage, PendingState, Result};
 
 use super::PendingTable;
 use super::row::{read, stored_key};
@@ -46,13 +46,11 @@ impl<P: Pool> PendingTable<'_, P> {
         rows.into_iter().map(|row| read(row, group)).collect()
     }
 
-    /// Runs a read-only query for operator tools. Fails on schema versions that may keep messages in other tables,
-    /// because the query would silently miss them.
+    /// Runs a read-only query for operator tools. Fails if the tables have another schema version.
     pub(super) async fn inspect(&self, setup: &str, query: Query<'_>) -> Result<Vec<Row>> {
         let mut tx = self.db.begin_with(setup).await?;
-        match self.db.version(&mut tx).await? {
-            None | Some(SchemaVersion::V2) => {}
-            Some(version) => version.require_current()?,
+        if let Some(version) = self.db.version(&mut tx).await? {
+            version.require_current()?;
         }
         let rows = tx.rows(query).await?;
         tx.rollback().await?;

@@ -7,15 +7,18 @@ mod count;
 mod enqueue;
 mod find;
 mod groups;
+mod lanes;
 mod lease;
 mod locate;
 mod operators;
+mod outcome;
 mod park;
 mod replace;
 mod row;
 mod settle;
 pub(crate) mod sql;
 mod take;
+mod update;
 mod wakeup;
 
 use std::sync::{Arc, OnceLock};

@@ -72,7 +72,7 @@ pub(super) fn chunks<'s, 'm>(messages: &'s [Delayed<'m>]) -> Result<impl Iterato
         .try_for_each(|(pending, _)| check_size(&pending.message))?;
     let mut bytes = 0;
     Ok(messages.split_inclusive(move |(pending, _)| {
-        bytes += ROW_BYTES + pending.message.size() + pending.error.len();
+        bytes += ROW_BYTES + pending.message.size() + pending.error.len() + pending.notes.len();
         let is_full = bytes >= CHUNK_BYTES;
         if is_full {
             bytes = 0;
@@ -143,6 +143,8 @@ impl Columns {
             message.payload.len().to_string().into(),
             number((!is_dead).then(|| duration_to_micros(delay))),
             number(message.published_at.map(ticks)),
+            text(&pending.lane).into(),
+            text(&pending.notes).into(),
         ];
         for ((column, text), (_, default_value)) in self.texts.iter_mut().zip(texts).zip(PARKED_TEXTS) {
             // Avoid `!=`, which is slow for empty strings on some CPUs: it passes their dangling pointers to `memcmp`.

@@ -7,7 +7,7 @@ use inbox_core::{Error, ErrorKind, Key, PendingMessage, Result, duration_to_micr
 
 use super::PendingTable;
 use super::park::check_size;
-use super::row::{bind_message, read};
+use super::row::{bind_message, read, text};
 use super::sql::signatures::replaced_row;
 use crate::connection::{rows, single_row, ticks};
 use crate::driver::{Connection, Pool, Query};
@@ -49,7 +49,13 @@ impl<P: Pool> PendingTable<'_, P> {
     }
 
     fn replace_query<'q>(&self, key: &'q Key, new: Option<(&'q PendingMessage, Due)>) -> Query<'q> {
-        let Some((PendingMessage { message, .. }, due)) = new else {
+        let Some((
+            PendingMessage {
+                message, lane, notes, ..
+            },
+            due,
+        )) = new
+        else {
             return self.message_query(&self.sql.replace.delete, key);
         };
         let (delay, time) = match due {
@@ -61,5 +67,7 @@ impl<P: Pool> PendingTable<'_, P> {
             .bind(message.published_at.map(ticks))
             .bind(duration_to_micros(delay))
             .bind(time)
+            .bind(text(lane))
+            .bind(text(notes))
     }
 }

@@ -42,6 +42,8 @@ pub(super) fn read(mut row: Row, group: &ConsumerGroup) -> Result<PendingMessage
     let mut pending = PendingMessage::new(group.clone(), message, state(&mut row, message_row::STATE)?);
     pending.error = row.take(message_row::ERROR)?;
     pending.ordering_key = row.take(message_row::ORDERING_KEY)?;
+    pending.lane = row.take(message_row::LANE)?;
+    pending.notes = row.take(message_row::NOTES)?;
     pending.created_at = time(&mut row, message_row::CREATED_AT)?.unwrap_or(SystemTime::UNIX_EPOCH);
     pending.available_at = time(&mut row, message_row::AVAILABLE_AT)?;
     if matches!(pending.state, PendingState::Waiting | PendingState::Running) && pending.available_at.is_none() {

@@ -5,19 +5,22 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{ConsumerGroup, Lease, PendingMessage, PendingState, Result, Take, duration_to_micros};
+use inbox_core::{
+    ConsumerGroup, LaneQuota, Lease, PendingMessage, PendingState, Result, Take, Taken, duration_to_micros,
+};
 
 use super::PendingTable;
 use super::backlog::QueueProbe;
 use super::bounds::Bounds;
 use super::groups::GroupState;
-use super::row::read;
+use super::row::{read, text};
+use super::sql::LaneScans;
 use super::sql::signatures::{
     HandOverArguments, HintsArguments, TakeArguments, WithoutKeysArguments, leased_row, probe_row, sweep_row, take_row,
     without_keys_row,
 };
 use crate::connection::values;
-use crate::driver::{Pool, Row};
+use crate::driver::{Pool, Query, Row};
 use crate::transaction::PostgresTx;
 
 /// How many waiting messages a dequeue may scan beyond its limit, to get past messages that can't run yet.
@@ -34,27 +37,39 @@ const SKIPPED_PER_MESSAGE: usize = 4;
 
 const KEYS_PER_SWEEP: i64 = 1_000;
 
+/// The lane argument of a statement that is to lease only interrupted messages.
+static NO_LANE: LaneQuota = LaneQuota {
+    lane: String::new(),
+    quota: 0,
+};
+
 /// The state of one dequeue, which carries over between its rounds (transactions).
-struct Search {
-    take: Take,
+struct Search<'t> {
+    take: &'t Take,
     /// Ordering keys to skip, because another consumer is working on them.
     busy: Vec<String>,
     /// The maximum number of waiting messages to scan in the next round.
     scan_limit: i64,
     bounds: Option<Arc<Bounds>>,
+    /// The indexes in [`Take::lanes`] of the lanes in which the last probe found a due message.
+    due_lanes: Vec<usize>,
+    /// What the last statement reported.
+    has_named_lanes: bool,
 }
 
 /// The result of one dequeue transaction.
 #[derive(Default)]
 struct Round {
-    /// The leased messages with their positions, sorted by position.
+    /// The leased messages with their positions.
     taken: Vec<(i64, PendingMessage)>,
     /// Whether this transaction may have missed due messages, so that an empty result is worth a retry.
     may_have_missed: bool,
-    /// The due time of the first waiting message leased, in microseconds since the Unix epoch.
+    /// The lane of the first statement that leased a message, and the due time of its first waiting message, in
+    /// microseconds since the Unix epoch.
     ///
     /// Later dequeues may not scan earlier times. If the next message of a leased ordering key is due earlier, we
     /// therefore raise its due time.
+    lane: String,
     first_due_at: Option<i64>,
     /// Whether synchronous standbys have to confirm the leases.
     has_standbys: bool,
@@ -63,6 +78,26 @@ struct Round {
 impl Round {
     fn leases(&self) -> Vec<Lease> {
         self.taken.iter().map(|(_, pending)| pending.message.lease()).collect()
+    }
+
+    fn interrupted(&self) -> Vec<Uuid> {
+        let interrupted = self
+            .taken
+            .iter()
+            .filter(|(_, pending)| pending.state == PendingState::Running);
+        interrupted.map(|(_, pending)| pending.message.id.as_uuid()).collect()
+    }
+
+    /// Sorts the messages by the order of their `lanes`, with interrupted messages first, and then by position.
+    fn sort(&mut self, lanes: &[LaneQuota]) {
+        let ranks: HashMap<&str, usize> = match lanes {
+            [_] => HashMap::new(),
+            _ => lanes.iter().map(|asked| asked.lane.as_str()).zip(0..).collect(),
+        };
+        self.taken.sort_by_cached_key(|(position, pending)| {
+            let is_waiting = pending.state == PendingState::Waiting;
+            (is_waiting.then(|| ranks.get(&*pending.lane).copied()), *position)
+        });
     }
 
     /// Returns the leased messages that have an ordering key, each with its key and position.
@@ -83,27 +118,32 @@ impl Round {
 }
 
 impl<P: Pool> PendingTable<'_, P> {
-    pub(crate) async fn take_due(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    pub(crate) async fn take_due(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         let group_state = self.state.groups.of(group);
         let trigger = group_state.backlog.lock().start_take();
         let taken = self.take_in_rounds(group, take, &group_state).await?;
-        group_state.backlog.lock().end_take(trigger, &taken);
+        group_state.backlog.lock().end_take(trigger, &taken.messages);
         Ok(taken)
     }
 
     async fn take_in_rounds(
         &self,
         group: &ConsumerGroup,
-        take: Take,
+        take: &Take,
         GroupState { backlog, tracker }: &GroupState,
-    ) -> Result<Vec<PendingMessage>> {
+    ) -> Result<Taken> {
         let mut search = Search {
             bounds: tracker.bounds(self, group).await?,
             take,
             busy: Vec::new(),
             scan_limit: i64::from(take.limit) + LOOKAHEAD,
+            due_lanes: Vec::new(),
+            has_named_lanes: false,
         };
-        loop {
+        if search.bounds.is_some() {
+            tracker.record_lanes(&take.lanes);
+        }
+        let messages = loop {
             let began = Instant::now();
             let round = self.commit_leases(group, &mut search).await?;
             if round.taken.len() <= 1 && backlog.lock().is_idle {
@@ -112,23 +152,29 @@ impl<P: Pool> PendingTable<'_, P> {
                 tracker.record_search(began.elapsed());
             }
             if round.taken.is_empty() && !round.may_have_missed {
-                return Ok(Vec::new());
+                break Vec::new();
             }
             if let Some(bounds) = &search.bounds {
                 tracker.record_taken(bounds, round.keyed().map(|(key, position, _)| (key, position)));
             }
             let keys = self.hand_over(group, &round, search.bounds.as_deref()).await;
             if keys.is_err() {
-                Box::pin(self.undo_leases(group, &round.leases())).await;
+                Box::pin(self.undo_leases(group, &round.leases(), round.interrupted())).await;
             }
             let mut taken: Vec<_> = round.taken.into_iter().map(|(_, pending)| pending).collect();
             search.busy.extend(keys?);
             let is_busy = |key: &String| search.busy.contains(key);
             taken.retain(|pending| !pending.ordering_key.as_ref().is_some_and(is_busy));
             if !taken.is_empty() {
-                return Ok(taken);
+                break taken;
             }
-        }
+        };
+        Ok(Taken {
+            messages,
+            has_named_lanes: search
+                .bounds
+                .map_or(search.has_named_lanes, |bounds| bounds.has_named_lanes),
+        })
     }
 
     /// Makes the next message of each leased ordering key visible to later dequeues. If another consumer is already
@@ -139,14 +185,10 @@ impl<P: Pool> PendingTable<'_, P> {
     /// committing its leases, so at least one of them sees the conflict.
     async fn hand_over(&self, group: &ConsumerGroup, round: &Round, bounds: Option<&Bounds>) -> Result<Vec<String>> {
         let mut leases: Vec<Lease> = Vec::new();
-        let mut interrupted: Vec<Uuid> = Vec::new();
         let mut last_positions = HashMap::new();
         for (key, position, pending) in round.keyed() {
             last_positions.insert(key, position);
             leases.push(pending.message.lease());
-            if pending.state == PendingState::Running {
-                interrupted.push(pending.message.id.as_uuid());
-            }
         }
         if leases.is_empty() {
             return Ok(Vec::new());
@@ -154,7 +196,8 @@ impl<P: Pool> PendingTable<'_, P> {
         let arguments = HandOverArguments {
             keys: last_positions.keys().map(ToString::to_string).collect(),
             last_positions: last_positions.values().map(ToString::to_string).collect(),
-            interrupted,
+            interrupted: round.interrupted(),
+            lane: text(&round.lane),
             first_due_at: round.first_due_at,
             has_bounds: i64::from(bounds.is_some()),
         };
@@ -166,13 +209,19 @@ impl<P: Pool> PendingTable<'_, P> {
         values(self.db.run_urgently(query).await?)
     }
 
-    async fn commit_leases(&self, group: &ConsumerGroup, search: &mut Search) -> Result<Round> {
+    async fn commit_leases(&self, group: &ConsumerGroup, search: &mut Search<'_>) -> Result<Round> {
         let mut tx = self.db.begin_with(&self.db.setups.with_indexes).await?;
         self.db.remember_session(&mut tx).await?;
         let backlog = &self.state.groups.of(group).backlog;
         // The general dequeue statement is expensive to plan and start, so we avoid it if we can. First, a cheap probe
         // query checks whether anything is due. Then we try a simpler statement that works without ordering keys.
-        let assumed_probe = backlog.lock().assumed_probe();
+        //
+        // The general statement runs once per lane. With several lanes, we therefore always ask which of them are due.
+        let has_one_lane = search.take.lanes.len() == 1;
+        let assumed_probe = backlog
+            .lock()
+            .assumed_probe()
+            .filter(|probe| has_one_lane || !probe.has_keys);
         let mut probe = match assumed_probe {
             Some(assumed_probe) => assumed_probe,
             None => self.probe(&mut tx, group, search).await?,
@@ -195,20 +244,48 @@ impl<P: Pool> PendingTable<'_, P> {
             round.may_have_missed |= self.sweep(&mut tx, group).await?;
         }
         if round.has_standbys {
-            Box::pin(self.confirm_or_undo(tx, group, &round.leases())).await?;
+            Box::pin(self.confirm_or_undo(tx, group, &round.leases(), round.interrupted())).await?;
         } else {
             tx.commit().await?;
         }
-        round.taken.sort_by_cached_key(|(position, _)| *position);
+        round.sort(&search.take.lanes);
         Ok(round)
     }
 
-    async fn probe(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &Search) -> Result<QueueProbe> {
+    /// Creates a query for the statement that `choose` picks, and binds the group and the lanes.
+    fn lanes_query<'g>(
+        &self,
+        choose: impl Fn(&LaneScans) -> &str,
+        group: &'g ConsumerGroup,
+        search: &Search<'_>,
+    ) -> Query<'g> {
+        let (sql, bounds) = (&self.sql.take, search.bounds.as_deref());
+        match &search.take.lanes[..] {
+            [lane] => self.group_query(choose(&sql.one_lane), group).bind_lane(lane, bounds),
+            lanes => self
+                .group_query(choose(&sql.many_lanes), group)
+                .bind_lanes(lanes, bounds),
+        }
+    }
+
+    async fn probe(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        search: &mut Search<'_>,
+    ) -> Result<QueueProbe> {
         let bounds = search.bounds.as_deref();
-        let query = self.group_query(&self.sql.take.probe, group);
-        let mut row = tx.row(query.bind_times(bounds)).await?;
+        let query = self.lanes_query(|sql| &sql.probe, group, search);
+        let mut row = tx.row(query.bind_running(bounds)).await?;
+        let numbers: String = row.take(probe_row::DUE_LANES)?;
+        let index = |number: &str| number.parse::<usize>().ok()?.checked_sub(1);
+        search.due_lanes = numbers.split(' ').filter_map(index).collect();
+        search.due_lanes.sort_unstable();
+        search.has_named_lanes = row.take(probe_row::HAS_NAMED_LANES)?;
+        let has_interrupted: bool = row.take(probe_row::HAS_INTERRUPTED)?;
+        let waiting = (!search.due_lanes.is_empty()).then_some(PendingState::Waiting);
         let probe = QueueProbe {
-            due: optional_state(&mut row, probe_row::DUE_STATE)?,
+            due: has_interrupted.then_some(PendingState::Running).or(waiting),
             has_keys: row.take(probe_row::HAS_KEYS)? || bounds.is_some_and(|bounds| bounds.has_keys),
         };
         self.state.groups.of(group).backlog.lock().note_probe(probe);
@@ -222,25 +299,30 @@ impl<P: Pool> PendingTable<'_, P> {
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
         probe: QueueProbe,
-        Search { take, bounds, .. }: &Search,
+        search: &mut Search<'_>,
     ) -> Result<Round> {
-        let (state, sql) = match probe.due.filter(|_| !probe.has_keys) {
-            Some(state @ PendingState::Waiting) => (state, &self.sql.take.waiting_without_keys),
-            Some(state @ PendingState::Running) if !take.isolates_interrupted => {
-                (state, &self.sql.take.interrupted_without_keys)
-            }
-            _ => return Ok(Round::default()),
+        let Some(state) = probe.due.filter(|_| !probe.has_keys) else {
+            return Ok(Round::default());
         };
+        let query = if state == PendingState::Waiting {
+            self.lanes_query(|sql| &sql.waiting_without_keys, group, search)
+        } else {
+            self.group_query(&self.sql.take.interrupted_without_keys, group)
+                .bind_lane(&NO_LANE, None)
+        };
+        let take = search.take;
         let arguments = WithoutKeysArguments {
             limit: i64::from(take.limit),
             lease_micros: duration_to_micros(take.lease),
             max_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
         };
-        let query = arguments.bind(self.group_query(sql, group));
-        let mut rows = tx.rows(query.bind_times(bounds.as_deref())).await?;
+        let mut rows = tx
+            .rows(arguments.bind(query).bind_running(search.bounds.as_deref()))
+            .await?;
         let mut round = Round::default();
         if let Some(first) = rows.first_mut() {
             self.state.size.set(first.take(without_keys_row::TABLE_SIZE)?);
+            search.has_named_lanes = first.take(without_keys_row::HAS_NAMED_LANES)?;
         }
         round.taken.reserve(rows.len());
         for row in rows {
@@ -258,59 +340,101 @@ impl<P: Pool> PendingTable<'_, P> {
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
         probe: QueueProbe,
-        search: &Search,
+        search: &Search<'_>,
     ) -> Result<bool> {
         if probe.has_keys || probe.due != Some(PendingState::Waiting) {
             return Ok(probe.due.is_some());
         }
-        let query = self.group_query(&self.sql.take.any_unlocked, group);
-        let unlocked = tx.rows(query.bind_times(search.bounds.as_deref())).await?;
+        let unlocked = tx
+            .rows(self.lanes_query(|sql| &sql.any_unlocked, group, search))
+            .await?;
         Ok(!unlocked.is_empty())
     }
 
-    async fn lease_due(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &mut Search) -> Result<Round> {
+    /// Runs the general statement for one lane after the other, until the dequeue is full.
+    async fn lease_due(&self, tx: &mut PostgresTx<P>, group: &ConsumerGroup, search: &mut Search<'_>) -> Result<Round> {
         let take = search.take;
+        let lanes: Vec<&LaneQuota> = match (&take.lanes[..], &search.due_lanes[..]) {
+            ([lane], _) => vec![lane],
+            (_, []) => vec![&NO_LANE],
+            (lanes, due) => due.iter().filter_map(|index| lanes.get(*index)).collect(),
+        };
+        let mut round = Round::default();
+        for lane in lanes {
+            if !self.lease_from(tx, group, lane, search, &mut round).await? {
+                break;
+            }
+        }
+        Ok(round)
+    }
+
+    /// Adds interrupted messages, or else waiting messages of `lane`, to `round`. Returns whether the dequeue should go
+    /// on to the next lane.
+    async fn lease_from(
+        &self,
+        tx: &mut PostgresTx<P>,
+        group: &ConsumerGroup,
+        lane: &LaneQuota,
+        search: &mut Search<'_>,
+        round: &mut Round,
+    ) -> Result<bool> {
+        let (take, bounds, earlier) = (search.take, search.bounds.as_deref(), round.taken.len());
+        let limit = take.limit.saturating_sub(u32::try_from(earlier).unwrap_or(u32::MAX));
+        let bytes: usize = round
+            .taken
+            .iter()
+            .map(|(_, pending)| pending.message.payload.len())
+            .sum();
+        if earlier > 0 && (limit == 0 || bytes >= take.bytes) {
+            return Ok(false);
+        }
         let arguments = TakeArguments {
-            limit: i64::from(take.limit),
-            per_key: i64::from(take.per_key.min(take.limit).max(1)),
+            limit: i64::from(limit),
+            per_key: i64::from(take.per_key.min(limit).max(1)),
             lease_micros: duration_to_micros(take.lease),
             skipped_keys: search.busy.clone(),
-            max_bytes: i64::try_from(take.bytes).unwrap_or(i64::MAX),
-            isolates: i64::from(take.isolates_interrupted),
+            max_bytes: i64::try_from(take.bytes - bytes).unwrap_or(i64::MAX),
             scan_limit: search.scan_limit,
         };
-        let query = arguments
-            .bind(self.group_query(&self.sql.take.take, group))
-            .bind_bounds(search.bounds.as_deref());
-        let mut round = Round::default();
-        let mut rows = tx.rows(query).await?;
+        let query = |sql| self.group_query(sql, group).bind_lane(lane, bounds);
+        let mut rows = tx
+            .rows(arguments.bind(query(&self.sql.take.take)).bind_bounds(bounds))
+            .await?;
         // Every row repeats the summary columns, so read them from the first.
         let Some(summary) = rows.first_mut() else {
-            return Ok(round);
+            return Ok(false);
         };
         let scanned: i64 = summary.take(take_row::SCANNED)?;
         let unhinted: i64 = summary.take(take_row::UNHINTED)?;
         self.state.size.set(summary.take(take_row::TABLE_SIZE)?);
-        round.first_due_at = summary.take(take_row::FIRST_DUE_AT)?;
+        search.has_named_lanes = summary.take(take_row::HAS_NAMED_LANES)?;
+        if earlier == 0 {
+            round.lane.clone_from(&lane.lane);
+            round.first_due_at = summary.take(take_row::FIRST_DUE_AT)?;
+        }
+        let mut has_interrupted = false;
         for mut row in rows {
             if let Some(previous_state) = optional_state(&mut row, take_row::PREVIOUS_STATE)? {
+                has_interrupted |= previous_state == PendingState::Running;
                 round.add(row, group, previous_state)?;
             }
         }
 
         let mut hinted = 0;
-        let tolerated = i64::try_from(round.taken.len() * SKIPPED_PER_MESSAGE).unwrap_or(i64::MAX);
+        let tolerated = i64::try_from((round.taken.len() - earlier) * SKIPPED_PER_MESSAGE).unwrap_or(i64::MAX);
         if unhinted >= MIN_SKIPPED_FOR_HINTS.max(tolerated) {
-            let query = HintsArguments { scan_limit: scanned }.bind(self.group_query(&self.sql.take.set_hints, group));
-            hinted = tx.value(query.bind_bounds(search.bounds.as_deref())).await?;
+            let query = HintsArguments { scan_limit: scanned }.bind(query(&self.sql.take.set_hints));
+            hinted = tx.value(query.bind_bounds(bounds)).await?;
         }
-        // If we hit the scan limit, there may be runnable messages beyond it. If we set `is_behind` flags, we locked
-        // messages to do so, and a concurrent dequeue may have skipped them. Either case is worth a retry.
-        round.may_have_missed = scanned == search.scan_limit || hinted > 0;
+        // If we hit the scan limit, there may be runnable messages beyond it, which later lanes must not overtake. If we
+        // set `is_behind` flags, we locked messages to do so, and a concurrent dequeue may have skipped them. Either case
+        // is worth a retry.
+        let is_cut_short = scanned == search.scan_limit;
+        round.may_have_missed |= is_cut_short || hinted > 0;
         // A retry has to scan the same messages again, except for the `hinted` ones that we just hid from dequeues.
         // Raise the limit by that number, so that the retry gets further.
         search.scan_limit += (scanned - hinted).max(0);
-        Ok(round)
+        Ok(!is_cut_short && !has_interrupted)
     }
 
     /// Repairs stuck messages in the next batch of ordering keys, unless it is too early to check again. Returns

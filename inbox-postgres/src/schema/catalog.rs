@@ -18,19 +18,20 @@ pub(crate) const ROW_SECURITY_REMEDY: &str =
 /// Returns a query for the schema version, which is NULL if the inbox is not set up.
 ///
 /// The table comment is only used to detect newer versions. Known versions are recognized by their table structure,
-/// because a dump can omit comments.
+/// because a dump can omit comments, and because the migration to version 4 leaves the comment alone.
 pub(crate) fn schema_version(names: &Names) -> String {
     format!(
         "SELECT CASE WHEN {saved} > {current} THEN {saved}
                      WHEN {dead_letters} IS NOT NULL OR {has_old_records} THEN 1
                      WHEN {table} IS NULL OR {pending} IS NULL THEN NULL
-                     WHEN {has_hint} THEN {current} ELSE 2 END::bigint",
+                     WHEN {has_lanes} THEN {current} WHEN {has_hint} THEN 3 ELSE 2 END::bigint",
         saved = saved_version(&names.pending),
         current = SchemaVersion::CURRENT,
         dead_letters = regclass(&names.other_table("dead_letters")),
         has_old_records = has_old_records(names),
         table = regclass(&names.table),
         pending = regclass(&names.pending),
+        has_lanes = has_lanes(names),
         has_hint = has_hint(names),
     )
 }
@@ -51,8 +52,17 @@ pub(crate) fn has_old_records(names: &Names) -> String {
 
 /// Returns a condition that holds if the pending table has the `is_behind` column, which schema version 2 lacks.
 pub(crate) fn has_hint(names: &Names) -> String {
+    has_column(names, "is_behind")
+}
+
+/// Returns a condition that holds if the pending table has the `lane` column, which schema version 3 lacks.
+pub(crate) fn has_lanes(names: &Names) -> String {
+    has_column(names, "lane")
+}
+
+fn has_column(names: &Names, column: &str) -> String {
     let pending = regclass(&names.pending);
-    format!("EXISTS (SELECT FROM pg_attribute WHERE attrelid = {pending} AND attname = 'is_behind')")
+    format!("EXISTS (SELECT FROM pg_attribute WHERE attrelid = {pending} AND attname = '{column}')")
 }
 
 /// Returns a condition that holds if the checkpoints table exists in the same schema as the records table. A

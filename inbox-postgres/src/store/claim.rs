@@ -34,6 +34,12 @@ impl<P: Pool> InboxStore for PostgresInbox<P> {
         tx.close_if_broken(written)
     }
 
+    /// Takes two round trips.
+    async fn write_outcome(&self, tx: &mut PostgresTx<P>, key: &Key, outcome: &[u8]) -> Result<()> {
+        let written = self.messages().write_outcome_on(tx.conn(), key, outcome).await;
+        tx.close_if_broken(written)
+    }
+
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         let mut tx = self.db.begin_read_committed().await?;
         let answer = self.parts.records.find_durable_answer(tx.conn(), key).await?;

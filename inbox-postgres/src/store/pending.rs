@@ -1,11 +1,11 @@
 //! Implements the traits for pending messages.
 
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use inbox_core::store::Due;
 use inbox_core::{
     Acquired, ConsumerGroup, EnqueueIn, Enqueued, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts,
-    PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, async_trait,
+    PendingMessage, PendingState, Result, Revision, ScanPage, Scanned, Take, Taken, Update, async_trait,
 };
 
 use super::PostgresInbox;
@@ -20,8 +20,12 @@ impl<P: Pool> Pending for PostgresInbox<P> {
         self.messages().park(tx, messages).await
     }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         self.messages().take_due(group, take).await
+    }
+
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        self.messages().lanes(group, before, limit).await
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -41,18 +45,8 @@ impl<P: Pool> Pending for PostgresInbox<P> {
         self.messages().renew(group, leases, duration).await
     }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        self.messages().fail(key, token, error, retry_after).await
-    }
-
-    async fn bring_forward(
-        &self,
-        group: &ConsumerGroup,
-        reason: &str,
-        from: SystemTime,
-        limit: u32,
-    ) -> Result<Vec<SystemTime>> {
-        self.messages().bring_forward(group, reason, from, limit).await
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        self.messages().update(group, updates).await
     }
 
     /// Takes one round trip, and one more for a message with an ordering key.
@@ -66,24 +60,6 @@ impl<P: Pool> Pending for PostgresInbox<P> {
         let (conn, identity) = tx.parts();
         let previous = self.messages().replace_on(conn, identity, key, new).await;
         tx.close_if_broken(previous)
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.messages().block(key, token, error).await
-    }
-
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.messages().release(group, leases, None, Duration::ZERO).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.messages().release(group, leases, Some(reason), delay).await
     }
 
     async fn blocked_keys(
@@ -170,5 +146,9 @@ impl<P: Pool, T: Transaction> EnqueueIn<T> for PostgresInbox<P> {
         let guard = CancelGuard::begin(tx, Cursor::InAdvance).await?;
         let previous = self.messages().replace_on(guard.tx, &mut None, key, new).await;
         guard.finish(previous).await
+    }
+
+    async fn write_outcome_in(&self, tx: &mut T, key: &Key, outcome: &[u8]) -> Result<()> {
+        self.messages().write_outcome_on(tx, key, outcome).await
     }
 }

@@ -3,8 +3,8 @@
 //! Once a worker has leased a message, it may do something irreversible, such as publish the message. The commit must
 //! therefore reach the standbys first, or a failover could lose the message afterwards.
 //!
-//! Waiting has a cost, though. Each lease uses up one of the message's attempts, even if the caller times out during
-//! the wait and never sees the message. Wherever possible, this commit therefore fails fast instead of waiting.
+//! Waiting has a cost, though. If the caller times out during the wait, it never sees the message, which then looks as
+//! if its consumer had crashed. Wherever possible, this commit therefore fails fast instead of waiting.
 
 use inbox_core::{Error, ErrorKind, Result};
 

@@ -1,5 +1,6 @@
 //! While a backup holds a snapshot, searches do not pass the deleted rows again, and still miss nothing.
 
+mod lanes;
 mod surveys;
 
 use std::cell::Cell;
@@ -66,7 +67,7 @@ impl Backup {
         )
         .await;
         let all = Take::new(u32::MAX / 2, HOUR).per_key(u32::MAX / 2);
-        let taken = inbox.store().take_batch(inbox.group(), all).await.unwrap();
+        let taken = inbox.store().take_batch(inbox.group(), &all).await.unwrap().messages;
         assert_eq!(taken.len(), count);
         let leases: Vec<Lease> = taken.iter().map(|pending| pending.message.lease()).collect();
         inbox.store().finish_batch(inbox.group(), &leases).await.unwrap();

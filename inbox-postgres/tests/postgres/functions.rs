@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Outbox};
 use inbox_core::uuid::Uuid;
-use inbox_core::{Enqueued, Inbox, MessageId, NewMessage, Pending, PendingMessage};
+use inbox_core::{Enqueued, Inbox, MessageId, NewMessage, Pending, PendingMessage, Priority};
 use inbox_test_servers::{postgres_url, unique_name};
 use inbox_test_support::eventually;
 use sqlx::{query, query_scalar};
@@ -181,6 +181,22 @@ async fn send_stores_what_the_outbox_stores_with_any_search_path() {
 }
 
 #[tokio::test]
+async fn priority_chooses_the_lane_that_rust_chooses() {
+    let (database, inbox, _) = database(true).await;
+    let outbox = Outbox::new(&inbox).unwrap();
+    for (function, inbox) in [("enqueue", &inbox), ("send", outbox.inbox())] {
+        for priority in Priority::ALL {
+            let name = priority.as_str();
+            let call = format!("SELECT inbox_{function}('billing', '{name}', 's', 'p', priority => '{name}')");
+            database.run(&call).await;
+            let in_rust = NewMessage::new(name, "p").unwrap().priority(priority);
+            let stored = inbox.find_pending(id(name)).await.unwrap().unwrap();
+            assert_eq!(stored.lane, in_rust.into_pending(inbox.group().clone()).0.lane);
+        }
+    }
+}
+
+#[tokio::test]
 async fn bad_input_is_refused_and_stores_nothing() {
     let (database, inbox, _) = database(true).await;
     let _lease = inbox
@@ -201,6 +217,7 @@ async fn bad_input_is_refused_and_stores_nothing() {
             "send('billing', 'a', 's', 'p', headers => '{\"a\": [\"b\"]}')",
             "headers",
         ),
+        ("enqueue('billing', 'a', 's', 'p', priority => 'urgent')", "priority"),
         ("send('billing', 'a', ' ', 'p')", "subject"),
         ("enqueue('billing', 'leased', 's', 'p')", "lease"),
     ] {

@@ -96,7 +96,16 @@ async fn long_errors_count_towards_the_bytes_of_a_take_and_stay_whole() {
         let lengths: Vec<usize> = page.unwrap().iter().map(|one| one.pending.error.len()).collect();
         assert_eq!(lengths, [200_000; 2]);
         let take = Take::new(count, HOUR).bytes(500_000);
-        assert_eq!(inbox.store().take_batch(inbox.group(), take).await.unwrap().len(), 3);
+        assert_eq!(
+            inbox
+                .store()
+                .take_batch(inbox.group(), &take)
+                .await
+                .unwrap()
+                .messages
+                .len(),
+            3
+        );
     }
 }
 

@@ -24,14 +24,14 @@ async fn check_names_damaged_indexes_and_prints_their_repair() {
         format!("DROP INDEX inbox_events_{index}; CREATE INDEX inbox_events_{index} ON inbox_pending {definition}")
     };
     let by_key = r#"(consumer_group COLLATE "POSIX", ordering_key COLLATE "POSIX", position)"#;
-    let partial = "DROP INDEX inbox_events_due, inbox_events_ready, inbox_events_queued, \
+    let partial = "DROP INDEX inbox_events_due, inbox_events_ready, inbox_events_expiry, inbox_events_queued, \
                    inbox_events_running";
-    let without_collation = "(consumer_group, state, available_at) WHERE NOT is_behind";
+    let without_collation = "(consumer_group, lane, available_at) WHERE NOT is_behind";
     let invalidate = |index: &str| {
         format!("UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'inbox_events_{index}'::regclass")
     };
     for (damage, expected) in [
-        (partial.into(), &["due", "ready", "queued", "running"][..]),
+        (partial.into(), &["due", "ready", "expiry", "queued", "running"][..]),
         (replace("ready", without_collation), &["ready"]),
         (replace("queued", by_key), &["queued"]),
         (replace("running", by_key), &["running"]),

@@ -246,7 +246,7 @@ async fn newer_version_is_refused() {
     let database = Database::new(1).await;
     let inbox = database.inbox().await;
     database
-        .run("COMMENT ON TABLE inbox_pending IS 'inbox-pattern schema 4'")
+        .run("COMMENT ON TABLE inbox_pending IS 'inbox-pattern schema 5'")
         .await;
     assert_refused(&inbox, "upgrade").await;
     assert!(inbox.setup().await.unwrap_err().to_string().contains("upgrade"));

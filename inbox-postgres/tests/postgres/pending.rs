@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::{Inbox, Lease, Message, NewMessage, Pending, PendingMessage, PendingState, Take, Transactions};
-use inbox_test_support::eventually;
+use inbox_test_support::{OneMessage, eventually};
 
 use crate::database::{Database, Store, id, pool, proxy};
 
@@ -37,9 +37,8 @@ async fn park(inbox: &Inbox<Store>, messages: &[(PendingMessage, Duration)]) {
 
 /// Returns the names of the taken messages, and their leases.
 async fn take(inbox: &Inbox<Store>, limit: u32, per_key: u32) -> (Vec<String>, Vec<Lease>) {
-    let taken = inbox
-        .store()
-        .take_batch(inbox.group(), Take::new(limit, HOUR).per_key(per_key));
+    let take = Take::new(limit, HOUR).per_key(per_key);
+    let taken = inbox.store().take_batch(inbox.group(), &take).await.unwrap();
     let describe = |PendingMessage { message, .. }| {
         let Message {
             id,
@@ -50,7 +49,7 @@ async fn take(inbox: &Inbox<Store>, limit: u32, per_key: u32) -> (Vec<String>, V
         } = message;
         (String::from_utf8(payload).unwrap(), Lease { id, token, attempt })
     };
-    taken.await.unwrap().into_iter().map(describe).unzip()
+    taken.messages.into_iter().map(describe).unzip()
 }
 
 async fn take_and_settle(inbox: &Inbox<Store>, limit: u32, per_key: u32) -> Vec<String> {

@@ -1,12 +1,13 @@
 //! A message is found by its primary key, although the server's statistics are those of an empty table.
 
 use inbox_core::{Checkpoints, Inbox, InboxStore, NewMessage, Outcome, Pending, Transactions};
+use inbox_test_support::OneMessage;
 
 use crate::database::{Database, Store, id, process};
 use crate::without_keys::{HOUR, leases, park};
 
 /// A search in the wrong index returns no more rows than one in the right index, so only its pages show it.
-const PAGES_READ: &str =
+pub(crate) const PAGES_READ: &str =
     "SELECT idx_blks_hit + idx_blks_read FROM pg_statio_user_tables WHERE relid = 'inbox_pending'::regclass";
 
 const MESSAGES: u32 = 50;
@@ -14,7 +15,7 @@ const MESSAGES: u32 = 50;
 /// The index `list` has about 150 pages here.
 const PAGES_PER_MESSAGE: u32 = 30;
 
-async fn with_empty_statistics(database: &Database) -> Inbox<Store> {
+pub(crate) async fn with_empty_statistics(database: &Database) -> Inbox<Store> {
     let inbox = database.inbox().await;
     park(&inbox, 0..1, None, b"").await;
     database

@@ -50,7 +50,7 @@ macro_rules! for_plain_drivers {
 for_plain_drivers!(
     handler_starts_five_requests_after_a_wakeup,
     looks_of_an_idle_consumer_are_prepared,
-    take_returns_the_whole_message_and_commits_its_attempt,
+    take_returns_the_whole_message_and_commits_its_lease,
     clients_of_pgbouncer_get_their_own_answers
 );
 for_each_driver!(consumers_with_pools_of_one_share_the_work_at_repeatable_read);
@@ -92,9 +92,10 @@ async fn enqueue<P: Pool>(inbox: &Inbox<PostgresInbox<P>>, message: NewMessage) 
 async fn take<P: Pool>(inbox: &Inbox<PostgresInbox<P>>) -> Vec<PendingMessage> {
     inbox
         .store()
-        .take_batch(inbox.group(), Take::new(10, HOUR))
+        .take_batch(inbox.group(), &Take::new(10, HOUR))
         .await
         .unwrap()
+        .messages
 }
 
 /// The first messages also prepare statements, and others meet a poll. So this waits for some that do neither.
@@ -171,7 +172,7 @@ async fn idle_consumer_and_relay_are_quiet() {
     run_during(service, watch).await;
 }
 
-async fn take_returns_the_whole_message_and_commits_its_attempt<D: Driver>() {
+async fn take_returns_the_whole_message_and_commits_its_lease<D: Driver>() {
     const ODD: &str = "$1 '\"\\' -- ü";
     let database = Database::new(1).await;
     let settings = ["bytea_output=escape", "standard_conforming_strings=off"].map(String::from);
@@ -184,7 +185,10 @@ async fn take_returns_the_whole_message_and_commits_its_attempt<D: Driver>() {
     enqueue(&inbox, message.subject(ODD).header("name", ODD)).await;
     let taken = take(&inbox).await.remove(0);
     let stored = inbox.find_pending(taken.message.id).await.unwrap().unwrap();
-    assert_eq!((stored.message.attempt, &stored.message.payload), (1, &payload));
+    assert_eq!(
+        (stored.state, &stored.message.payload),
+        (inbox_core::PendingState::Running, &payload)
+    );
     assert_eq!(
         (&taken.message, taken.available_at),
         (&stored.message, stored.available_at)
@@ -201,8 +205,7 @@ async fn wakeup_also_finds_a_large_message_and_one_with_a_key() {
     ] {
         assert!(take(&inbox).await.is_empty());
         enqueue(&inbox, message).await;
-        let attempts: Vec<u32> = take(&inbox).await.iter().map(|taken| taken.message.attempt).collect();
-        assert_eq!(attempts, [1]);
+        assert_eq!(take(&inbox).await.len(), 1);
     }
 }
 

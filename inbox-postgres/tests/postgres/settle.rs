@@ -1,6 +1,6 @@
-//! A batch deletes only the rows of valid leases, also if they have changed since the take.
+//! A batch deletes only the rows of valid leases, also if they have changed since the take. It dates their records.
 
-use inbox_core::{Inbox, Lease, Pending, Transactions};
+use inbox_core::{Inbox, Lease, NewMessage, Pending, Transactions};
 use inbox_test_support::eventually;
 
 use crate::database::{Database, Store};
@@ -70,5 +70,36 @@ async fn renewal_or_takeover_during_the_statement_is_seen() {
             rival.commit().await.unwrap();
         };
         assert_eq!(tokio::join!(settle(&inbox, &leases), commit).0, valid, "{change}");
+    }
+}
+
+#[tokio::test]
+async fn only_the_record_of_a_recently_enqueued_message_keeps_its_time() {
+    const MARK: &str = "UPDATE inbox_events SET processed_at = '2000-01-01'";
+    const KEPT: &str = "SELECT count(*) FROM inbox_events WHERE processed_at = '2000-01-01'";
+    for count in [1, 3] {
+        for (age, is_parked_again, is_kept) in [(0, false, true), (61, false, false), (0, true, false)] {
+            let database = Database::new(1).await;
+            let inbox = database.inbox().await;
+            let messages = (0..count).map(|number: u32| NewMessage::new(number.to_string(), "").unwrap());
+            let mut tx = inbox.store().begin().await.unwrap();
+            inbox
+                .enqueue_batch(&mut tx, messages.collect::<Vec<_>>())
+                .await
+                .unwrap();
+            inbox.store().commit(tx).await.unwrap();
+            if is_parked_again {
+                park(&inbox, 0..count, None, b"").await;
+            }
+            let age_rows = format!("{MARK}; UPDATE inbox_pending SET created_at = created_at - interval '{age} s'");
+            database.run(&age_rows).await;
+            assert_eq!(settle(&inbox, &leases(&inbox, count).await).await, count as usize);
+            let expected = if is_kept { count.into() } else { 0 };
+            assert_eq!(
+                database.number(KEPT).await,
+                expected,
+                "{count}, {age}, {is_parked_again}"
+            );
+        }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) async fn park(inbox: &Inbox<Store>, numbers: Range<u32>, key: Option<
 }
 
 async fn take(inbox: &Inbox<Store>, take: Take) -> Vec<PendingMessage> {
-    inbox.store().take_batch(inbox.group(), take).await.unwrap()
+    inbox.store().take_batch(inbox.group(), &take).await.unwrap().messages
 }
 
 pub(crate) async fn leases(inbox: &Inbox<Store>, count: u32) -> Vec<Lease> {
@@ -52,7 +52,7 @@ async fn each_message_is_taken_once_with_a_lease_that_settles_it() {
     while let taken @ [_, ..] = &take(&inbox, Take::new(SIZE + 1, HOUR)).await[..] {
         assert!(taken.len() <= SIZE as usize + 1);
         for PendingMessage { message, state, .. } in taken {
-            assert_eq!((*state, message.attempt), (PendingState::Waiting, 1));
+            assert_eq!((*state, message.attempt), (PendingState::Waiting, 0));
             assert!(message.payload == b"order" && ids.insert(message.id));
         }
         let leases: Vec<_> = taken.iter().map(|pending| pending.message.lease()).collect();
@@ -81,30 +81,30 @@ async fn key_has_one_holder() {
 }
 
 #[tokio::test]
-async fn interrupted_message_comes_first_and_alone() {
+async fn interrupted_messages_come_first() {
     let database = Database::new(2).await;
     let inbox = in_a_backlog(&database).await;
     park(&inbox, 0..600, None, b"").await;
     let expire = "UPDATE inbox_pending SET available_at = now() WHERE state = 'running'";
     sqlx::query(expire).execute(&database.pool).await.unwrap();
-    let taken = take(&inbox, Take::new(SIZE, HOUR).isolates_interrupted(true)).await;
+    let taken = take(&inbox, Take::new(SIZE, HOUR)).await;
     let states: Vec<_> = taken.iter().map(|pending| pending.state).collect();
-    assert_eq!(states, [PendingState::Running]);
+    assert_eq!(states, [PendingState::Running; SIZE as usize]);
 }
 
 #[tokio::test]
-async fn interrupted_messages_without_isolation_come_together_and_their_old_leases_end() {
+async fn interrupted_messages_come_together_and_their_old_leases_end() {
     let database = Database::new(2).await;
     // These leases last.
     let inbox = in_a_backlog(&database).await;
     park(&inbox, 0..SIZE + 5, None, b"").await;
     let expired = take(&inbox, Take::new(SIZE, Duration::ZERO)).await;
-    let together = Take::new(SIZE, HOUR).isolates_interrupted(false);
+    let together = Take::new(SIZE, HOUR);
     for (count, expected) in [
-        (expired.len(), (PendingState::Running, 2)),
-        (5, (PendingState::Waiting, 1)),
+        (expired.len(), (PendingState::Running, 0)),
+        (5, (PendingState::Waiting, 0)),
     ] {
-        let taken = take(&inbox, together).await;
+        let taken = take(&inbox, together.clone()).await;
         let found: Vec<_> = taken.iter().map(|one| (one.state, one.message.attempt)).collect();
         assert_eq!(found, vec![expected; count]);
     }

@@ -1,4 +1,4 @@
-//! Keys pass to their next message at once, however transactions overlap.
+//! Keys pass to their next message at once, however transactions overlap, and whichever lanes the messages are in.
 //!
 //! A seed chooses the steps. Transactions stay open across them, and some steps race with takes. A failure prints them all.
 //! `INBOX_TEST_SEEDS` sets the number of seeds, and `INBOX_TEST_SEED` the first.
@@ -9,8 +9,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use inbox_core::{
-    ConsumerGroup, Enqueued, Inbox, InboxStore, NewMessage, Pending, PendingMessage, PendingState, Result, Take,
-    Transactions,
+    ConsumerGroup, Enqueued, Inbox, InboxStore, LaneQuota, NewMessage, Pending, PendingMessage, PendingState, Priority,
+    Result, Take, Transactions,
 };
 use inbox_test_support::{OneMessage, eventually};
 use tokio::task::JoinSet;
@@ -145,7 +145,7 @@ impl Run<'_> {
         let (before, mut takes) = (self.model.clone(), JoinSet::new());
         for _ in 0..self.pick(&[0, 0, 1, 2, 3]) {
             let limits = Take::new(self.pick(&[1, 2, 9]), HOUR).per_key(self.pick(&[1, 1, 3]));
-            let limits = limits.isolates_interrupted(self.pick(&[true, false]));
+            let limits = limits.lanes(lanes(self.pick(&[["high", "", "low"], ["low", "", "high"]])));
             println!("at the same time as the next step: {limits:?}");
             takes.spawn(take(self.taker(), self.inbox.group().clone(), limits));
         }
@@ -211,7 +211,12 @@ impl Run<'_> {
             let message = NewMessage::new(format!("{name} of seed {}", self.seed), "").unwrap();
             let (id, open) = (message.message.id, Some(Open::Enqueues(number)));
             self.model.0.push(Row { id, key, state, open });
-            messages.push(message.ordering_key(key).delay(delay));
+            messages.push(
+                message
+                    .ordering_key(key)
+                    .delay(delay)
+                    .priority(Priority::ALL[name / 3 % 3]),
+            );
         }
         let (inbox, expected) = (self.inbox, vec![Enqueued::New; messages.len()]);
         let answers = match (&mut self.open[place].1, messages.len()) {
@@ -358,12 +363,18 @@ impl Run<'_> {
         }
     }
 
-    /// Takes all keys that are free, with one call. Returns them.
+    /// Takes all keys that are free, and returns them. This needs one call, and one more if that returns interrupted
+    /// messages.
     async fn take_free_keys(&mut self, per_key: u32) -> Vec<&'static str> {
-        let limits = Take::new(100, HOUR).per_key(per_key).isolates_interrupted(false);
-        let taken = take(self.taker(), self.inbox.group().clone(), limits).await;
+        let limits = Take::new(100, HOUR).per_key(per_key).lanes(lanes(["high", "", "low"]));
         let before = self.model.clone();
-        self.note(&taken, &before);
+        for _ in 0..2 {
+            let taken = take(self.taker(), self.inbox.group().clone(), limits.clone()).await;
+            self.note(&taken, &before);
+            if taken.iter().all(|pending| pending.state == PendingState::Waiting) {
+                break;
+            }
+        }
         for key in KEYS {
             let (seed, queue) = (self.seed, self.model.describe(key));
             assert!(
@@ -411,7 +422,11 @@ impl Run<'_> {
 }
 
 async fn take(store: Store, group: ConsumerGroup, limits: Take) -> Vec<PendingMessage> {
-    repeat(|| store.take_batch(&group, limits)).await
+    repeat(|| store.take_batch(&group, &limits)).await.messages
+}
+
+fn lanes(names: [&str; 3]) -> [LaneQuota; 3] {
+    names.map(|name| LaneQuota::new(name, u32::MAX))
 }
 
 /// Repeats a call that has lost a conflict.

@@ -6,7 +6,7 @@
 //!
 //! There are two kinds of bounds:
 //!
-//! - A *time bound* is the earliest due time to scan.
+//! - A *time bound* is the earliest due time to scan, in one [lane](lanes) or among the running messages.
 //! - A *position bound* is the lowest position (sequence number) to scan for one ordering key.
 //!
 //! A bound never moves past a runnable message, or past a row that an [open transaction](horizon) may still commit. A
@@ -25,6 +25,7 @@
 mod cooldown;
 mod horizon;
 mod keys;
+mod lanes;
 mod old_snapshot;
 mod survey;
 mod writers;
@@ -32,11 +33,13 @@ mod writers;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use inbox_core::{ConsumerGroup, ErrorKind, Result};
+use foldhash::HashMap;
+use inbox_core::{ConsumerGroup, ErrorKind, LaneQuota, Result};
 use parking_lot::Mutex;
 
 pub(crate) use self::cooldown::Cooldown;
 use self::keys::HotKeys;
+use self::lanes::ListedLanes;
 use self::survey::Survey;
 use super::PendingTable;
 use super::count::CountStart;
@@ -67,8 +70,9 @@ const INTERVAL_AFTER_REJECTION: Duration = Duration::from_mins(1);
 /// Lower bounds for index scans over a group's pending messages, which let the scans skip deleted rows that can't be
 /// vacuumed yet.
 pub(crate) struct Bounds {
-    /// The earliest due times to scan for waiting and running messages, in microseconds since the Unix epoch.
-    pub(crate) waiting: i64,
+    /// The earliest due times to scan for the waiting messages of each lane and for running messages, in microseconds
+    /// since the Unix epoch.
+    waiting: HashMap<String, i64>,
     pub(crate) running: i64,
     /// The lowest position (sequence number) to scan for each frequently used ordering key, as JSON for the server.
     /// `None` if there are no such keys, or if the table lacks the `running` index, which is needed to use these
@@ -76,21 +80,30 @@ pub(crate) struct Bounds {
     pub(crate) positions: Option<String>,
     /// Whether this store has recently dequeued a message with an ordering key.
     pub(crate) has_keys: bool,
+    /// Whether a named lane recently had waiting messages. Dequeues don't check that themselves while they have bounds,
+    /// because the search would scan the deleted rows of drained lanes.
+    pub(crate) has_named_lanes: bool,
     /// No transaction that is still open has written a message before this time.
     pub(crate) settled: i64,
     pub(crate) timeline: String,
 }
 
+impl Bounds {
+    /// Returns the earliest due time to scan in a lane, if the lane has a bound.
+    pub(crate) fn of_lane(&self, lane: &str) -> Option<i64> {
+        self.waiting.get(lane).copied()
+    }
+}
+
 impl Query<'_> {
-    /// Binds the next two arguments: the earliest due times to scan for waiting and for running messages.
-    pub(crate) fn bind_times(self, bounds: Option<&Bounds>) -> Self {
-        self.bind(bounds.map(|bounds| bounds.waiting))
-            .bind(bounds.map(|bounds| bounds.running))
+    /// Binds the next argument: [`Bounds::running`].
+    pub(crate) fn bind_running(self, bounds: Option<&Bounds>) -> Self {
+        self.bind(bounds.map(|bounds| bounds.running))
     }
 
-    /// Binds the next three arguments: [`Bounds::waiting`], [`Bounds::running`] and [`Bounds::positions`].
+    /// Binds the next two arguments: [`Bounds::running`] and [`Bounds::positions`].
     pub(crate) fn bind_bounds(self, bounds: Option<&Bounds>) -> Self {
-        self.bind_times(bounds)
+        self.bind_running(bounds)
             .bind(bounds.and_then(|bounds| bounds.positions.clone()))
     }
 }
@@ -112,6 +125,7 @@ struct State {
     /// The total time that the group's queries have taken.
     searched: Duration,
     keys: HotKeys,
+    lanes: ListedLanes,
 }
 
 impl Default for State {
@@ -122,6 +136,7 @@ impl Default for State {
             budget: BUDGET_WITHOUT_BOUNDS,
             searched: Duration::ZERO,
             keys: HotKeys::default(),
+            lanes: ListedLanes::default(),
         }
     }
 }
@@ -222,6 +237,11 @@ impl BoundsTracker {
     /// bounds, only a fraction of `time` counts, because it is mostly latency rather than scanning.
     pub(crate) fn record_idle_search(&self, time: Duration) {
         self.record_search(if self.has_bounds() { time } else { time / IDLE_DISCOUNT });
+    }
+
+    /// Records the lanes of a dequeue that uses bounds, so that the next survey computes bounds for them.
+    pub(crate) fn record_lanes(&self, lanes: &[LaneQuota]) {
+        self.state.lock().lanes.note(lanes);
     }
 
     /// Records the ordering key and position of each message that was dequeued using `bounds`. A key with many messages

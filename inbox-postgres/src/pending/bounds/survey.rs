@@ -2,7 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{ConsumerGroup, Result};
+use foldhash::HashMap;
+use inbox_core::{ConsumerGroup, LaneQuota, Result};
 use parking_lot::Mutex;
 
 use super::cooldown::Cooldown;
@@ -30,6 +31,8 @@ pub(super) struct Survey {
     old_snapshot: OldSnapshotDetector,
     writers: Writers,
     cooldown: Cooldown,
+    /// Delays the next search for named lanes, which has to scan the deleted rows of drained lanes.
+    lanes_cooldown: Cooldown,
 }
 
 impl Survey {
@@ -47,10 +50,16 @@ impl Survey {
         let began = Instant::now();
         let found = self.advance(table, &mut tx, group, state).await?;
         let took = began.elapsed();
-        tx.rollback().await?;
         let Some((mut bounds, is_first)) = found else {
-            return Ok(None);
+            return tx.rollback().await.map(|()| None);
         };
+        if is_first || self.lanes_cooldown.is_over() {
+            let began = Instant::now();
+            let last_lane = table.group_query(&table.sql.lanes.last, group).bind(1);
+            bounds.has_named_lanes = !tx.rows(last_lane).await?.is_empty();
+            self.lanes_cooldown = Cooldown::after(began.elapsed(), Duration::ZERO);
+        }
+        tx.rollback().await?;
         if is_first {
             tracing::debug!(%group, "a long transaction keeps deleted messages in the table; takes skip them");
             self.cooldown = Cooldown::after(took, MIN_COOLDOWN);
@@ -114,6 +123,7 @@ impl Survey {
         // We are about to list the open write transactions. Once they have ended, we assume that no message can appear
         // at or below the highest dequeued position. That only holds if the position was assigned before we made the
         // list, so read the position first.
+        let lanes = state.lock().lanes.list();
         let (earlier, searches, has_keys, keys) = {
             let mut state = state.lock();
             let keys = state.keys.list();
@@ -123,7 +133,7 @@ impl Survey {
             };
             (state.bounds.clone(), searches, state.keys.has_any(), keys)
         };
-        let Some(settled) = self.writers.settled(table, tx, group, searches).await? else {
+        let Some(settled) = self.writers.settled(table, tx, group, &lanes, searches).await? else {
             return Ok(None);
         };
 
@@ -137,18 +147,31 @@ impl Survey {
                 .bind(settled.position);
             positions = tx.value(query).await?;
         }
-        let query = table.group_query(&sql.times, group).bind_times(earlier.as_deref());
+        let query = table.group_query(&sql.times, group);
+        let query = query
+            .bind_lanes(&lanes, earlier.as_deref())
+            .bind_running(earlier.as_deref());
         let mut row = tx.row(query.bind(positions.clone()).bind(settled.time)).await?;
         let bounds = Bounds {
-            waiting: row.take(times_row::WAITING)?,
+            waiting: bounds_by_lane(lanes, &mut row)?,
             running: row.take(times_row::RUNNING)?,
             positions,
             has_keys,
+            has_named_lanes: earlier.as_ref().is_some_and(|earlier| earlier.has_named_lanes),
             settled: settled.time,
             timeline: self.timeline.clone(),
         };
         Ok(Some((bounds, earlier.is_none())))
     }
+}
+
+/// Reads the bounds of `lanes` from a [`times_row`].
+fn bounds_by_lane(lanes: Vec<LaneQuota>, row: &mut Row) -> Result<HashMap<String, i64>> {
+    let times: String = row.take(times_row::WAITING)?;
+    let pairs = lanes.into_iter().zip(times.split(' '));
+    Ok(pairs
+        .filter_map(|(asked, time)| Some((asked.lane, time.parse().ok()?)))
+        .collect())
 }
 
 /// Recomputes the earliest due times to scan, this time from the start of the index. This finds messages that ended up
@@ -162,10 +185,16 @@ async fn search_from_the_start<P: Pool>(
     let limit = FULL_SEARCH_TIMEOUT.as_millis();
     let setup = format!("{settings}; SET LOCAL statement_timeout = {limit}");
     let mut tx = table.db.begin_with(&setup).await?;
-    let query = table.group_query(&table.sql.bounds.times, group).bind_times(None);
+    let lanes: Vec<_> = bounds
+        .waiting
+        .keys()
+        .map(|lane| LaneQuota::new(lane, u32::MAX))
+        .collect();
+    let query = table.group_query(&table.sql.bounds.times, group);
+    let query = query.bind_lanes(&lanes, None).bind_running(None);
     let query = query.bind(bounds.positions.clone()).bind(bounds.settled);
     let mut row = tx.row(query).await?;
-    bounds.waiting = row.take(times_row::WAITING)?;
+    bounds.waiting = bounds_by_lane(lanes, &mut row)?;
     bounds.running = row.take(times_row::RUNNING)?;
     // The sweep repairs messages that are hidden from dequeues by a stale `is_behind` flag. It is slow too, because it
     // scans past every key's deleted rows, so it shares this function's schedule. If a repaired message is below the

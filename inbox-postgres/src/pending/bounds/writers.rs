@@ -9,7 +9,7 @@
 
 use std::time::{Duration, Instant};
 
-use inbox_core::{ConsumerGroup, Result};
+use inbox_core::{ConsumerGroup, LaneQuota, Result};
 
 use super::SEARCHES_PER_SURVEY;
 use super::horizon::{Horizon, Moment};
@@ -53,13 +53,14 @@ impl Writers {
         table: &PendingTable<'_, P>,
         tx: &mut PostgresTx<P>,
         group: &ConsumerGroup,
+        lanes: &[LaneQuota],
         searches: SearchTotals,
     ) -> Result<Option<Moment>> {
         let settled = self.horizon.settled();
         let began = Instant::now();
         let is_due = match settled {
             _ if searches.time < self.next_poll_at => false,
-            Some(moment) => has_grown_since(table, tx, group, moment.time).await?,
+            Some(moment) => has_grown_since(table, tx, group, lanes, moment.time).await?,
             None => true,
         };
         if !is_due {
@@ -88,6 +89,7 @@ async fn has_grown_since<P: Pool>(
     table: &PendingTable<'_, P>,
     tx: &mut PostgresTx<P>,
     group: &ConsumerGroup,
+    lanes: &[LaneQuota],
     time: i64,
 ) -> Result<bool> {
     let sql = &table.sql.bounds;
@@ -97,6 +99,7 @@ async fn has_grown_since<P: Pool>(
     };
     let search = table
         .group_query(&sql.scan_entries, group)
+        .bind_lanes(lanes, None)
         .bind(time)
         .bind(MIN_NEW_ENTRIES);
     tx.rows(search).await?;

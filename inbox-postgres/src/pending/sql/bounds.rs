@@ -1,7 +1,8 @@
 //! Statements that compute a group's [scan bounds](crate::pending::bounds), and the SQL fragments with which other
 //! statements apply them.
 
-use super::fragments::{POSIX, by_id, previous, queue, ready, ticks, timestamp};
+use super::fragments::{POSIX, by_id, expired, previous, queue, ready, ticks, timestamp};
+use super::lanes::Listing;
 use super::placeholder::Placeholder;
 use crate::connection::columns;
 use crate::schema::catalog::{has_running_index, timeline};
@@ -20,10 +21,9 @@ pub(crate) const MAX_STRAGGLERS: usize = 1_000;
 pub(crate) const RECENT_TRANSACTIONS: i64 = 100;
 
 /// The placeholders for the lower bounds at which a statement starts its index scans, to skip deleted rows. An argument
-/// is NULL if its bound isn't set.
+/// is NULL if its bound isn't set. The bounds for waiting messages are passed [with their lanes](Listing).
 pub(super) struct LowerBounds<'n> {
     names: &'n Names,
-    waiting: Placeholder,
     running: Placeholder,
     positions: Placeholder,
 }
@@ -32,21 +32,19 @@ impl<'n> LowerBounds<'n> {
     pub(super) const fn from_argument(names: &'n Names, first: Placeholder) -> Self {
         Self {
             names,
-            waiting: first,
-            running: first.next(),
-            positions: first.next().next(),
+            running: first,
+            positions: first.next(),
         }
     }
 
-    /// Returns an expression for the lower bound on the due time of messages in `state`.
-    pub(super) fn time(&self, state: &str) -> String {
-        let bound = if state == "running" { self.running } else { self.waiting };
-        format!("coalesce({}, '-infinity')", timestamp(&bound.to_string()))
+    /// Returns a `FROM ... ORDER BY` fragment for the running messages `p` whose leases expire by `until`.
+    pub(super) fn expired(&self, until: &str) -> String {
+        expired(&self.names.pending, &self.running.to_string(), until)
     }
 
     /// Returns a condition that holds if there are no bounds.
     pub(super) fn is_absent(&self) -> String {
-        format!("{} IS NULL", self.waiting)
+        format!("{} IS NULL", self.running)
     }
 
     /// Returns an expression for the lowest position (sequence number) to scan among the messages with ordering key
@@ -89,15 +87,16 @@ pub(crate) struct BoundsSql {
     /// Scans the index ranges that dequeues and counts use. Running `entries_read` before and after shows how many
     /// entries these ranges have, including those of deleted rows.
     ///
-    /// Arguments: the group, the time to start at, and a limit on live rows.
+    /// Arguments: the group, the [lanes](Listing::Many), the time to start at, and a limit on live rows.
     pub(crate) scan_entries: String,
     /// Lists the transactions that may be writing messages, and finds the position of the group's newest message.
     /// Returns a [`writers_row`]. Arguments: the group, and the earliest creation time to search for that message.
     pub(crate) writers: String,
-    /// Returns the earliest due times that dequeues have to scan, for waiting and for running messages. Arguments:
+    /// Returns the earliest due times that dequeues have to scan, as a [`times_row`]. Arguments:
     ///
     /// - the group
-    /// - the three current scan bounds (see [`LowerBounds`])
+    /// - the [lanes](Listing::Many), with their current bounds
+    /// - the other current [`LowerBounds`]
     /// - the maximum result, which is the time before which no open transaction can still commit a message
     pub(crate) times: String,
     /// Returns the lowest position (sequence number) that dequeues have to scan for each ordering key, as JSON.
@@ -128,7 +127,11 @@ columns! { server_row {
 } }
 
 columns! { oldest_xid_row { TIMELINE, OLDEST_XID } }
-columns! { times_row { WAITING, RUNNING } }
+columns! { times_row {
+    /// One time for each lane, separated by spaces.
+    WAITING,
+    RUNNING,
+} }
 
 columns! { writers_row {
     NOW,
@@ -200,11 +203,15 @@ fn oldest_xid() -> String {
 }
 
 fn scan_entries(pending: &str) -> String {
-    let since = timestamp("$2");
-    let [waiting, running] = ["waiting", "running"].map(|state| ready(pending, state, &since, "now()"));
     format!(
-        "SELECT count(*) FROM ((SELECT 1 FROM {waiting} LIMIT $3) UNION ALL (SELECT 1 FROM {running} LIMIT $3) UNION ALL (
-             SELECT 1 FROM {pending} WHERE consumer_group = $1 AND created_at >= {since} ORDER BY created_at LIMIT $3)) AS live"
+        "SELECT count(*) FROM ((
+             SELECT 1 FROM (SELECT lane, $5 AS lowest FROM {asked}) AS asked, LATERAL (SELECT FROM {waiting} LIMIT $6) AS p LIMIT $6
+         ) UNION ALL (SELECT 1 FROM {running} LIMIT $6) UNION ALL (
+             SELECT 1 FROM {pending} WHERE consumer_group = $1 AND created_at >= {since} ORDER BY created_at LIMIT $6)) AS live",
+        asked = Listing::Many.asked(),
+        waiting = ready(pending, "now()"),
+        running = expired(pending, "$5", "now()"),
+        since = timestamp("$5"),
     )
 }
 
@@ -236,21 +243,23 @@ fn from_bound(pending: &str) -> String {
 /// the bound again.
 fn times(names: &Names) -> String {
     let pending = &names.pending;
-    let lowest = LowerBounds::from_argument(names, Placeholder::GROUP.next());
-    let due = |state| ready(pending, state, &lowest.time(state), &timestamp("$5"));
+    let lowest = LowerBounds::from_argument(names, Placeholder::LANES.next());
+    let settled = timestamp("$7");
     format!(
-        "SELECT coalesce((SELECT {time} FROM (SELECT *, row_number() OVER () AS number FROM (
+        "SELECT (SELECT string_agg(coalesce((SELECT {time} FROM (SELECT *, row_number() OVER () AS number FROM (
                  SELECT p.available_at, CASE WHEN p.ordering_key IS NOT NULL THEN ({previous}) END AS is_held_up
-                 FROM {waiting} OFFSET 0) AS due) AS p WHERE is_held_up IS NOT TRUE OR number = {MAX_SKIPPED} LIMIT 1), $5),
-             coalesce((SELECT {time} FROM {running} LIMIT 1), $5)",
+                 FROM {waiting} OFFSET 0) AS due) AS p WHERE is_held_up IS NOT TRUE OR p.number = {MAX_SKIPPED} LIMIT 1),
+                 $7)::text, ' ' ORDER BY asked.number) FROM {asked}),
+             coalesce((SELECT {time} FROM {running} LIMIT 1), $7)",
+        asked = Listing::Many.asked(),
         time = ticks("p.available_at"),
         previous = previous(
             pending,
             "q.state = 'waiting' OR q.available_at IS NULL",
             &lowest.position("p.ordering_key")
         ),
-        waiting = due("waiting"),
-        running = due("running"),
+        waiting = ready(pending, &settled),
+        running = lowest.expired(&settled),
     )
 }
 

@@ -113,10 +113,10 @@ impl Enqueues {
         let one = format!(
             "parked AS (
                  INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, subject,
-                     origin, headers, payload, available_at, published_at, ordering_key)
+                     origin, headers, payload, available_at, published_at, ordering_key, lane, notes, is_enqueued)
                  SELECT $1, event_id, 'waiting', 0, 0, $2, $3, $4, $5, $6,
                      clock_timestamp() + $7 * interval '1 microsecond',
-                     timestamptz 'epoch' + $8 * interval '1 microsecond', $9
+                     timestamptz 'epoch' + $8 * interval '1 microsecond', $9, $10, $11, true
                  FROM claimed {REPLACE} {UNLESS_LEASED} RETURNING p.event_id
              )"
         );
@@ -133,7 +133,8 @@ impl Enqueues {
         let are_all_new = "(SELECT count(*) = cardinality($2::uuid[]) FROM claimed)";
         // `IS TRUE` keeps the planner from using a join, which could reorder the messages.
         let is_new = format!("({are_all_new} OR event_id IN (SELECT event_id FROM claimed)) IS TRUE");
-        let insert_if = |condition: &str| insert_messages(pending, &format!("{condition} AND {is_new}"), are_all_new);
+        let insert_if =
+            |condition: &str| insert_messages(pending, &format!("{condition} AND {is_new}"), are_all_new, true);
         // `ON CONFLICT` is only needed to overwrite a `leased` row with the same id. If we found no such row, use a
         // plain `INSERT`, because `ON CONFLICT` would look up each id again and write to the WAL twice. If a consumer
         // has leased one of the ids in the meantime, the plain insert fails with a unique violation.
@@ -148,7 +149,7 @@ impl Enqueues {
             insert_if(&format!("NOT {replaces_nothing}")),
         );
         Self {
-            one: statement("ARRAY[$10::uuid]", "SELECT $10::uuid, $11::uuid", "$12", &one),
+            one: statement("ARRAY[$12::uuid]", "SELECT $12::uuid, $13::uuid", "$14", &one),
             batch: statement(&ids, &claims, &skips_pending, &batch),
         }
     }

@@ -7,6 +7,7 @@
 /// that is exact to the microsecond until the year 2100.
 pub(super) const COLUMNS: &str = "\
 p.event_id, p.state, p.attempts, p.token, p.message_id, p.error, p.subject, p.origin, p.ordering_key,
+    p.lane, p.notes,
     (extract(epoch FROM p.published_at) * 1000000)::bigint, (date_part('epoch', p.created_at) * 1000000)::bigint,
     (date_part('epoch', p.available_at) * 1000000)::bigint";
 
@@ -64,8 +65,8 @@ pub(super) fn update_unlocked(pending: &str, assignments: &str, join: &str) -> S
     format!("UPDATE {pending} p SET {assignments} FROM {}", by_id(&locked))
 }
 
-/// A collation that we use as an index hint. It sorts bytewise like "C", but only the `ready`, `queued` and `running`
-/// indexes are built with it. A comparison with this collation can't use any other index, regardless of statistics.
+/// A collation that we use as an index hint. It sorts bytewise like "C", but only the indexes that dequeues scan are
+/// built with it. A comparison with this collation can't use any other index, regardless of statistics.
 pub(crate) const POSIX: &str = "COLLATE \"POSIX\"";
 
 /// Matches waiting and running messages. The partial index `queued` is defined with this exact condition. Writing it as
@@ -82,13 +83,46 @@ pub(super) fn queue(pending: &str, comparison: &str) -> String {
 /// planner from using other indexes for it.
 pub(crate) const IS_RUNNING: &str = "(state = 'running') IS TRUE";
 
-/// Returns a `FROM ... ORDER BY` fragment for the messages `p` in `state` that are due between `from` and `until`, in
-/// due order. It omits messages flagged `is_behind`, which wait for an earlier message with their ordering key.
-pub(super) fn ready(pending: &str, state: &str, from: &str, until: &str) -> String {
+/// Returns the condition that defines the partial index `ready` for the state `waiting`, and `expiry` for `running`. It
+/// omits messages flagged `is_behind`, which wait for an earlier message with their ordering key.
+pub(crate) fn is_visible(state: &str) -> String {
+    format!("state {POSIX} = '{state}' AND NOT is_behind")
+}
+
+/// Returns a `FROM ... WHERE` fragment for the messages `p` in the `ready` index. The caller can append more
+/// conditions.
+pub(super) fn waiting(pending: &str) -> String {
     format!(
-        "{pending} p WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = '{state}' AND NOT p.is_behind
-             AND p.available_at >= {from} AND p.available_at <= {until} ORDER BY p.available_at"
+        "{pending} p WHERE p.consumer_group {POSIX} = $1 AND {}",
+        is_visible("waiting")
     )
+}
+
+/// Like [`waiting`], for the `expiry` index.
+pub(super) fn running(pending: &str) -> String {
+    format!(
+        "{pending} p WHERE p.consumer_group {POSIX} = $1 AND {}",
+        is_visible("running")
+    )
+}
+
+/// Returns a `FROM ... ORDER BY` fragment for the waiting messages `p` in the lane `asked.lane` that are due by
+/// `until`, in due order. The scan starts at the lane's bound, `asked.lowest`.
+pub(super) fn ready(pending: &str, until: &str) -> String {
+    let due = due_between("asked.lowest", until);
+    format!("{} AND p.lane {POSIX} = asked.lane AND {due}", waiting(pending))
+}
+
+/// Returns a `FROM ... ORDER BY` fragment for the running messages `p` of all lanes whose leases expire between
+/// `lowest` and `until`, in that order.
+pub(super) fn expired(pending: &str, lowest: &str, until: &str) -> String {
+    format!("{} AND {}", running(pending), due_between(lowest, until))
+}
+
+/// `lowest` is in microseconds since the Unix epoch, or NULL. `until` is a timestamp.
+fn due_between(lowest: &str, until: &str) -> String {
+    let from = timestamp(lowest);
+    format!("p.available_at >= coalesce({from}, '-infinity') AND p.available_at <= {until} ORDER BY p.available_at")
 }
 
 /// Returns a query for `column` of the message that directly precedes `p` with the same ordering key. `lowest` is a
@@ -127,7 +161,7 @@ pub(super) fn bring_forward(time: &str) -> String {
 /// Returns a query for the first waiting message that follows `p` with the same ordering key and satisfies `condition`.
 pub(super) fn next_waiting(pending: &str, condition: &str) -> String {
     format!(
-        "SELECT q.event_id, q.is_behind, q.available_at FROM {same_key} AND q.position > p.position
+        "SELECT q.event_id, q.is_behind, q.available_at, q.lane FROM {same_key} AND q.position > p.position
          AND (q.state = 'waiting') IS TRUE AND {condition} ORDER BY q.position LIMIT 1",
         same_key = queue(pending, "= p.ordering_key"),
     )

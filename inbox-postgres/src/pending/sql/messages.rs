@@ -29,7 +29,8 @@ ON CONFLICT (event_id, consumer_group) DO UPDATE SET
     token = excluded.token, message_id = excluded.message_id, error = excluded.error,
     published_at = excluded.published_at, subject = excluded.subject, origin = excluded.origin,
     ordering_key = excluded.ordering_key, headers = excluded.headers, payload = excluded.payload,
-    created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind";
+    created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind,
+    is_enqueued = excluded.is_enqueued, lane = excluded.lane, notes = excluded.notes";
 
 /// A `WHERE` clause for [`REPLACE`] that leaves the existing row alone if someone else holds a lease on it.
 pub(crate) const UNLESS_LEASED: &str =
@@ -46,12 +47,6 @@ pub(crate) struct MessagesSql {
     pub(crate) acquire: String,
     pub(crate) remaining: String,
     pub(crate) renew: String,
-    pub(crate) fail: String,
-    /// Turns a leased message into a dead letter that blocks the later messages with its ordering key. Takes the
-    /// arguments of `fail`, and the state to store as `$6`.
-    pub(crate) block: String,
-    /// Releases leases without counting the attempt. Arguments: the leases, the new error or NULL, and the delay.
-    pub(crate) release: String,
     pub(crate) blocked_keys: String,
     pub(crate) find: String,
     pub(crate) list: String,
@@ -65,15 +60,6 @@ impl MessagesSql {
     pub(super) fn new(Names { pending, .. }: &Names) -> Self {
         let is_this = has_id("$2");
         let is_leased = format!("{} AND {HAS_LEASE}", has_id("lease.event_id"));
-        let token = next_token(CLOCK);
-        let fail = |final_state: &str| {
-            format!(
-                "UPDATE {pending} p SET error = $4, token = {token},
-                     available_at = clock_timestamp() + $5 * interval '1 microsecond',
-                     state = CASE WHEN $5 IS NULL THEN {final_state} WHEN state = 'running' THEN 'waiting' ELSE state END
-                 FROM {LEASE} WHERE {is_leased} RETURNING p.event_id"
-            )
-        };
         let count = |messages: &str| {
             format!(
                 "SELECT {STATE}, count(*), {} FROM {messages} GROUP BY 1",
@@ -84,7 +70,7 @@ impl MessagesSql {
             park: format!(
                 "WITH parked AS ({} {REPLACE} {UNLESS_LEASED} RETURNING p.event_id)
                  SELECT {IDENTITY}, string_agg(uuid_send(event_id), ''), pg_relation_size({}) FROM parked",
-                insert_messages(pending, "true", "true"),
+                insert_messages(pending, "true", "true", false),
                 regclass(pending),
             ),
             clear_hints: clear_hints(pending, "SELECT unnest($2::uuid[])"),
@@ -103,14 +89,6 @@ impl MessagesSql {
                     "available_at = clock_timestamp() + $4 * interval '1 microsecond'",
                     &format!("{LEASES} WHERE {is_leased}"),
                 ),
-            ),
-            fail: fail("'dead'"),
-            block: fail("CASE WHEN ordering_key IS NULL THEN 'dead' ELSE $6 END"),
-            release: format!(
-                "UPDATE {pending} p SET attempts = attempts - 1, token = {token}, error = coalesce($4, error),
-                     available_at = clock_timestamp() + $5 * interval '1 microsecond',
-                     state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
-                 FROM {LEASES} WHERE {is_leased} RETURNING p.event_id"
             ),
             // Returns the ordering keys in `$2` that have a waiting or running message. Each key is scanned backward,
             // because a forward scan would first have to skip the index entries of the key's deleted messages.
@@ -140,7 +118,7 @@ impl MessagesSql {
 /// - empty, if the message has no ordering key
 /// - `behind`, if the message is waiting and follows another waiting message with its key in this batch
 /// - `first` otherwise
-pub(crate) const PARKED_TEXTS: [(&str, &str); 14] = [
+pub(crate) const PARKED_TEXTS: [(&str, &str); 16] = [
     ("state", "waiting"),
     ("attempts", "0"),
     ("token", "0"),
@@ -155,14 +133,17 @@ pub(crate) const PARKED_TEXTS: [(&str, &str); 14] = [
     ("payload_length", "0"),
     ("delay", "0"),
     ("published_at", ""),
+    ("lane", ""),
+    ("notes", ""),
 ];
 
 /// Returns an `INSERT` (aliased `p`) of the messages that satisfy `condition`. `$2` holds the ids and `$3` the
 /// concatenated payloads. The [`PARKED_TEXTS`] arrays follow.
 ///
 /// If the SQL condition `has_hints` holds, a message that waits behind another one with its ordering key in this batch
-/// is flagged `is_behind`, so that dequeues skip it.
-pub(super) fn insert_messages(pending: &str, condition: &str, has_hints: &str) -> String {
+/// is flagged `is_behind`, so that dequeues skip it. `is_enqueued` says whether the same statement inserts the
+/// messages' records.
+pub(super) fn insert_messages(pending: &str, condition: &str, has_hints: &str, is_enqueued: bool) -> String {
     let mut arrays = String::new();
     let mut texts = String::new();
     for ((name, default_value), number) in PARKED_TEXTS.iter().zip(4..) {
@@ -171,12 +152,13 @@ pub(super) fn insert_messages(pending: &str, condition: &str, has_hints: &str) -
     }
     format!(
         "INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, error, subject,
-                                     origin, ordering_key, is_behind, headers, payload, available_at, published_at)
+                                     origin, ordering_key, is_behind, headers, payload, available_at, published_at,
+                                     lane, notes, is_enqueued)
          SELECT $1, event_id, state, attempts::bigint, token::bigint, message_id, error, subject, origin,
              CASE WHEN role <> '' THEN ordering_key END, role = 'behind' AND {has_hints}, headers,
              substr($3, payload_start::int + 1, payload_length::int),
              clock_timestamp() + nullif(delay, '')::bigint * interval '1 microsecond',
-             timestamptz 'epoch' + nullif(published_at, '')::bigint * interval '1 microsecond'
+             timestamptz 'epoch' + nullif(published_at, '')::bigint * interval '1 microsecond', lane, notes, {is_enqueued}
          FROM (SELECT event_id{texts} FROM (SELECT unnest((SELECT $2::uuid[])) AS event_id{arrays}) AS given) AS m
          WHERE {condition}"
     )

@@ -14,6 +14,9 @@ impl Placeholder {
     pub(super) const LEASED_IDS: Self = Self::GROUP.next();
     pub(super) const TOKENS: Self = Self::LEASED_IDS.next();
 
+    /// The last of the three arguments for a dequeue's lanes, which follow the group.
+    pub(super) const LANES: Self = Self::GROUP.next().next().next();
+
     pub(super) const fn next(self) -> Self {
         Self(self.0 + 1)
     }

@@ -15,7 +15,7 @@ use crate::transaction::IDENTITY;
 #[derive(Debug)]
 pub(crate) struct ReplaceSql {
     /// Inserts or replaces the message. Further arguments: the token, original id, subject, origin, headers, payload,
-    /// publication time, delay, and due time (or NULL).
+    /// publication time, delay, due time (or NULL), lane, and notes.
     pub(crate) store: String,
     pub(crate) delete: String,
     /// After a message was removed, makes the next waiting message with its ordering key visible to dequeues (see
@@ -45,9 +45,9 @@ impl ReplaceSql {
             store: format!(
                 "WITH previous AS MATERIALIZED (SELECT {columns} FROM {pending} p WHERE {is_this} FOR UPDATE), stored AS (
                      INSERT INTO {pending} AS p (consumer_group, event_id, state, attempts, token, message_id, subject,
-                         origin, headers, payload, published_at, available_at)
+                         origin, headers, payload, published_at, available_at, lane, notes)
                      SELECT $1, $2, 'waiting', 0, $3, $4, $5, $6, $7, $8, {published_at},
-                         greatest(clock_timestamp() + $10 * interval '1 microsecond', {time})
+                         greatest(clock_timestamp() + $10 * interval '1 microsecond', {time}), $12, $13
                      FROM (SELECT count(*) FROM previous) AS locked
                      {REPLACE} WHERE EXISTS (SELECT FROM previous) RETURNING 1
                  ) {}",

@@ -8,21 +8,19 @@ use crate::connection::columns;
 use crate::transaction::identity_row;
 
 arguments! {
-    TakeArguments, TakePlaceholders after GROUP {
+    TakeArguments, TakePlaceholders after LANES {
         limit: i64,
         per_key: i64,
         lease_micros: i64,
         skipped_keys: Vec<String>,
         max_bytes: i64,
-        /// 1 if a message whose lease expired must be dequeued on its own, and 0 otherwise.
-        isolates: i64,
         /// The maximum number of waiting messages to scan.
         scan_limit: i64,
     }
 }
 
 arguments! {
-    WithoutKeysArguments, WithoutKeysPlaceholders after GROUP {
+    WithoutKeysArguments, WithoutKeysPlaceholders after LANES {
         limit: i64,
         lease_micros: i64,
         max_bytes: i64,
@@ -30,7 +28,7 @@ arguments! {
 }
 
 arguments! {
-    HintsArguments, HintsPlaceholders after GROUP {
+    HintsArguments, HintsPlaceholders after LANES {
         /// The maximum number of waiting messages to scan.
         scan_limit: i64,
     }
@@ -44,7 +42,8 @@ arguments! {
         last_positions: Vec<String>,
         /// The messages that were already `running`, with an expired lease, before this dequeue.
         interrupted: Vec<Uuid>,
-        /// The dequeue's [`take_row::FIRST_DUE_AT`] column.
+        /// The first lane that the dequeue leased from, and that statement's [`take_row::FIRST_DUE_AT`] column.
+        lane: String,
         first_due_at: Option<i64>,
         /// 1 if the dequeue's index scans started at a lower bound to skip deleted rows, and 0 otherwise.
         has_bounds: i64,
@@ -53,7 +52,7 @@ arguments! {
 
 // A complete message: the `COLUMNS` fragment, followed by the headers and payload.
 columns! { message_row {
-    ID, STATE, ATTEMPTS, TOKEN, ORIGINAL_ID, ERROR, SUBJECT, ORIGIN, ORDERING_KEY,
+    ID, STATE, ATTEMPTS, TOKEN, ORIGINAL_ID, ERROR, SUBJECT, ORIGIN, ORDERING_KEY, LANE, NOTES,
     PUBLISHED_AT, CREATED_AT, AVAILABLE_AT, HEADERS, PAYLOAD,
 } }
 
@@ -61,7 +60,7 @@ columns! { message_row {
 columns! { leased_row after message_row { POSITION, HAS_STANDBYS } }
 
 // A row of the dequeue statements for groups without ordering keys.
-columns! { without_keys_row after leased_row { TABLE_SIZE } }
+columns! { without_keys_row after leased_row { TABLE_SIZE, HAS_NAMED_LANES } }
 
 // A row of the general dequeue statement.
 columns! { take_row after leased_row {
@@ -76,14 +75,19 @@ columns! { take_row after leased_row {
     TABLE_SIZE,
     /// The due time of the first waiting message that the statement leased.
     FIRST_DUE_AT,
+    HAS_NAMED_LANES,
 } }
 
 columns! { probe_row {
-    /// The state of the messages that may be due, or NULL if none is. `running` takes priority over `waiting`.
-    DUE_STATE,
+    /// Whether a running message's lease has expired.
+    HAS_INTERRUPTED,
+    /// The numbers of the listed lanes in which a waiting message is due, separated by spaces. The first lane is 1.
+    DUE_LANES,
     /// Whether a waiting or running message has an ordering key. Always false if the probe was given scan bounds: the
     /// table then has many deleted rows, which would make this check slow.
     HAS_KEYS,
+    /// Whether a named lane has waiting messages. Like `HAS_KEYS`, always false with scan bounds.
+    HAS_NAMED_LANES,
 } }
 
 columns! { sweep_row {
@@ -99,6 +103,7 @@ columns! { settled_batch_row after identity_row { RUNNING, LEASED } }
 columns! { replaced_row after message_row { POSITION, IS_DONE, TABLE_SIZE, IDENTITY } }
 columns! { scanned_row after message_row { IS_WHOLE } }
 columns! { acquired_row { ATTEMPTS, TOKEN, HAS_STANDBYS } }
+columns! { updated_row { ID, HAS_STANDBYS } }
 columns! { count_row { STATE, COUNT, OLDEST } }
 columns! { oldest_row { ID, CREATED_AT } }
 columns! { queue_row { FIRST, LENGTH } }

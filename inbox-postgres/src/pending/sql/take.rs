@@ -34,7 +34,8 @@
 //!   again.
 //!
 //! A handover also raises B's due time to at least that of the first message in the dequeue. While B waits behind A,
-//! the scan [`Bounds`] can therefore advance past B's old due time without losing B.
+//! the scan [`Bounds`] can therefore advance past B's old due time without losing B. If B is in another lane, whose bound
+//! can be far ahead, B's due time is raised to the present instead.
 //!
 //! Old data and manual `DELETE`s can break the invariant. `sweep` clears the stale flags.
 //!
@@ -49,8 +50,9 @@
 use super::bounds::{LowerBounds, position};
 use super::fragments::{
     CLOCK, COLUMNS, IS_RUNNING, POSIX, bring_forward, by_id, clear_hints, has_id, next_token, next_waiting, previous,
-    queue, ready, ticks, timestamp, update_unlocked,
+    queue, ready, running, ticks, timestamp, update_unlocked,
 };
+use super::lanes::{Listing, last_named};
 use super::messages::LEASES;
 use super::placeholder::Placeholder;
 use super::signatures::{HandOverPlaceholders, HintsPlaceholders, TakePlaceholders, WithoutKeysPlaceholders};
@@ -61,25 +63,18 @@ use crate::transaction::HAS_STANDBYS;
 /// the result rows.
 #[derive(Debug)]
 pub(crate) struct TakeSql {
-    /// Cheaply checks whether any message is due. Arguments: the earliest due times to scan, for waiting and for
-    /// running messages. Returns a `probe_row`.
-    pub(crate) probe: String,
-    /// Returns a row if a waiting message is due and not locked by another transaction. Arguments: the earliest due
-    /// times to scan, for waiting and for running messages.
-    pub(crate) any_unlocked: String,
-    /// The general dequeue, which handles ordering keys. Arguments: `TakeArguments`, then the [`LowerBounds`] at which
-    /// its index scans start. Returns a `take_row` per leased message.
+    pub(crate) one_lane: LaneScans,
+    pub(crate) many_lanes: LaneScans,
+    /// The general dequeue, which handles ordering keys. It leases either interrupted messages, or waiting messages of
+    /// one lane. Arguments: the lane, `TakeArguments`, then the [`LowerBounds`] at which its index scans start. Returns a
+    /// `take_row` per leased message.
     pub(crate) take: String,
-    /// A cheaper dequeue of waiting messages. It leases nothing if the group has ordering keys, the batch exceeds the
-    /// byte limit, or a running message's lease has expired.
-    ///
-    /// Arguments: `WithoutKeysArguments`, then the earliest due times to scan. Returns a `without_keys_row` per leased
-    /// message.
-    pub(crate) waiting_without_keys: String,
-    /// Like `waiting_without_keys`, but dequeues running messages whose lease has expired.
+    /// Like [`LaneScans::waiting_without_keys`], but dequeues running messages whose lease has expired. It ignores its
+    /// arguments for the lanes.
     pub(crate) interrupted_without_keys: String,
     /// Sets `is_behind` on messages that queue behind a waiting message with their ordering key, so that later dequeues
-    /// don't scan them. Arguments: `HintsArguments`, then the [`LowerBounds`]. Returns the number of messages flagged.
+    /// don't scan them. Arguments: the lane, `HintsArguments`, then the [`LowerBounds`]. Returns the number of messages
+    /// flagged.
     pub(crate) set_hints: String,
     /// Runs after a dequeue, and makes the next message of each leased ordering key visible to later dequeues. If
     /// another transaction is using a key, undoes the new leases for that key instead, and returns the key.
@@ -94,21 +89,57 @@ pub(crate) struct TakeSql {
     pub(crate) sweep: String,
 }
 
+/// The statements that can scan several lanes at once. Their first arguments are the group and the [lanes](Listing).
+#[derive(Debug)]
+pub(crate) struct LaneScans {
+    /// Cheaply checks whether any message is due. Further argument: the earliest lease expiry to scan. Returns a
+    /// `probe_row`.
+    pub(crate) probe: String,
+    /// Returns a row if a waiting message is due and not locked by another transaction.
+    pub(crate) any_unlocked: String,
+    /// A cheaper dequeue of waiting messages. It leases nothing if the group has ordering keys, the batch exceeds the
+    /// byte limit, or a running message's lease has expired.
+    ///
+    /// Further arguments: `WithoutKeysArguments`, then the earliest lease expiry to scan. Returns a `without_keys_row`
+    /// per leased message.
+    pub(crate) waiting_without_keys: String,
+}
+
+impl LaneScans {
+    fn new(names: &Names, listing: Listing) -> Self {
+        let pending = &names.pending;
+        let lowest = LowerBounds::from_argument(names, WithoutKeysPlaceholders::ALL.bounds);
+        // The server runs the subquery lane by lane, and stops at the outer `LIMIT`. Sorting the result would make it
+        // lock every lane's quota.
+        let unlocked = format!(
+            "SELECT due.* FROM {asked}, LATERAL ({lockable} FROM {ready} LIMIT asked.quota FOR UPDATE SKIP LOCKED) AS due",
+            asked = listing.asked(),
+            lockable = lockable(),
+            ready = ready(pending, "now()"),
+        );
+        let obstacles = format!("{}, {}", has_keys(pending, &lowest), is_any(&lowest.expired("now()")));
+        let due = format!("{unlocked} LIMIT {}", WithoutKeysPlaceholders::ALL.limit);
+        Self {
+            probe: probe(
+                pending,
+                listing,
+                &LowerBounds::from_argument(names, Placeholder::LANES.next()),
+            ),
+            any_unlocked: format!("SELECT bytes::bigint FROM ({unlocked} LIMIT 1) AS first"),
+            waiting_without_keys: take_without_keys(pending, &due, &obstacles, &lowest),
+        }
+    }
+}
+
 impl TakeSql {
     pub(super) fn new(names: &Names) -> Self {
         let pending = &names.pending;
         let lowest = |argument| LowerBounds::from_argument(names, argument);
-        let without_keys = lowest(WithoutKeysPlaceholders::ALL.bounds);
-        let interrupted = is_any_due(pending, "running", &without_keys);
-        let keys = has_keys(pending, &without_keys);
-        let unless =
-            |state, obstacles: &[&str]| take_without_keys(pending, state, &obstacles.join(", "), &without_keys);
         Self {
-            probe: probe(pending, &lowest(Placeholder::GROUP.next())),
-            any_unlocked: any_unlocked(pending, &lowest(Placeholder::GROUP.next())),
+            one_lane: LaneScans::new(names, Listing::One),
+            many_lanes: LaneScans::new(names, Listing::Many),
             take: take(pending, &lowest(TakePlaceholders::ALL.bounds)),
-            waiting_without_keys: unless("waiting", &[&keys, &interrupted]),
-            interrupted_without_keys: unless("running", &[&keys]),
+            interrupted_without_keys: interrupted_without_keys(pending, &lowest(WithoutKeysPlaceholders::ALL.bounds)),
             set_hints: set_hints(pending, &lowest(HintsPlaceholders::ALL.bounds)),
             hand_over: hand_over(pending, &running_among_all(pending)),
             hand_over_within_bounds: hand_over(pending, &running_by_key(names)),
@@ -123,24 +154,28 @@ const BYTES: &str = "octet_length(payload) + greatest(octet_length(headers) + oc
 
 /// The columns needed to decide whether to lease a message. `place` is the row's `ctid`, and `bytes` comes from
 /// `octet_length`, which doesn't load the payload.
-const CANDIDATE_COLUMNS: &str = "place, event_id, ordering_key, position, state, bytes";
+const CANDIDATE_COLUMNS: &str = "place, event_id, ordering_key, position, state, lane, bytes";
 
-/// Returns a query for the first `limit` due messages in `state`. Each row has the [`CANDIDATE_COLUMNS`], and the state
-/// of the preceding message with the same ordering key.
-fn due(pending: &str, state: &str, limit: &str, lowest: &LowerBounds<'_>) -> String {
+/// Returns a query for the messages `p` in the `FROM ... ORDER BY` fragment `due`. Each row has the
+/// [`CANDIDATE_COLUMNS`], and the state of the preceding message with the same ordering key.
+fn candidates(pending: &str, due: &str, lowest: &LowerBounds<'_>) -> String {
     format!(
-        "SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, {BYTES} AS bytes,
+        "SELECT p.ctid AS place, p.event_id, p.ordering_key, p.position, p.state, p.lane, {BYTES} AS bytes,
              p.available_at, CASE WHEN p.ordering_key IS NOT NULL THEN ({previous}) END AS state_in_front
-         FROM {ready} LIMIT {limit}",
+         FROM {due}",
         previous = previous(pending, "q.state", &lowest.position("p.ordering_key")),
-        ready = due_now(pending, state, lowest),
     )
 }
 
-/// Returns a `FROM ... ORDER BY` fragment for the due messages `p` in `state`, in due order. It omits messages flagged
-/// `is_behind`, which wait for an earlier message with their ordering key.
-fn due_now(pending: &str, state: &str, lowest: &LowerBounds<'_>) -> String {
-    ready(pending, state, &lowest.time(state), "now()")
+/// Returns the [`candidates`] query for the first `limit` due messages in the statement's only lane.
+fn candidates_in_lane(pending: &str, limit: Placeholder, lowest: &LowerBounds<'_>) -> String {
+    let due = format!("{}, {} LIMIT {limit}", Listing::One.asked(), ready(pending, "now()"));
+    candidates(pending, &due, lowest)
+}
+
+/// Returns the `SELECT` list for the messages `p` that a dequeue without ordering keys locks.
+fn lockable() -> String {
+    format!("SELECT p.ctid AS place, p.ordering_key, {BYTES} AS bytes")
 }
 
 /// Returns an expression that tries to lock the row at `ctid` if `condition` holds. It is true if the lock was acquired
@@ -156,18 +191,19 @@ fn lock_if(pending: &str, condition: &str, ctid: &str) -> String {
 /// item `p` with each key's last leased message.
 ///
 /// The query only returns messages that later dequeues could miss. Such a message is either hidden by its `is_behind`
-/// flag, or due before `time` and so possibly earlier than where their scans start.
-fn successors_behind(pending: &str, last_leased: &str, time: &str) -> String {
+/// flag, or possibly due earlier than where their scans start. Those in `lane` start no later than `time`, and those in
+/// other lanes no later than now.
+fn successors_behind(pending: &str, last_leased: &str, lane: Placeholder, time: &str) -> String {
     let next = next_waiting(pending, "true");
     format!(
-        "SELECT next.event_id, next.is_behind, p.ordering_key FROM {last_leased}, LATERAL ({next}) AS next
-         WHERE next.is_behind OR next.available_at < {time}"
+        "SELECT next.event_id, next.is_behind, next.lane, p.ordering_key FROM {last_leased}, LATERAL ({next}) AS next
+         WHERE next.is_behind OR next.available_at < CASE WHEN next.lane = {lane} THEN {time} ELSE clock_timestamp() END"
     )
 }
 
-/// Returns an expression that is true if any message in `state` is due, and NULL otherwise.
-fn is_any_due(pending: &str, state: &str, lowest: &LowerBounds<'_>) -> String {
-    format!("(SELECT true FROM {} LIMIT 1)", due_now(pending, state, lowest))
+/// Returns an expression that is true if the `FROM` fragment `messages` has a row, and NULL otherwise.
+fn is_any(messages: &str) -> String {
+    format!("(SELECT true FROM {messages} LIMIT 1)")
 }
 
 /// Returns an expression that is true if a waiting or running message has an ordering key, and NULL otherwise.
@@ -182,17 +218,24 @@ fn has_keys(pending: &str, lowest: &LowerBounds<'_>) -> String {
     )
 }
 
-fn probe(pending: &str, lowest: &LowerBounds<'_>) -> String {
-    let [waiting, running] = ["waiting", "running"].map(|state| is_any_due(pending, state, lowest));
-    format!(
-        "SELECT CASE WHEN {running} THEN 'running' WHEN {waiting} THEN 'waiting' END, coalesce({}, false)::text",
-        has_keys(pending, lowest)
-    )
+/// Returns a `text` expression that says whether a named lane has waiting messages. Like [`has_keys`], it skips the
+/// search if `lowest` is set, and is then false.
+fn has_named_lanes(pending: &str, lowest: &LowerBounds<'_>) -> String {
+    let last = last_named(pending, "true");
+    format!("(CASE WHEN {} THEN {last} END IS NOT NULL)::text", lowest.is_absent())
 }
 
-fn any_unlocked(pending: &str, lowest: &LowerBounds<'_>) -> String {
-    let due = due_now(pending, "waiting", lowest);
-    format!("SELECT p.event_id FROM {due} LIMIT 1 FOR UPDATE SKIP LOCKED")
+fn probe(pending: &str, listing: Listing, lowest: &LowerBounds<'_>) -> String {
+    format!(
+        "SELECT ({interrupted} IS TRUE)::text,
+             (SELECT coalesce(string_agg(number::text, ' '), '') FROM {asked} WHERE {is_due}),
+             ({has_keys} IS TRUE)::text, {has_named_lanes}",
+        interrupted = is_any(&lowest.expired("now()")),
+        asked = listing.asked(),
+        is_due = is_any(&ready(pending, "now()")),
+        has_keys = has_keys(pending, lowest),
+        has_named_lanes = has_named_lanes(pending, lowest),
+    )
 }
 
 fn take(pending: &str, lowest: &LowerBounds<'_>) -> String {
@@ -203,28 +246,30 @@ fn take(pending: &str, lowest: &LowerBounds<'_>) -> String {
         lease_micros,
         skipped_keys,
         max_bytes,
-        isolates,
         scan_limit,
         ..
     } = TakePlaceholders::ALL;
+    let lane = Placeholder::GROUP.next();
+    let quota = lane.next();
     let can_run = format!("ordering_key IS NULL OR (state_in_front IS NULL AND ordering_key <> ALL ({skipped_keys}))");
     let lock_head = lock_if(pending, &can_run, "seen.place");
     let lock_follower = lock_if(
         pending,
-        &format!("q.available_at <= now() AND (q.state = 'waiting' OR {isolates} = 0)"),
+        "q.available_at <= now() AND q.state = p.state AND q.lane = p.lane",
         "q.ctid",
     );
     let successors = successors_behind(
         pending,
         "(SELECT ordering_key, max(position) AS position FROM chosen WHERE ordering_key IS NOT NULL GROUP BY 1) p",
+        lane,
         FIRST_DUE_AT,
     );
     format!(
         "WITH interrupted AS MATERIALIZED (
-             SELECT {CANDIDATE_COLUMNS} FROM ({running} OFFSET 0) AS seen WHERE {lock_head}
-             LIMIT CASE {isolates} WHEN 1 THEN least({limit}, 1) ELSE {limit} END
+             SELECT {CANDIDATE_COLUMNS} FROM ({running} OFFSET 0) AS seen WHERE {lock_head} LIMIT {limit}
          ), room AS MATERIALIZED (
-             SELECT CASE WHEN {isolates} = 1 AND count(*) > 0 THEN 0 ELSE {limit} - count(*) END AS room FROM interrupted
+             SELECT CASE count(*) WHEN 0 THEN least({limit}, {quota}) ELSE 0 END AS room,
+                 CASE count(*) WHEN 0 THEN least({limit}, {quota}) ELSE {limit} END AS total FROM interrupted
          ), seen AS MATERIALIZED (
              -- The server only reads as many of these as the other queries ask for.
              SELECT *, row_number() OVER () AS number FROM ({waiting}) AS due
@@ -236,12 +281,12 @@ fn take(pending: &str, lowest: &LowerBounds<'_>) -> String {
              -- The keys share what is left of the limit. Each stops at its first message that is locked or not due.
              SELECT follower.* FROM firsts p, LATERAL (
                  SELECT *, bool_and(is_ours) OVER (ORDER BY position ROWS UNBOUNDED PRECEDING) AS has_no_gap FROM (
-                     SELECT q.ctid AS place, q.event_id, q.ordering_key, q.position, q.state,
+                     SELECT q.ctid AS place, q.event_id, q.ordering_key, q.position, q.state, q.lane,
                          {BYTES} AS bytes, {lock_follower} IS TRUE AS is_ours
                      FROM {same_key} AND q.position > p.position ORDER BY q.position LIMIT {per_key} - 1) AS queued
              ) AS follower
              WHERE p.ordering_key IS NOT NULL AND follower.has_no_gap
-             LIMIT (SELECT room FROM room) - (SELECT count(*) FROM heads)
+             LIMIT (SELECT total FROM room) - (SELECT count(*) FROM firsts)
          ), chosen AS MATERIALIZED (
              SELECT {CANDIDATE_COLUMNS} FROM (
                  SELECT *, sum(bytes) OVER (ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before
@@ -260,31 +305,41 @@ fn take(pending: &str, lowest: &LowerBounds<'_>) -> String {
          ), summary AS MATERIALIZED (
              SELECT count(*) AS looked_at, count(*) FILTER (
                      WHERE state_in_front = 'waiting' AND event_id NOT IN (SELECT event_id FROM chosen)) AS unhinted,
-                 pg_relation_size({relation}), {first_due_at} AS front
+                 pg_relation_size({relation}), {first_due_at} AS front, {has_named_lanes}
              FROM (SELECT event_id, state_in_front FROM seen LIMIT (
                  SELECT CASE WHEN count(*) = (SELECT room FROM room) THEN coalesce(max(number), 0) END FROM heads)) AS read
          )
          SELECT taken.*, summary.* FROM summary LEFT JOIN taken ON true",
-        running = due(pending, "running", "ALL", lowest),
-        waiting = due(pending, "waiting", &scan_limit.to_string(), lowest),
+        running = candidates(pending, &lowest.expired("now()"), lowest),
+        has_named_lanes = has_named_lanes(pending, lowest),
+        waiting = candidates_in_lane(pending, scan_limit, lowest),
         first_due_at = ticks(FIRST_DUE_AT), is_unbounded = lowest.is_absent(),
         same_key = queue(pending, "= p.ordering_key"),
-        clear = update_unlocked(pending, &bring_forward(FIRST_DUE_AT), &by_id(&format!("SELECT event_id FROM ({successors}) AS successors"))),
+        clear = update_unlocked(pending, &bring_forward(FIRST_DUE_AT), &by_id(&format!("SELECT event_id FROM ({successors}) AS successors WHERE lane = {lane}"))),
         lease = lease(pending, lease_micros, "SELECT place FROM chosen"),
         relation = regclass(pending),
     )
 }
 
-/// Returns a dequeue statement for groups without ordering keys.
+fn interrupted_without_keys(pending: &str, lowest: &LowerBounds<'_>) -> String {
+    let due = format!(
+        "{} FROM {} LIMIT {} FOR UPDATE SKIP LOCKED",
+        lockable(),
+        lowest.expired("now()"),
+        WithoutKeysPlaceholders::ALL.limit
+    );
+    take_without_keys(pending, &due, &has_keys(pending, lowest), lowest)
+}
+
+/// Returns a dequeue statement for groups without ordering keys. The query `due` locks the messages to lease.
 ///
 /// `obstacles` is a comma-separated list of SQL checks, such as "some message has an ordering key". The statement
 /// leases nothing unless they are all NULL.
 ///
 /// After locking its rows, the statement checks that none has an ordering key. A concurrent update may have added one
 /// since the statement began.
-fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &LowerBounds<'_>) -> String {
+fn take_without_keys(pending: &str, due: &str, obstacles: &str, lowest: &LowerBounds<'_>) -> String {
     let WithoutKeysPlaceholders {
-        limit,
         lease_micros,
         max_bytes,
         ..
@@ -294,11 +349,8 @@ fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &Lower
              THEN (SELECT count(ordering_key) = 0 AND sum(bytes) <= {max_bytes} FROM due) END"
     );
     format!(
-        "WITH due AS MATERIALIZED (
-             SELECT p.ctid AS place, p.ordering_key, {BYTES} AS bytes FROM {ready}
-             LIMIT {limit} FOR UPDATE SKIP LOCKED
-         ) {lease}, (SELECT pg_relation_size({relation}))",
-        ready = due_now(pending, state, lowest),
+        "WITH due AS MATERIALIZED ({due}) {lease}, (SELECT pg_relation_size({relation})), {has_named_lanes}",
+        has_named_lanes = has_named_lanes(pending, lowest),
         lease = lease(pending, lease_micros, &ctids),
         relation = regclass(pending),
     )
@@ -311,7 +363,7 @@ fn take_without_keys(pending: &str, state: &str, obstacles: &str, lowest: &Lower
 fn lease(pending: &str, micros: Placeholder, ctids: &str) -> String {
     let token = next_token(&format!("(SELECT {CLOCK})"));
     format!(
-        "UPDATE {pending} p SET state = 'running', attempts = p.attempts + 1, token = {token},
+        "UPDATE {pending} p SET state = 'running', token = {token},
              available_at = (SELECT clock_timestamp() + {micros} * interval '1 microsecond'), is_behind = false
          WHERE p.ctid = ANY (ARRAY({ctids})) RETURNING {COLUMNS}, p.headers, p.payload, p.position,
              {HAS_STANDBYS}"
@@ -339,7 +391,7 @@ fn set_hints(pending: &str, lowest: &LowerBounds<'_>) -> String {
              RETURNING 1
          )
          SELECT count(*) FROM hinted",
-        waiting = due(pending, "waiting", &scan_limit.to_string(), lowest),
+        waiting = candidates_in_lane(pending, scan_limit, lowest),
         previous = previous(pending, "q.ctid AS place, q.state", &lowest.position("p.ordering_key")),
         lock_witness = lock_if(pending, "places <> ARRAY[witness]", "keys.witness"),
         lock_behind = lock_if(pending, "true", "behind.place"),
@@ -351,9 +403,9 @@ fn set_hints(pending: &str, lowest: &LowerBounds<'_>) -> String {
 fn running_among_all(pending: &str) -> String {
     let HandOverPlaceholders { keys, .. } = HandOverPlaceholders::ALL;
     format!(
-        "SELECT p.event_id, p.ordering_key, p.token FROM {pending} p
-         WHERE p.consumer_group {POSIX} = $1 AND p.state {POSIX} = 'running' AND NOT p.is_behind
-             AND (p.ordering_key IN (SELECT unnest({keys}))) IS TRUE"
+        "SELECT p.event_id, p.ordering_key, p.token FROM {}
+             AND (p.ordering_key IN (SELECT unnest({keys}))) IS TRUE",
+        running(pending)
     )
 }
 
@@ -391,6 +443,7 @@ fn hand_over(pending: &str, running: &str) -> String {
         keys,
         last_positions,
         interrupted,
+        lane,
         first_due_at,
         has_bounds,
         ..
@@ -408,7 +461,7 @@ fn hand_over(pending: &str, running: &str) -> String {
              SELECT ordering_key FROM rivals WHERE event_id NOT IN (SELECT event_id FROM revoked)
              UNION SELECT ordering_key FROM successors WHERE (is_behind OR {has_bounds} = 1) AND event_id NOT IN (SELECT event_id FROM cleared)
          ), undone AS (
-             UPDATE {pending} p SET attempts = p.attempts - 1, token = 0, available_at = clock_timestamp(),
+             UPDATE {pending} p SET token = 0, available_at = clock_timestamp(),
                  state = CASE WHEN p.event_id = ANY ({interrupted}::uuid[]) THEN 'running' ELSE 'waiting' END
              FROM {LEASES} WHERE EXISTS (SELECT FROM busy) AND {has_leased_id}
                  AND (p.token = lease.token AND p.ordering_key IN (SELECT ordering_key FROM busy)) IS TRUE
@@ -419,6 +472,7 @@ fn hand_over(pending: &str, running: &str) -> String {
         successors = successors_behind(
             pending,
             &format!("(SELECT unnest({keys}::text[]) COLLATE \"C\" AS ordering_key, unnest({last_positions}::bigint[]) AS position) p"),
+            lane,
             &timestamp(&first_due_at.to_string()),
         ),
         // Make the next message due no earlier than now. `first_due_at` isn't enough, because other dequeues may

@@ -4,6 +4,8 @@
 //! The function bodies are templates for PostgreSQL's `format`, because only the server knows which schemas the tables
 //! are in. The installed functions use qualified names, and so work with any `search_path`.
 
+use std::fmt::Write as _;
+
 use inbox_core::MessageId;
 
 use super::setup::{Step, block};
@@ -12,7 +14,10 @@ use crate::schema::catalog::schema_of;
 use crate::schema::{Names, literal, regclass};
 
 /// Increment this when a function changes, so that `setup` replaces the installed functions.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
+
+/// The argument types of version 1, which had no priority. `{payload}` is `bytea` or `text`.
+const OLD_ARGUMENTS: &str = "text, text, text, {payload}, text, jsonb, interval";
 
 /// A regex for hex-encoded UTF-8 that contains only whitespace, as Rust defines it. Matching bytes makes the result
 /// independent of the locale.
@@ -39,29 +44,82 @@ pub(crate) fn install_functions(names: &Names) -> Step {
         )
     };
     let mut statements = create(&message_id, "id text) RETURNS uuid STABLE", &message_id_body());
-    for (name, body, for_text) in [(&enqueue, enqueue_body(), "%4$s"), (&send, SEND.into(), "%5$s")] {
-        statements += &create(name, &signature("bytea"), &body);
-        statements += &create(name, &signature("text"), &WITH_TEXT.replace("{function}", for_text));
+    for (suffix, body, for_text) in [("enqueue", enqueue_body(), "%4$s"), ("send", SEND.into(), "%5$s")] {
+        let name = function(suffix);
+        for (payload, body) in [("bytea", body), ("text", WITH_TEXT.replace("{function}", for_text))] {
+            statements += &create(&name, &signature(payload), &body);
+            statements += &supersede(&name, payload, &names.bare_sibling(&format!("{suffix}_v1")));
+        }
     }
-    let signature = format!("{message_id} || '(text)'");
-    let comment = format!("'inbox-pattern functions {VERSION} for ' || {records} || ' and ' || {pending}");
+    // A program that knows only version 1 reinstalls its functions unless it finds its own comment on `message_id`.
+    // Calls without a priority would then be ambiguous.
+    let comments = [
+        (format!("{message_id} || '(text)'"), 1),
+        (
+            format!("{enqueue} || '({}, text)'", OLD_ARGUMENTS.replace("{payload}", "bytea")),
+            VERSION,
+        ),
+    ];
+    let mut are_outdated = Vec::new();
+    for (signature, version) in comments {
+        let comment = format!("'inbox-pattern functions {version} for ' || {records} || ' and ' || {pending}");
+        are_outdated.push(format!(
+            "obj_description(to_regprocedure({signature}), 'pg_proc') IS DISTINCT FROM {comment}"
+        ));
+        let _ = writeln!(
+            statements,
+            "EXECUTE 'COMMENT ON FUNCTION ' || {signature} || ' IS ' || quote_literal({comment});"
+        );
+    }
     Step {
         name: "installing the SQL functions",
         is_needed: format!(
-            "{} IS NOT NULL AND obj_description(to_regprocedure({signature}), 'pg_proc') IS DISTINCT FROM {comment}",
-            regclass(&names.pending)
+            "{} IS NOT NULL AND ({})",
+            regclass(&names.pending),
+            are_outdated.join("\nOR ")
         ),
         chunk: None,
-        statements: block(&format!(
-            "{statements}EXECUTE 'COMMENT ON FUNCTION ' || {signature} || ' IS ' || quote_literal({comment});"
-        )),
+        statements: block(statements.trim_end()),
     }
+}
+
+/// Returns PL/pgSQL that hands the owner and the privileges of a version 1 function to its successor, if that old
+/// function exists. Both have the same `name`, so we then rename the old one to `retired`.
+///
+/// Dropping it instead would make running calls fail, and is impossible if a view depends on it.
+fn supersede(name: &str, payload: &str, retired: &str) -> String {
+    let arguments = OLD_ARGUMENTS.replace("{payload}", payload);
+    format!(
+        "\
+DECLARE
+    former regprocedure := to_regprocedure({name} || '({arguments})');
+    successor regprocedure := to_regprocedure({name} || '({arguments}, text)');
+    command text;
+BEGIN
+    IF former IS NOT NULL THEN
+        EXECUTE format('ALTER FUNCTION %s OWNER TO %s', successor, (SELECT proowner::regrole FROM pg_proc WHERE oid = former));
+        FOR command IN
+            SELECT format(CASE WHEN oid = successor THEN 'REVOKE ALL ON FUNCTION %s FROM %s'
+                    WHEN is_grantable THEN 'GRANT EXECUTE ON FUNCTION %s TO %s WITH GRANT OPTION'
+                    ELSE 'GRANT EXECUTE ON FUNCTION %s TO %s' END,
+                successor, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
+            FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+            WHERE oid IN (former, successor) ORDER BY oid = former
+        LOOP
+            EXECUTE command;
+        END LOOP;
+        EXECUTE format('ALTER FUNCTION %s RENAME TO %s', former, {retired});
+    END IF;
+END;
+",
+        retired = literal(retired),
+    )
 }
 
 fn signature(payload: &str) -> String {
     format!(
         "consumer_group text, id text, subject text, payload {payload}, ordering_key text DEFAULT NULL, \
-         headers jsonb DEFAULT NULL, delay interval DEFAULT NULL) RETURNS boolean"
+         headers jsonb DEFAULT NULL, delay interval DEFAULT NULL, priority text DEFAULT NULL) RETURNS boolean"
     )
 }
 
@@ -117,6 +175,8 @@ BEGIN
         RAISE null_value_not_allowed USING MESSAGE = 'inbox: the subject or the payload is NULL; pass an empty one instead';
     ELSIF delay NOT BETWEEN interval '0' AND interval '100 years' THEN
         RAISE invalid_parameter_value USING MESSAGE = 'inbox: the delay is negative, or longer than 100 years';
+    ELSIF priority NOT IN ('high', 'normal', 'low') THEN
+        RAISE invalid_parameter_value USING MESSAGE = 'inbox: the priority must be high, normal or low';
     ELSIF jsonb_typeof(headers) <> 'object' OR jsonb_path_exists(headers, 'strict $.* ? (@.type() != \"string\")', silent => true) THEN
         RAISE invalid_parameter_value USING MESSAGE = 'inbox: the headers must be a JSON object whose values are strings';
     END IF;
@@ -132,9 +192,9 @@ BEGIN
         INSERT INTO %1$s (event_id, consumer_group) VALUES (the_id, the_group) ON CONFLICT (event_id, consumer_group) DO NOTHING;
         IF FOUND THEN
             INSERT INTO %2$s AS p (consumer_group, event_id, state, attempts, token, message_id, subject, headers, payload,
-                available_at, ordering_key)
+                available_at, ordering_key, lane, is_enqueued)
             VALUES (the_group, the_id, 'waiting', 0, 0, $2, $3, the_headers, $4,
-                clock_timestamp() + coalesce($7, interval '0'), the_key)
+                clock_timestamp() + coalesce($7, interval '0'), the_key, coalesce(nullif($8, 'normal'), ''), true)
             {REPLACE}
             {UNLESS_LEASED};
             IF FOUND THEN
@@ -172,12 +232,12 @@ BEGIN
             AND (lower(key COLLATE \"C\") <> 'inbox-key' OR ordering_key IS NULL);
     END IF;
     headers := coalesce(headers, '{}') || jsonb_strip_nulls(jsonb_build_object('Inbox-Outbox', outbox, 'Inbox-Key', ordering_key));
-    RETURN %4$s(outbox, id, subject, payload, ordering_key, headers, delay);
+    RETURN %4$s(outbox, id, subject, payload, ordering_key, headers, delay, priority);
 END
 ";
 
 const WITH_TEXT: &str = "
 BEGIN
-    RETURN {function}(consumer_group, id, subject, convert_to(payload, 'UTF8'), ordering_key, headers, delay);
+    RETURN {function}(consumer_group, id, subject, convert_to(payload, 'UTF8'), ordering_key, headers, delay, priority);
 END
 ";

@@ -7,9 +7,9 @@ use std::fmt::Write as _;
 
 use inbox_core::SchemaVersion;
 
-use super::indexes::Index;
+use super::indexes::{Index, drop_old_indexes};
 use crate::schema::catalog::{
-    VERSION_COMMENT, has_checkpoints, has_hint, has_old_records, has_running_index, saved_version, schema_of,
+    VERSION_COMMENT, has_checkpoints, has_hint, has_lanes, has_old_records, has_running_index, saved_version, schema_of,
 };
 use crate::schema::{Names, literal, regclass};
 
@@ -47,6 +47,7 @@ impl SetupSql {
             create_records(names, partitions),
             create_pending(names),
             add_hint(names),
+            add_lanes(names),
             move_dead_letters(names),
             // This step locks the records table until commit. It comes last, so that the lock is brief even if the user
             // runs the whole script in one transaction.
@@ -153,13 +154,13 @@ CREATE INDEX IF NOT EXISTS {purge_index} ON {table}
 /// Creates the table of pending messages, and its indexes.
 ///
 /// - The `position` column is the order in which messages were stored.
+/// - `is_enqueued` says that the message's record was written together with its row.
 /// - The `list` index has a low fill factor. Dequeuing a message updates its row, which adds a second index entry.
 ///
 /// Tables created by earlier releases have slightly different indexes, which only affects performance:
 ///
 /// - `list` has the default fill factor.
 /// - `due` also covers waiting and running messages.
-/// - They have an `order` index, which no query needs.
 fn create_pending(names: &Names) -> Step {
     let pending = &names.pending;
     Step {
@@ -186,16 +187,21 @@ CREATE TABLE IF NOT EXISTS {pending} (
     headers        text NOT NULL DEFAULT '[]',
     payload        bytea NOT NULL DEFAULT '',
     is_behind      boolean NOT NULL DEFAULT false,
+    is_enqueued    boolean NOT NULL DEFAULT false,
+    lane           text COLLATE \"C\" NOT NULL DEFAULT '',
+    notes          text NOT NULL DEFAULT '',
     PRIMARY KEY (event_id, consumer_group)
 );
 {due_index}
 {list_index}
-{indexes_for_take}
+{due_time_indexes}
+{queued_index}
 {index_running}
 {save_version}",
             due_index = Index::Due.create(names),
             list_index = Index::List.create(names),
-            indexes_for_take = indexes_for_take(names),
+            due_time_indexes = due_time_indexes(names),
+            queued_index = Index::Queued.create(names),
             // Create this index now, although a later step would add it. In between, `setup` inserts test rows and
             // rolls them back. Building an index after that would update the table's statistics, and the planner would
             // assume that the table stays empty.
@@ -230,8 +236,8 @@ fn create_checkpoints(names: &Names) -> Step {
     }
 }
 
-fn indexes_for_take(names: &Names) -> String {
-    format!("{}\n{}", Index::Ready.create(names), Index::Queued.create(names))
+fn due_time_indexes(names: &Names) -> String {
+    format!("{}\n{}", Index::Ready.create(names), Index::Expiry.create(names))
 }
 
 fn index_running(names: &Names) -> Step {
@@ -247,7 +253,7 @@ fn index_running(names: &Names) -> Step {
 ///
 /// - Adds the `is_behind` flag, for messages that wait behind another with the same ordering key. It starts as false,
 ///   and consumers set it later as they encounter such messages.
-/// - Adds the indexes that consumers use to find due messages.
+/// - Adds the index of each ordering key's messages.
 /// - Shortens long ordering keys, in the same way as `stored_ordering_key`.
 fn add_hint(names: &Names) -> Step {
     let pending = &names.pending;
@@ -258,13 +264,47 @@ fn add_hint(names: &Names) -> Step {
         statements: format!(
             "\
 ALTER TABLE {pending} ADD COLUMN is_behind boolean NOT NULL DEFAULT false;
-{indexes_for_take}
+{queued_index}
 UPDATE {pending}
     SET ordering_key = left(ordering_key, 100) || '#' || encode(sha256(convert_to(ordering_key, 'UTF8')), 'hex')
     WHERE octet_length(ordering_key) > 2000;
 {save_version}",
-            indexes_for_take = indexes_for_take(names),
+            queued_index = Index::Queued.create(names),
             save_version = save_version(pending),
+        ),
+    }
+}
+
+/// Migrates the pending table from schema version 3. It rewrites no row, because the new columns have constant defaults.
+///
+/// Programs of that version may still be running. They can go on claiming and enqueuing, but must not dequeue, because
+/// they would ignore lanes and leave stale notes. A newer version in the table's comment would make them stop with a
+/// schema error, and so would a violated constraint. We therefore leave the comment alone, and add a trigger whose error
+/// they treat as an outage.
+///
+/// - Only an old dequeue both counts an attempt and issues a new lease on a waiting or running message.
+/// - Today's dequeue doesn't assign `attempts`, so the server doesn't evaluate the condition for it. A `BEFORE` trigger
+///   would still lock each row again.
+/// - The condition itself raises the error, by reading an unknown setting. The trigger's function never runs, and is a
+///   built-in one so that a dump of only the tables can be restored.
+fn add_lanes(names: &Names) -> Step {
+    let pending = &names.pending;
+    Step {
+        name: "adding lanes",
+        is_needed: format!("NOT {}", has_lanes(names)),
+        chunk: None,
+        statements: format!(
+            "\
+ALTER TABLE {pending} ADD COLUMN is_enqueued boolean NOT NULL DEFAULT false,
+    ADD COLUMN lane text COLLATE \"C\" NOT NULL DEFAULT '', ADD COLUMN notes text NOT NULL DEFAULT '';
+{drop_old_indexes}{due_time_indexes}
+CREATE TRIGGER lock_out_old_consumers AFTER UPDATE OF attempts ON {pending} FOR EACH ROW
+    WHEN (CASE WHEN OLD.state IN ('waiting', 'running') AND NEW.state = 'running'
+            AND NEW.attempts = OLD.attempts + 1 AND NEW.token > OLD.token
+        THEN current_setting('inbox: the tables have schema version 4; upgrade this program to process messages') = '' END)
+    EXECUTE FUNCTION suppress_redundant_updates_trigger();",
+            drop_old_indexes = block(&drop_old_indexes(names)),
+            due_time_indexes = due_time_indexes(names),
         ),
     }
 }

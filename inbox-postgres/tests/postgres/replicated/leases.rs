@@ -16,10 +16,10 @@ use crate::support::driver::{Driver, Sqlx, for_each_driver};
 
 const LEASE: Duration = Duration::from_hours(1);
 
-/// Returns the attempts of the messages that it has got.
-async fn take<D: Driver>(inbox: &Inbox<PostgresInbox<D>>) -> Result<Vec<u32>> {
+/// Returns the previous states of the messages that it has got.
+async fn take<D: Driver>(inbox: &Inbox<PostgresInbox<D>>) -> Result<Vec<PendingState>> {
     let taken = inbox.store().take(inbox.group(), 10, LEASE).await?;
-    Ok(taken.iter().map(|pending| pending.message.attempt).collect())
+    Ok(taken.iter().map(|pending| pending.state).collect())
 }
 
 /// Commits a message as if its wait for the standby had been cancelled.
@@ -42,7 +42,7 @@ async fn assert_nothing_is_leased<D: Driver>(inbox: &Inbox<PostgresInbox<D>>) {
 }
 
 async fn assert_first_attempts<D: Driver>(inbox: &Inbox<PostgresInbox<D>>, messages: usize) {
-    assert_eq!(take(inbox).await.unwrap(), vec![1; messages]);
+    assert_eq!(take(inbox).await.unwrap(), vec![PendingState::Waiting; messages]);
     let acquired = inbox.store().acquire(&inbox.key(id()), LEASE).await.unwrap();
     assert!(
         matches!(acquired, Acquired::Leased(lease) if lease.attempt == 1),
