@@ -11,12 +11,13 @@
 //! | `m`, id, 1 | a lease renewal: the fencing token and the new expiry |
 //! | `m`, id, 2 | the headers as JSON, a newline, and the payload |
 //! | `h`, queue | the holders: ids of the messages leased by the last dequeue from this queue |
-//! | `q`, queue, the pending message's creation time, id | the byte 0 |
+//! | `q`, queue, the pending message's creation time, id | the byte 0, then the message's lane |
 //! | `c`, name | the byte 0, then a checkpoint's text |
 //! | an [`Index`] tag, a time, an eight-byte tiebreaker, id | depends on the [`Index`] |
+//! | `o`, [lane](Keys::due), a time, an eight-byte tiebreaker, id | as in [`Index::Due`], for a named lane |
 //!
 //! A *queue* holds the messages that share an ordering key, and is identified by that key's SHA-256 hash. A *hint* is
-//! an [`Index::Due`] entry that tells the next dequeue to check a queue. It has a nonce in place of the id.
+//! an entry in a lane's due index that tells the next dequeue to check a queue. It has a nonce in place of the id.
 
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
@@ -32,7 +33,19 @@ use sha2::{Digest, Sha256};
 use crate::Entry;
 
 pub(crate) const VERSION_KEY: &[u8] = &[0];
-pub(crate) const VERSION: &[u8] = &[1];
+pub(crate) const VERSION: &[u8] = &[4];
+/// The format without lanes and notes. Its entries are valid in the current format.
+pub(crate) const PREVIOUS_VERSION: &[u8] = &[1];
+
+/// The maximum key length that [`KeyValue`](crate::KeyValue) promises to databases.
+const MAX_KEY_BYTES: usize = 400;
+
+/// The tag of the named lanes' due indexes. It directly follows [`Index::Renewed`], so that a dequeue's scan of that
+/// index also finds out whether named lanes exist.
+const NAMED_LANES: u8 = Index::Renewed as u8 + 1;
+
+/// The bytes that end the key of an index entry: a time, a tiebreaker and an id.
+const ENTRY_BYTES: usize = 32;
 
 /// The prefix shared by the keys of all consumer groups.
 pub(crate) const GROUPS: &[u8] = &[1];
@@ -56,7 +69,7 @@ pub(crate) enum Index {
     Age = b'a',
     /// All pending messages, by creation time. The value is the name of the message's state.
     List = b'l',
-    /// Waiting messages without an ordering key, by due time.
+    /// The default lane's waiting messages without an ordering key, by due time.
     ///
     /// Waiting messages with an ordering key are not listed one by one. For those, this index holds *hints*. A hint's
     /// value names an ordering key's queue, and its time says when a dequeue should check that queue.
@@ -142,6 +155,48 @@ impl Keys<'_> {
         self.before(index, start).end..self.index(index).end
     }
 
+    /// Returns the key range of a lane's due index.
+    ///
+    /// A named lane's bytes are [inverted](invert) and followed by 255, so that an ascending scan returns the names in
+    /// descending order. Some databases, such as etcd, read the whole range for a descending scan.
+    pub(crate) fn due(self, lane: &str) -> Range<Vec<u8>> {
+        if lane.is_empty() {
+            return self.index(Index::Due);
+        }
+        with_prefix(self.key(NAMED_LANES, &[&invert(lane.as_bytes()), &[u8::MAX]]))
+    }
+
+    pub(crate) fn due_before(self, lane: &str, end: SystemTime) -> Range<Vec<u8>> {
+        let start = self.due(lane).start;
+        let end = [&start[..], &time_bytes(end)].concat();
+        start..end
+    }
+
+    /// Like [`ranked`](Self::ranked), for a lane's due index.
+    pub(crate) fn due_entry(self, lane: &str, time: SystemTime, rank: [u8; 8], id: &[u8]) -> Vec<u8> {
+        [&self.due(lane).start[..], &time_bytes(time), &rank, id].concat()
+    }
+
+    /// Returns the key range of the due indexes of all named lanes.
+    pub(crate) fn named_lanes(self) -> Range<Vec<u8>> {
+        self.key(NAMED_LANES, &[])..self.key(NAMED_LANES + 1, &[])
+    }
+
+    /// Decodes the lane from a key in [`named_lanes`](Self::named_lanes).
+    pub(crate) fn lane_in(self, key: &[u8]) -> Result<String> {
+        let name = key.get(self.named_lanes().start.len()..key.len().saturating_sub(ENTRY_BYTES + 1));
+        text(&invert(name.ok_or_else(corrupt)?)).map(Into::into)
+    }
+
+    /// Rejects a lane whose keys would be too long. The lanes of consumers fit with every group.
+    pub(crate) fn check_lane(self, lane: &str) -> Result<()> {
+        if lane.is_empty() || self.due(lane).start.len() + ENTRY_BYTES <= MAX_KEY_BYTES {
+            return Ok(());
+        }
+        let why = format!("with its group, it does not fit into a key of {MAX_KEY_BYTES} bytes; use a shorter name");
+        Err(Error::invalid("lane", lane, why))
+    }
+
     pub(crate) fn entry(self, index: Index, time: SystemTime, id: MessageId) -> Vec<u8> {
         self.ranked(index, time, [0; 8], id.as_bytes())
     }
@@ -150,6 +205,11 @@ impl Keys<'_> {
     pub(crate) fn ranked(self, index: Index, time: SystemTime, rank: [u8; 8], id: &[u8]) -> Vec<u8> {
         self.key(index as u8, &[&time_bytes(time), &rank, id])
     }
+}
+
+/// Reverses the sort order of UTF-8 bytes, without producing the byte 255. Applying it twice restores the bytes.
+fn invert(bytes: &[u8]) -> Vec<u8> {
+    bytes.iter().map(|byte| 254_u8.wrapping_sub(*byte)).collect()
 }
 
 /// Returns the range of keys that start with `prefix`.
@@ -189,7 +249,7 @@ pub(crate) fn queue_in(key: &[u8]) -> Result<Queue> {
 
 /// Decodes the timestamp from the key of an [`Index`] entry.
 pub(crate) fn time_in_entry(key: &[u8]) -> Result<SystemTime> {
-    read_time(key.last_chunk::<32>().ok_or_else(corrupt)?)
+    read_time(key.last_chunk::<ENTRY_BYTES>().ok_or_else(corrupt)?)
 }
 
 /// Decodes the pending message's creation time from a key built by [`Keys::in_queue`].
@@ -285,6 +345,9 @@ pub(crate) struct Row {
 
 #[derive(Serialize, Deserialize)]
 struct Json {
+    /// The previous format called this field `state`. A process of that version that is still running cannot read our
+    /// rows, so it cannot drop their notes or leave their index entries behind.
+    #[serde(rename = "status", alias = "state")]
     state: String,
     attempts: u32,
     token: i64,
@@ -297,6 +360,10 @@ struct Json {
     ordering_key: Option<String>,
     blocks_key: bool,
     error: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    lane: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    notes: String,
     payload_bytes: usize,
 }
 
@@ -309,6 +376,7 @@ impl Row {
         message.published_at = json.published_at.map(time_of).transpose()?;
         let mut pending = PendingMessage::new(keys.0.clone(), message, state_in(json.state.as_bytes())?);
         (pending.ordering_key, pending.blocks_key, pending.error) = (json.ordering_key, json.blocks_key, json.error);
+        (pending.lane, pending.notes) = (json.lane, json.notes);
         pending.created_at = time_of(json.created_at)?;
         pending.available_at = json.available_at.map(time_of).transpose()?;
         Ok(Self {
@@ -332,6 +400,8 @@ impl Row {
             ordering_key: pending.ordering_key.clone(),
             blocks_key: pending.blocks_key,
             error: pending.error.clone(),
+            lane: pending.lane.clone(),
+            notes: pending.notes.clone(),
             payload_bytes: self.payload_bytes,
         };
         serde_json::to_vec(&json).unwrap_or_else(|_| unreachable!("it has only texts and numbers"))

@@ -6,10 +6,11 @@
 //!
 //! The guide's "Writing a store" page has a complete example. Use the `inbox-conformance` crate to test your store.
 
-mod bring_forward;
 mod checkpoints;
 mod database;
 mod format;
+mod hints;
+mod lanes;
 mod limit;
 mod pages;
 mod pending;

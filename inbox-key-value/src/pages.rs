@@ -43,6 +43,11 @@ impl<K: KeyValue> Pages<'_, K> {
         }
     }
 
+    /// Returns whether the last page was full, so that the range may have more entries.
+    pub(crate) const fn has_more(&self) -> bool {
+        self.next.is_some()
+    }
+
     /// Reads the next page. Returns `None` at the end of the range.
     pub(crate) async fn next(&mut self) -> Result<Option<Vec<Entry>>> {
         let Some(mut scan) = self.next.take().filter(|scan| !scan.keys.is_empty()) else {

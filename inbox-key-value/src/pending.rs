@@ -4,28 +4,15 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::{Dead, Leased, Running, Waiting};
 use inbox_core::store::Due;
-use inbox_core::store::internal::only;
 use inbox_core::{
-    Acquired, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Message, MessageId, Pending, PendingChange, PendingCounts,
-    PendingMessage, PendingState, Result, Revision, Take, async_trait,
+    Acquired, AfterUpdate, ConsumerGroup, InFlight, Key, KeyQueue, Lease, Message, MessageId, Pending, PendingChange,
+    PendingCounts, PendingMessage, PendingState, Result, Revision, Take, Taken, Update, async_trait,
 };
 
 use crate::format::{self, Keys, Part, Row, queue_of};
 use crate::rows::{is_due, time_after};
 use crate::tx::{UnitOfWork, for_each_chunked, in_own_tx};
 use crate::{KeyValue, KeyValueInbox, KeyValueTx};
-
-/// The ways in which a lease can end while its message stays pending.
-#[derive(Clone, Copy)]
-enum LeaseEnd<'e> {
-    Retry(&'e str, Duration),
-    DeadLetter {
-        error: &'e str,
-        blocks_key: bool,
-    },
-    /// Delays the message without counting the attempt. If the reason is `None`, the message keeps its last error.
-    Postpone(Option<&'e str>, Duration),
-}
 
 fn tokens(leases: &[Lease]) -> Vec<(MessageId, i64)> {
     leases.iter().map(|lease| (lease.id, lease.token)).collect()
@@ -85,48 +72,41 @@ impl<K: KeyValue> KeyValueInbox<K> {
         self.renewals().note_settled(settled, &tx.liveness);
         Ok(states)
     }
-
-    async fn end_all(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[(MessageId, i64)],
-        end: LeaseEnd<'_>,
-    ) -> Result<Vec<bool>> {
-        for_each_chunked!(self, group, leases, |work, &(id, token)| work
-            .end(id, token, end)
-            .await?)
-    }
-
-    async fn end(&self, key: &Key, token: i64, end: LeaseEnd<'_>) -> Result<bool> {
-        only(self.end_all(key.group(), &[(key.id(), token)], end).await?)
-    }
 }
 
 impl<K: KeyValue> UnitOfWork<'_, K> {
-    async fn end(&mut self, id: MessageId, token: i64, end: LeaseEnd<'_>) -> Result<bool> {
-        let Some(old) = self.lock_row(id).await?.filter(|row| row.is_held_with(token)) else {
+    async fn update(&mut self, update: &Update) -> Result<bool> {
+        let Some(old) = self
+            .lock_row(update.id)
+            .await?
+            .filter(|row| row.is_held_with(update.token))
+        else {
             return Ok(false);
         };
         let mut new = old.clone();
         let pending = &mut new.pending;
-        pending.message.token = self.next_token(&old);
-        if pending.state == Running {
-            pending.state = Waiting;
+        pending.message.attempt = update.attempts.unwrap_or(pending.message.attempt);
+        for (field, value) in [
+            (&mut pending.error, &update.error),
+            (&mut pending.notes, &update.notes),
+            (&mut pending.lane, &update.lane),
+        ] {
+            if let Some(value) = value {
+                field.clone_from(value);
+            }
         }
-        let (error, delay) = match end {
-            LeaseEnd::Retry(error, delay) => (Some(error), Some(delay)),
-            LeaseEnd::DeadLetter { error, blocks_key } => {
-                (pending.state, pending.blocks_key) = (Dead, blocks_key && pending.ordering_key.is_some());
-                (Some(error), None)
-            }
-            LeaseEnd::Postpone(reason, delay) => {
-                pending.message.attempt = pending.message.attempt.saturating_sub(1);
-                (reason, Some(delay))
-            }
+        self.keys.check_lane(&pending.lane)?;
+        (pending.state, pending.available_at) = match (update.then, pending.state) {
+            (AfterUpdate::KeepLease, state) => (state, pending.available_at),
+            (AfterUpdate::Due(delay), Leased) => (Leased, Some(time_after(self.now, delay)?)),
+            (AfterUpdate::Due(delay), _) => (Waiting, Some(time_after(self.now, delay)?)),
+            (AfterUpdate::Dead | AfterUpdate::Block, _) => (Dead, None),
         };
-        pending.error = error.unwrap_or(&old.pending.error).into();
-        pending.available_at = delay.map(|delay| time_after(self.now, delay)).transpose()?;
-        self.put_row(id, Some(&old), Some(&new));
+        pending.blocks_key = update.then == AfterUpdate::Block && pending.ordering_key.is_some();
+        if update.then != AfterUpdate::KeepLease {
+            pending.message.token = self.next_token(&old);
+        }
+        self.put_row(update.id, Some(&old), Some(&new));
         Ok(true)
     }
 
@@ -158,7 +138,8 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
                 }
             }
         };
-        let new = self.with_new_lease(&row, duration)?;
+        let mut new = self.with_new_lease(&row, duration)?;
+        new.pending.message.attempt = row.pending.message.attempt.saturating_add(1);
         self.put_row(id, old.as_ref(), Some(&new));
         Ok(Acquired::Leased(new.pending.message.lease()))
     }
@@ -185,6 +166,9 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         let Some((old, new)) = self.prepare_change(seen, change).await? else {
             return Ok(false);
         };
+        if new.queue().is_none() {
+            self.hand_over(Some(&old)).await?;
+        }
         self.put_row(seen.id, Some(&old), Some(&new));
         Ok(true)
     }
@@ -210,6 +194,7 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         if let Some(previous) = &mut previous {
             self.add_content(&mut previous.message).await?;
         }
+        self.hand_over(old.as_ref()).await?;
         match new {
             Some((message, due)) => self.put_message(old.as_ref(), message, self.now, due.delay(self.now))?,
             None if previous.is_some() => self.put_row(id, old.as_ref(), None),
@@ -232,8 +217,12 @@ impl<K: KeyValue> Pending for KeyValueInbox<K> {
         work.finish().await.map(|_| results)
     }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         self.take_due(group, take).await
+    }
+
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        self.list_lanes(group, before, limit as usize).await
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -253,40 +242,8 @@ impl<K: KeyValue> Pending for KeyValueInbox<K> {
         self.renew_all(group, &tokens(leases), duration).await
     }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let blocks_key = false;
-        let end = retry_after.map_or(LeaseEnd::DeadLetter { error, blocks_key }, |delay| {
-            LeaseEnd::Retry(error, delay)
-        });
-        self.end(key, token, end).await
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.end(
-            key,
-            token,
-            LeaseEnd::DeadLetter {
-                error,
-                blocks_key: true,
-            },
-        )
-        .await
-    }
-
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.end_all(group, &tokens(leases), LeaseEnd::Postpone(None, Duration::ZERO))
-            .await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.end_all(group, &tokens(leases), LeaseEnd::Postpone(Some(reason), delay))
-            .await
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        for_each_chunked!(self, group, updates, |work, update| work.update(update).await?)
     }
 
     async fn blocked_keys(&self, tx: &mut Self::Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
@@ -311,16 +268,6 @@ impl<K: KeyValue> Pending for KeyValueInbox<K> {
         messages: &[Revision],
     ) -> Result<Vec<bool>> {
         for_each_chunked!(self, group, messages, |work, &seen| work.change(seen, change).await?)
-    }
-
-    async fn bring_forward(
-        &self,
-        group: &ConsumerGroup,
-        reason: &str,
-        from: SystemTime,
-        limit: u32,
-    ) -> Result<Vec<SystemTime>> {
-        self.make_due(group, reason, from, limit).await
     }
 
     async fn repair(&self, repaired: &PendingMessage) -> Result<bool> {

@@ -18,7 +18,6 @@ use inbox_core::PendingState::{Leased, Running};
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result};
 
 use crate::format::{Index, Keys, PLACEHOLDER, Part, Renewal, Row, id_in, ids_in};
-use crate::pages::MAX_PAGE_SIZE;
 use crate::rows::{is_due, row_in, time_after};
 use crate::tx::{UnitOfWork, for_each_chunked};
 use crate::{KeyValue, KeyValueInbox};
@@ -26,6 +25,10 @@ use crate::{KeyValue, KeyValueInbox};
 /// How long we wait to begin a transaction for renewing leases whose handlers have their own transactions open. After
 /// this timeout, we assume that the database allows only one writer, and that a handler holds the write lock.
 const BEGIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// How many more renewals a dequeue expects than it has found expired leases. If there are still more, it needs another
+/// scan. If there are fewer, the scan fills up with entries of named lanes, which it does not need.
+const SPARE_RENEWALS: usize = 256;
 
 /// In-process lease state, keyed by fencing token. It lets us renew leases while a handler's transaction holds the only
 /// write lock of a single-writer database.
@@ -93,18 +96,29 @@ impl<K: KeyValue> KeyValueInbox<K> {
             .max(self.renewals().lock().get(&token).map(|end| end.until))
     }
 
-    /// Returns the renewals that expire at or after `time`.
-    pub(crate) async fn active_renewals(&self, keys: Keys<'_>, time: SystemTime) -> Result<ActiveRenewals> {
-        let stored = self
-            .pages(keys.since(Index::Renewed, time), MAX_PAGE_SIZE)
-            .all()
-            .await?;
+    /// Returns the renewals that expire at or after `time`, of which the caller expects about `expected`.
+    ///
+    /// Also returns whether a named lane's due index has an entry. The same scan reads on into those indexes.
+    pub(crate) async fn renewals_and_lanes(
+        &self,
+        keys: Keys<'_>,
+        time: SystemTime,
+        expected: usize,
+    ) -> Result<(ActiveRenewals, bool)> {
+        let (lanes, mut size) = (keys.named_lanes(), expected + SPARE_RENEWALS);
+        let mut pages = self.pages(keys.since(Index::Renewed, time).start..lanes.end, size);
+        let (mut stored, mut has_named_lanes) = (HashSet::new(), false);
+        while !has_named_lanes {
+            let Some(page) = pages.next().await? else { break };
+            let count = page.partition_point(|(key, _)| *key < lanes.start);
+            stored.extend(ids_in::<Vec<_>>(&page[..count])?);
+            (has_named_lanes, size) = (count < page.len(), size.saturating_mul(4));
+            pages.resize(size);
+        }
         let ends = self.renewals().lock();
         let active = ends.values().filter(|end| time <= end.until);
-        Ok(ActiveRenewals {
-            stored: ids_in(&stored)?,
-            in_memory: active.filter_map(|end| end.entry.clone()).collect(),
-        })
+        let in_memory = active.filter_map(|end| end.entry.clone()).collect();
+        Ok((ActiveRenewals { stored, in_memory }, has_named_lanes))
     }
 
     /// Renews leases, given as pairs of id and fencing token. Returns for each lease whether it is still valid.

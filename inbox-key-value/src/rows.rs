@@ -40,15 +40,18 @@ impl Row {
             keys.entry(Index::List, pending.created_at, id),
             pending.state.as_str().into(),
         )];
-        entries.extend(queue.map(|queue| (keys.in_queue(&queue, pending.created_at, id), PLACEHOLDER.into())));
-        let index = match pending.state {
-            Waiting if queue.is_none() => Index::Due,
-            Running => Index::Running,
-            Leased | Discarded => Index::Ended,
-            Waiting | Dead => return entries,
+        let lane = pending.lane.as_bytes();
+        entries.extend(queue.map(|queue| (keys.in_queue(&queue, pending.created_at, id), format::wrapped(lane))));
+        let key = match pending.state {
+            Waiting if queue.is_none() => {
+                let rank = time_bytes(pending.created_at);
+                (pending.available_at).map(|due| keys.due_entry(&pending.lane, due, rank, id.as_bytes()))
+            }
+            Running => self.key_in(keys, Index::Running),
+            Leased | Discarded => self.key_in(keys, Index::Ended),
+            Waiting | Dead => None,
         };
-        let value = queue.map_or(PLACEHOLDER.into(), Vec::from);
-        entries.extend(self.key_in(keys, index).map(|key| (key, value)));
+        entries.extend(key.map(|key| (key, queue.map_or(PLACEHOLDER.into(), Vec::from))));
         entries
     }
 
@@ -172,10 +175,13 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         if new.is_none() {
             self.write(self.keys.part(id, Part::Content), None);
         }
-        // A change to this message may let a message in its ordering key's queue run. We therefore write a hint: a
-        // due-index entry that tells the next dequeue to check the queue. A running message needs no hint, because
-        // dequeues find it in `Index::Running` when its lease expires.
-        let needs_hint = new.is_none_or(|new| new.pending.state != Running);
+        // A change to this message may let a message in its ordering key's queue run, so we write a hint in each lane
+        // that the message was or is in. A running message needs no hint, because dequeues find it in `Index::Running`
+        // when its lease expires.
+        let has_moved = old
+            .zip(new)
+            .is_some_and(|(old, new)| old.pending.lane != new.pending.lane);
+        let needs_hint = has_moved || new.is_none_or(|new| new.pending.state != Running);
         for (row, is_queued) in [(old, false), (new, true)] {
             let Some((row, queue)) = row.and_then(|row| Some((row, row.queue()?))) else {
                 continue;
@@ -184,18 +190,9 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
                 .queued
                 .insert(self.keys.in_queue(&queue, row.pending.created_at, id), is_queued);
             if needs_hint {
-                self.hint(&queue, self.now, *self.tx.nonce.as_bytes());
+                self.hint(&queue, &row.pending.lane, self.now);
             }
         }
-    }
-
-    /// Writes a hint: a due-index entry that tells dequeues to check `queue` at `time`.
-    ///
-    /// `nonce` becomes part of the entry's key. A dequeue deletes the hints that it has scanned, so if a new hint
-    /// reused one of their keys, it could be deleted without having been seen.
-    pub(crate) fn hint(&mut self, queue: &Queue, time: SystemTime, nonce: [u8; 16]) {
-        let rank = std::array::from_fn(|index| queue[index]);
-        self.write(self.keys.ranked(Index::Due, time, rank, &nonce), Some(queue.into()));
     }
 
     /// Stores a message as pending. Returns `false` if someone holds an unexpired lease on it.
@@ -206,9 +203,7 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
                 return Ok(false);
             }
         }
-        if message.state == Running {
-            self.delete_renewal(message.message.id).await?;
-        }
+        self.hand_over(old.as_ref()).await?;
         let mut earliest = micros(self.now);
         if let Some(key) = &message.ordering_key {
             // Sort the message after the last one with its ordering key, even if the clock has gone backward.
@@ -231,6 +226,7 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         parked: SystemTime,
         delay: Duration,
     ) -> Result<()> {
+        self.keys.check_lane(&message.lane)?;
         let id = message.message.id;
         let mut row = Row {
             pending: message.clone(),
@@ -255,11 +251,10 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
             .next_number(micros(self.now).max(row.token().saturating_add(1)))
     }
 
-    /// Returns a copy of a locked row with a new fencing token, a new lease expiry and an incremented attempt count.
+    /// Returns a copy of a locked row with a new fencing token and a new lease expiry.
     pub(crate) fn with_new_lease(&self, old: &Row, duration: Duration) -> Result<Row> {
         let mut new = old.clone();
-        let message = &mut new.pending.message;
-        (message.token, message.attempt) = (self.next_token(old), message.attempt.saturating_add(1));
+        new.pending.message.token = self.next_token(old);
         new.pending.available_at = Some(time_after(self.now, duration)?);
         Ok(new)
     }

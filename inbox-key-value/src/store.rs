@@ -13,7 +13,7 @@ use inbox_core::{
     PendingMessage, Purge, Purged, Record, RecordAges, RecordCounts, Result, Transactions, Upkeep, async_trait,
 };
 
-use crate::format::{self, Keys, StoredRecord, VERSION, VERSION_KEY};
+use crate::format::{self, Keys, PREVIOUS_VERSION, StoredRecord, VERSION, VERSION_KEY};
 use crate::renew::Renewals;
 use crate::tx::{UnitOfWork, in_own_tx};
 use crate::{Clock, KeyValue, KeyValueTx, Scan, TransactionLimit};
@@ -126,6 +126,15 @@ impl<K: KeyValue> InboxStore for KeyValueInbox<K> {
         self.database().write(&mut tx.inner, vec![(key, Some(value))]).await
     }
 
+    async fn write_outcome(&self, tx: &mut Self::Tx, key: &Key, outcome: &[u8]) -> Result<()> {
+        let mut work = UnitOfWork::begin(self, tx, key.group()).await?;
+        // A purge deletes an answer only together with its record.
+        if work.lock_record(key.id()).await?.is_some() {
+            work.write(work.keys.answer(key.id()), Some(format::wrapped(outcome)));
+        }
+        work.finish().await.map(drop)
+    }
+
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {
         let value = self.peek(Keys(key.group()).answer(key.id())).await?;
         value.map(|value| format::unwrapped(&value).map(Vec::from)).transpose()
@@ -222,10 +231,15 @@ impl<K: KeyValue> Upkeep for KeyValueInbox<K> {
         }
         self.database().setup().await?;
         let group = ConsumerGroup::internal();
-        in_own_tx!(self, &group, |work| match work.lock(VERSION_KEY.into()).await? {
-            None => work.write(VERSION_KEY.into(), Some(VERSION.into())),
-            version => check_version(version.as_deref())?,
-        })?;
+        // The previous format needs no conversion. The new version only keeps older programs from starting.
+        in_own_tx!(
+            self,
+            &group,
+            |work| match work.lock(VERSION_KEY.into()).await?.as_deref() {
+                None | Some(PREVIOUS_VERSION) => work.write(VERSION_KEY.into(), Some(VERSION.into())),
+                version => check_version(version)?,
+            }
+        )?;
         try_rollback(self, &group).await
     }
 
@@ -279,12 +293,17 @@ impl<K: KeyValue> Upkeep for KeyValueInbox<K> {
 }
 
 fn check_version(version: Option<&[u8]>) -> Result<()> {
-    if version.is_some_and(|version| version != VERSION) {
-        let text =
-            "a newer version of the inbox has written this data, and `setup` cannot convert it; upgrade this program";
-        return Err(Error::new(ErrorKind::Schema, text));
-    }
-    Ok(())
+    let text = match version {
+        None | Some(VERSION) => return Ok(()),
+        Some(PREVIOUS_VERSION) => {
+            "an older version of the inbox has written this data; stop the programs of that version, and call `setup` \
+             to migrate it"
+        }
+        Some(_) => {
+            "a newer version of the inbox has written this data, and `setup` cannot convert it; upgrade this program"
+        }
+    };
+    Err(Error::new(ErrorKind::Schema, text))
 }
 
 impl<K> Clone for KeyValueInbox<K> {

@@ -1,297 +1,253 @@
 //! Dequeuing (`Pending::take_batch`): selects due messages and leases them.
 //!
-//! Index scans only propose candidates. We check each candidate again under its row lock.
-//!
-//! Messages with the same ordering key form a queue. If the due index listed all of them, every dequeue would have to
-//! skip the ones that are waiting for their turn. The index holds *hints* instead: entries that say "check this queue".
-//!
-//! - A transaction that changes a queued message writes a new hint. It does not lock the queue.
-//! - A dequeue scans the hints, checks their queues, and then deletes only the hints that it scanned. A hint that was
-//!   written in the meantime survives, so no change is missed.
-//! - Each queue has a *holders* key, which lists the messages that were last leased from the queue. A dequeue locks
-//!   this key, so that two dequeues cannot lease from one queue at once.
+//! Index scans only propose candidates. We check each candidate again under its row lock. A candidate is either a
+//! message without an ordering key, or [an ordering key's queue](crate::hints).
 
 use std::collections::{HashMap, VecDeque};
 
 use inbox_core::PendingState::Running;
 use inbox_core::store::internal::fitting;
-use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result, Take};
+use inbox_core::{ConsumerGroup, LaneQuota, PendingMessage, Result, Take, Taken};
 
-use crate::format::{self, Index, Keys, MICROSECOND, Part, Queue, Row, id_in, ids_in, queue_of};
+use crate::format::{Index, Keys, MICROSECOND, PLACEHOLDER, Queue, Row, id_in};
+use crate::hints::{Inspection, LeaseBatch};
 use crate::limit::{KEYS_PER_MESSAGE, is_too_large};
-use crate::pages::MAX_PAGE_SIZE;
+use crate::pages::{MAX_PAGE_SIZE, Pages};
 use crate::renew::ActiveRenewals;
-use crate::rows::is_due;
 use crate::tx::{UnitOfWork, in_own_tx};
 use crate::{Entry, KeyValue, KeyValueInbox};
 
-/// The additional keys needed to lease a message whose row is already locked: its content, three index entries, and a
-/// previous renewal with its index entry.
-const KEYS_PER_LEASE: usize = 6;
+/// The additional keys needed to lease a message whose row is already locked: its content, three index entries, a
+/// previous renewal with its index entry, and a hint for the next message.
+const KEYS_PER_LEASE: usize = 7;
 
-/// The index entries that a dequeue transaction examines: first expired leases (`running`), then due messages (`due`).
+/// How many more entries we scan than we want to lease, because not every entry yields a message. For example, several
+/// hints can point to the same queue.
+const SPARE_ENTRIES: usize = 32;
+
+/// The index entries of one lane, or of the expired leases, that a dequeue has scanned but not examined.
+struct Candidates<'c, K> {
+    /// `None` for the expired leases.
+    lane: Option<&'c str>,
+    quota: u32,
+    entries: Vec<Entry>,
+    /// The rest of the index, if it may have more entries.
+    more: Option<Pages<'c, K>>,
+}
+
+impl<K: KeyValue> Candidates<'_, K> {
+    async fn read_more(&mut self) -> Result<()> {
+        if let Some(mut pages) = self.more.take() {
+            self.entries = pages.next().await?.unwrap_or_default();
+            self.more = Some(pages).filter(Pages::has_more);
+        }
+        Ok(())
+    }
+
+    /// Returns how many messages these entries yield unless another call interferes. A hint may yield none.
+    fn certain(&self) -> usize {
+        let messages = self.entries.iter().filter(|(_, value)| value == PLACEHOLDER);
+        messages.take(self.quota as usize).count()
+    }
+}
+
+/// The limits of one dequeue transaction, and what is left of them.
 #[derive(Clone, Copy)]
-struct Candidates<'c> {
-    running: &'c [Entry],
-    due: &'c [Entry],
-}
-
-impl Candidates<'_> {
-    const fn len(self) -> usize {
-        self.running.len() + self.due.len()
-    }
-
-    fn split_at(self, index: usize) -> (Self, Self) {
-        let (running, later_running) = self.running.split_at(index.min(self.running.len()));
-        let (due, later_due) = self.due.split_at((index - running.len()).min(self.due.len()));
-        (
-            Self { running, due },
-            Self {
-                running: later_running,
-                due: later_due,
-            },
-        )
-    }
-}
-
-/// The result of one dequeue transaction.
-struct TakeResult {
-    messages: Vec<PendingMessage>,
-    /// How many candidates the transaction examined before it stopped, for example at the transaction size limit.
-    examined: usize,
-}
-
-/// Messages to lease together: consecutive messages with one ordering key, or a single message without a key.
-struct LeaseBatch {
-    queue: Option<Queue>,
-    /// The locked rows to lease, in queue order. The first is the due message that started the batch.
-    rows: Vec<Row>,
-    /// The ids of the next messages in the queue, which may still be added to the batch.
-    next_ids: VecDeque<MessageId>,
-    /// The queue's messages whose leases have expired. Leasing this batch must invalidate their fencing tokens.
-    expired: Vec<Row>,
-}
-
-/// The result of checking a candidate message or an ordering key's queue for work.
-enum Inspection {
-    Due(Box<LeaseBatch>),
-    /// There is nothing to lease now. A later dequeue finds the message or queue again when a lease expires or another
-    /// due-index entry becomes due.
-    Nothing,
-    /// Another transaction is changing the queue, so we cannot tell whether a message is due. We must keep the queue's
-    /// entries in the due index. If that transaction rolls back, they are what makes a later dequeue check the queue.
-    Locked,
-}
-
-/// The remaining message and byte budget of a [`Take`].
 struct Budget {
     messages: u32,
+    /// How many messages the current lane may still yield.
+    quota: u32,
     bytes: usize,
+    /// How many index entries the transaction may examine.
+    entries: usize,
 }
 
 impl Budget {
     const fn has_capacity(&self) -> bool {
-        self.messages > 0 && self.bytes > 0
+        self.messages > 0 && self.quota > 0 && self.bytes > 0
     }
 
     const fn consume(&mut self, row: &Row) {
-        (self.messages, self.bytes) = (self.messages - 1, self.bytes.saturating_sub(row.payload_bytes));
+        (self.messages, self.quota) = (self.messages - 1, self.quota - 1);
+        self.bytes = self.bytes.saturating_sub(row.payload_bytes);
     }
+}
+
+/// Which of a queue's scanned hints a dequeue must keep.
+#[derive(Clone, Copy)]
+enum Keep {
+    None,
+    One,
+    All,
 }
 
 impl<K: KeyValue> KeyValueInbox<K> {
-    pub(crate) async fn take_due(&self, group: &ConsumerGroup, mut take: Take) -> Result<Vec<PendingMessage>> {
-        if take.limit == 0 || take.bytes == 0 {
-            return Ok(Vec::new());
-        }
-        take.limit = u32::try_from(fitting(self, take.limit as usize)).unwrap_or(take.limit);
+    pub(crate) async fn take_due(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         let (keys, end) = (Keys(group), self.clock(None).await?.now + MICROSECOND);
-        let mut running = self
-            .pages(keys.before(Index::Running, end), MAX_PAGE_SIZE)
-            .all()
-            .await?;
-        let renewals = self.active_renewals(keys, end).await?;
-        running.retain(|(key, _)| !renewals.covers(key));
-        // Scan some extra entries, because not every entry yields a message. For example, several entries in the due
-        // index can point to the same ordering key's queue.
-        let mut pages = self.pages(keys.before(Index::Due, end), (take.limit as usize).saturating_add(32));
-        loop {
-            let due = pages.next().await?.unwrap_or_default();
-            let candidates = Candidates {
-                running: &running,
-                due: &due,
-            };
-            let taken = self.take_among(group, candidates, &renewals, take).await?;
-            if !taken.is_empty() || due.is_empty() {
-                return Ok(taken);
-            }
-            running.clear();
-        }
-    }
+        let expired = self.pages(keys.before(Index::Running, end), MAX_PAGE_SIZE);
+        let mut expired = expired.all().await?;
+        let (renewals, has_named_lanes) = self.renewals_and_lanes(keys, end, expired.len()).await?;
+        expired.retain(|(key, _)| !renewals.covers(key));
 
-    /// Runs dequeue transactions until one leases a message or all candidates have been examined. Halves the batch if a
-    /// transaction is too large.
-    async fn take_among(
-        &self,
-        group: &ConsumerGroup,
-        mut rest: Candidates<'_>,
-        renewals: &ActiveRenewals,
-        mut take: Take,
-    ) -> Result<Vec<PendingMessage>> {
-        let mut max_candidates = rest.len();
-        while rest.len() > 0 {
-            let (part, _) = rest.split_at(max_candidates);
-            match in_own_tx!(self, group, |work| work.take(part, renewals, take).await?) {
-                Ok(taken) if taken.messages.is_empty() => (_, rest) = rest.split_at(taken.examined),
-                Err(error) if is_too_large(&error) && (max_candidates > 1 || take.limit > 1) => {
-                    (max_candidates, take.limit) = (max_candidates.div_ceil(2), take.limit.div_ceil(2));
+        let mut budget = Budget {
+            messages: u32::try_from(fitting(self, take.limit as usize)).unwrap_or(take.limit),
+            quota: u32::MAX,
+            bytes: take.bytes,
+            entries: usize::MAX,
+        };
+        let is_open = |lane: &&LaneQuota| lane.quota > 0 && (has_named_lanes || lane.lane.is_empty());
+        let mut unread = take.lanes.iter().filter(is_open).collect::<Vec<_>>().into_iter();
+        let mut scanned = VecDeque::from([Candidates {
+            lane: None,
+            quota: u32::MAX,
+            entries: expired,
+            more: None,
+        }]);
+        let mut messages = Vec::new();
+        // Run transactions until one leases a message, or all candidates have been examined.
+        while messages.is_empty() && budget.has_capacity() {
+            let mut certain: usize = scanned.iter().map(Candidates::certain).sum();
+            while certain < budget.messages as usize {
+                let Some(LaneQuota { lane, quota }) = unread.next() else {
+                    break;
+                };
+                let size = (budget.messages.min(*quota) as usize).saturating_add(SPARE_ENTRIES);
+                let mut candidates = Candidates {
+                    lane: Some(lane),
+                    quota: *quota,
+                    entries: Vec::new(),
+                    more: Some(self.pages(keys.due_before(lane, end), size)),
+                };
+                candidates.read_more().await?;
+                certain += candidates.certain();
+                scanned.push_back(candidates);
+            }
+            scanned.retain(|candidates| !candidates.entries.is_empty());
+            if scanned.is_empty() {
+                break;
+            }
+            let entries = scanned.iter().map(|candidates| candidates.entries.len()).sum();
+            let entries = budget.entries.min(entries);
+            match in_own_tx!(self, group, |work| work.take(&scanned, &renewals, take, budget).await?) {
+                Ok((taken, examined)) if taken.is_empty() => discard(&mut scanned, examined).await?,
+                Err(error) if is_too_large(&error) && (entries > 1 || budget.messages > 1) => {
+                    (budget.entries, budget.messages) = (entries.div_ceil(2), budget.messages.div_ceil(2));
                 }
-                taken => return Ok(taken?.messages),
+                taken => (messages, _) = taken?,
             }
         }
-        Ok(Vec::new())
+        Ok(Taken {
+            messages,
+            has_named_lanes,
+        })
     }
 }
 
+/// Drops the first `examined` entries, and scans the next page of a lane that has none left.
+async fn discard<K: KeyValue>(scanned: &mut VecDeque<Candidates<'_, K>>, mut examined: usize) -> Result<()> {
+    for candidates in scanned {
+        let count = examined.min(candidates.entries.len());
+        candidates.entries.drain(..count);
+        examined -= count;
+        if candidates.entries.is_empty() {
+            candidates.read_more().await?;
+        }
+    }
+    Ok(())
+}
+
 impl<K: KeyValue> UnitOfWork<'_, K> {
+    /// Returns the leased messages, and how many entries the transaction examined before it stopped, for example at the
+    /// transaction size limit.
     async fn take(
         &mut self,
-        Candidates { running, due }: Candidates<'_>,
+        scanned: &VecDeque<Candidates<'_, K>>,
         renewals: &ActiveRenewals,
-        take: Take,
-    ) -> Result<TakeResult> {
-        let (messages, bytes) = (take.limit, take.bytes);
-        let (mut budget, mut batches) = (Budget { messages, bytes }, Vec::new());
-        // A hint is a due-index entry that asks us to check an ordering key's queue. This map lists the queues that we
-        // have checked. `true` means that we are done with the queue and can delete its hints.
-        let mut hints_handled: HashMap<Queue, bool> = HashMap::new();
-        let mut examined = 0;
-        for (key, value) in running.iter().chain(due) {
-            let is_wanted = budget.has_capacity() || (examined < running.len() && take.isolates_interrupted);
-            let reserved = batches.len() * KEYS_PER_LEASE + hints_handled.len();
-            if !is_wanted || !self.tx.size.has_room_for(reserved + KEYS_PER_MESSAGE) {
+        take: &Take,
+        mut budget: Budget,
+    ) -> Result<(Vec<PendingMessage>, usize)> {
+        let (mut taken, mut examined) = (Vec::new(), 0);
+        for candidates in scanned {
+            let (lane, entries) = (candidates.lane, &candidates.entries);
+            budget.quota = candidates.quota;
+            let (batches, mut hints, count) = self.choose(candidates, take, &mut budget).await?;
+            examined += count;
+            for mut batch in batches {
+                self.add_followers(&mut batch, lane, &mut budget, take).await?;
+                hints.extend(batch.queue.map(|queue| (queue, Keep::None)));
+                taken.extend(self.lease(&batch, renewals, take).await?);
+            }
+            for (key, value) in entries.iter().filter(|_| lane.is_some()) {
+                match hints.get_mut(&value[..]) {
+                    Some(Keep::None) => self.delete_hint(key),
+                    Some(keep @ Keep::One) => *keep = Keep::None,
+                    Some(Keep::All) | None => {}
+                }
+            }
+            // A later lane must not go before the messages that this one may still have.
+            if budget.quota > 0 && (count < entries.len() || candidates.more.is_some()) {
+                break;
+            }
+        }
+        Ok((taken, examined))
+    }
+
+    /// Locks the first message of each batch. Also returns the inspected queues, and the number of examined entries.
+    async fn choose(
+        &mut self,
+        candidates: &Candidates<'_, K>,
+        take: &Take,
+        budget: &mut Budget,
+    ) -> Result<(Vec<LeaseBatch>, HashMap<Queue, Keep>, usize)> {
+        let (mut batches, mut hints, mut examined) = (Vec::new(), HashMap::new(), 0);
+        let depth = take.per_key.min(budget.messages).min(budget.quota);
+        for (key, value) in candidates.entries.iter().take(budget.entries) {
+            let reserved = batches.len() * KEYS_PER_LEASE + hints.len();
+            if !budget.has_capacity() || !self.tx.size.has_room_for(reserved + KEYS_PER_MESSAGE) {
                 break;
             }
             examined += 1;
             let found = match Queue::try_from(&value[..]) {
-                Ok(queue) if hints_handled.contains_key(&queue) => continue,
+                Ok(queue) if hints.contains_key(&queue) => continue,
                 Ok(queue) => {
-                    let found = self.inspect_queue(queue, take).await?;
-                    hints_handled.insert(queue, matches!(found, Inspection::Nothing));
+                    let found = self.inspect_queue(queue, candidates.lane, depth).await?;
+                    let keep = match found {
+                        Inspection::Nothing => Keep::None,
+                        Inspection::RunsElsewhere => Keep::One,
+                        Inspection::Due(_) | Inspection::Locked => Keep::All,
+                    };
+                    hints.insert(queue, keep);
                     found
                 }
-                Err(_) => self.inspect_message(id_in(key)?).await?,
+                Err(_) => self.inspect_message(id_in(key)?, candidates.lane).await?,
             };
-            match found {
-                Inspection::Due(batch) if take.isolates_interrupted && batch.rows[0].is_held() => {
-                    (batches, budget.messages) = (vec![batch], 0);
-                    break;
-                }
-                // Skip a message that is already selected. It can appear twice if it moved from the running index to
-                // the due index between our two scans.
-                Inspection::Due(batch)
-                    if budget.has_capacity()
-                        && batches.iter().all(|other| other.rows[0].id() != batch.rows[0].id()) =>
-                {
-                    budget.consume(&batch.rows[0]);
-                    batches.push(batch);
-                }
-                _ => {}
+            if let Inspection::Due(batch) = found {
+                budget.consume(&batch.rows[0]);
+                batches.push(*batch);
             }
         }
-        let mut taken = Vec::new();
-        for mut batch in batches {
-            self.add_followers(&mut batch, &mut budget, take).await?;
-            hints_handled.extend(batch.queue.map(|queue| (queue, true)));
-            taken.extend(self.lease(&batch, renewals, take).await?);
-        }
-        for (key, value) in due {
-            // Delete the hints (entries that ask us to check a queue) of the queues that we are done with. If the clock
-            // has gone backward since the scan, a hint may not be due yet. Keep such a hint, so that the queue is
-            // checked again at the hint's time.
-            let is_handled = hints_handled.get(&value[..]) == Some(&true) && format::time_in_entry(key)? <= self.now;
-            if is_handled && self.tx.size.has_room_for(1) {
-                self.write(key.clone(), None);
-            }
-        }
-        Ok(TakeResult {
-            messages: taken,
-            examined,
-        })
+        budget.entries -= examined;
+        Ok((batches, hints, examined))
     }
 
-    async fn inspect_message(&mut self, id: MessageId) -> Result<Inspection> {
-        let row = self.lock_due(id, None).await?;
-        Ok(row.map_or(Inspection::Nothing, |row| {
-            LeaseBatch::of(row, VecDeque::new(), Vec::new())
-        }))
-    }
-
-    /// Locks and returns a message if it is due and still waiting or running. The message must also still belong to
-    /// `queue`, which is `None` for a message without an ordering key.
-    ///
-    /// Returns `None` without waiting if another transaction has locked the message.
-    async fn lock_due(&mut self, id: MessageId, queue: Option<Queue>) -> Result<Option<Row>> {
-        let is_active = |row: &Row| matches!(row.pending.state, inbox_core::PendingState::Waiting | Running);
-        match self.try_lock_row(id).await? {
-            Some(row) if is_active(&row) && row.queue() == queue && self.has_expired(&row).await? => Ok(Some(row)),
-            _ => Ok(None),
-        }
-    }
-
-    async fn inspect_queue(&mut self, queue: Queue, take: Take) -> Result<Inspection> {
-        let key = self.keys.holders(&queue);
-        if !self.try_lock(&key).await? {
-            return Ok(Inspection::Locked);
-        }
-        let mut expired = Vec::new();
-        for holder in self.lock(key.clone()).await?.unwrap_or_default().chunks(16) {
-            // Read the message without a lock first. Locking it would wait for its running handler.
-            let id = id_in(holder)?;
-            let seen = self.store.peek_pending(self.keys, id, Part::Renewal).await?;
-            match seen.filter(|seen| seen.state == Running && seen.ordering_key.as_deref().map(queue_of) == Some(queue))
-            {
-                None => {}
-                Some(seen) if !is_due(&seen, self.now) => return Ok(Inspection::Nothing),
-                Some(_) => match self.lock_due(id, Some(queue)).await? {
-                    Some(row) => expired.push(row),
-                    None => return Ok(Inspection::Locked),
-                },
-            }
-        }
-        let first = self
-            .store
-            .pages(self.keys.queue(&queue), take.per_key.min(take.limit) as usize);
-        let mut ids: VecDeque<MessageId> = ids_in(&first.first().await?)?;
-        let Some(first) = ids.pop_front() else {
-            self.write(key, None);
-            return Ok(Inspection::Nothing);
-        };
-        let Some(row) = self.try_lock_row(first).await?.filter(|row| row.queue() == Some(queue)) else {
-            return Ok(Inspection::Locked);
-        };
-        if self.has_expired(&row).await? {
-            return Ok(LeaseBatch::of(row, ids, expired));
-        }
-        // The queue's first message is not due yet. Write a due-index entry (a hint), so that a dequeue checks this
-        // queue again at the message's due time.
-        //
-        // If `available_at` is in the past, the message is running on a renewed lease and needs no hint. It stays in
-        // `Index::Running` under that past time, so dequeues find it as soon as the renewal expires.
-        if let Some(time) = row.pending.available_at.filter(|time| self.now < *time) {
-            self.hint(&queue, time, [0; 16]);
-        }
-        Ok(Inspection::Nothing)
-    }
-
-    async fn add_followers(&mut self, batch: &mut LeaseBatch, budget: &mut Budget, take: Take) -> Result<()> {
-        while let Some(id) = batch.next_ids.pop_front().filter(|_| budget.has_capacity()) {
-            let row = self.lock_due(id, batch.queue).await?;
-            let Some(row) = row.filter(|row| !(take.isolates_interrupted && row.is_held())) else {
+    async fn add_followers(
+        &mut self,
+        batch: &mut LeaseBatch,
+        lane: Option<&str>,
+        budget: &mut Budget,
+        take: &Take,
+    ) -> Result<()> {
+        // If we leased the last entry that we have read, we would not know the lane of the message behind it.
+        let depth = take.per_key.min(u32::try_from(MAX_PAGE_SIZE - 1).unwrap_or(u32::MAX));
+        while batch.rows.len() < depth as usize && budget.has_capacity() {
+            let Some((id, _)) = batch.next.front() else { break };
+            let row = self.lock_due(*id, batch.queue, lane).await?;
+            let Some(row) = row.filter(|row| row.pending.lane == batch.rows[0].pending.lane) else {
                 break;
             };
             budget.consume(&row);
             batch.rows.push(row);
+            batch.next.pop_front();
         }
         Ok(())
     }
@@ -305,7 +261,7 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         &mut self,
         batch: &LeaseBatch,
         renewals: &ActiveRenewals,
-        take: Take,
+        take: &Take,
     ) -> Result<Vec<PendingMessage>> {
         for old in batch
             .expired
@@ -319,6 +275,13 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
         if let Some(queue) = &batch.queue {
             let holders = batch.rows.iter().flat_map(|row| *row.id().as_bytes()).collect();
             self.write(self.keys.holders(queue), Some(holders));
+            if let Some((_, lane)) = batch
+                .next
+                .front()
+                .filter(|(_, lane)| *lane != batch.rows[0].pending.lane)
+            {
+                self.hint(queue, lane, self.now);
+            }
         }
         let mut taken = Vec::new();
         for old in &batch.rows {
@@ -333,16 +296,5 @@ impl<K: KeyValue> UnitOfWork<'_, K> {
             taken.push(pending);
         }
         Ok(taken)
-    }
-}
-
-impl LeaseBatch {
-    fn of(first: Row, next_ids: VecDeque<MessageId>, expired: Vec<Row>) -> Inspection {
-        Inspection::Due(Box::new(Self {
-            queue: first.queue(),
-            rows: vec![first],
-            next_ids,
-            expired,
-        }))
     }
 }

@@ -121,6 +121,10 @@ impl<'w, K: KeyValue> UnitOfWork<'w, K> {
         self.writes.insert(key, value);
     }
 
+    pub(crate) fn has_written(&self, key: &[u8]) -> bool {
+        self.writes.contains_key(key)
+    }
+
     /// Flushes the buffered writes to the database, and returns whether there were any.
     ///
     /// Also deletes the keys that had no value when we locked them and that we did not write. The database may have

@@ -4,7 +4,9 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use custom_store::Redb;
-use inbox_key_value::{KeyValue, KeyValueInbox};
+use inbox_core::{ErrorKind, Transactions, Upkeep};
+use inbox_key_value::{KeyValue, KeyValueInbox, Scan};
+use inbox_test_released::Loader;
 use tempfile::TempDir;
 
 inbox_test_released::tests!(Dumps since "84f0403");
@@ -12,7 +14,7 @@ inbox_test_released::tests!(Dumps since "84f0403");
 #[derive(Default)]
 struct Dumps(Vec<TempDir>);
 
-impl inbox_test_released::Loader for Dumps {
+impl Loader for Dumps {
     type Store = KeyValueInbox<Redb>;
 
     const EXTENSION: &str = "txt";
@@ -30,4 +32,18 @@ impl inbox_test_released::Loader for Dumps {
         self.0.push(folder);
         KeyValueInbox::new(database)
     }
+}
+
+/// Released versions start only if the key `[0]` is missing or has the value `[1]`.
+#[tokio::test]
+async fn migration_is_required_and_keeps_released_versions_from_starting() {
+    let mut dumps = Dumps::default();
+    let store = dumps.load(include_str!("fixtures/d99447e.txt")).await;
+    let version = async || store.database().scan(Scan::new(vec![0]..vec![1], 9)).await.unwrap();
+    assert_eq!(version().await, [(vec![0], vec![1])]);
+    let error = store.ready().await.unwrap_err();
+    assert!(error.kind() == ErrorKind::Schema && error.to_string().contains("call `setup`"));
+    store.setup().await.unwrap();
+    store.ready().await.unwrap();
+    assert_eq!(version().await, [(vec![0], vec![4])]);
 }

@@ -20,6 +20,8 @@ pub(crate) struct State {
     entries: BTreeMap<Vec<u8>, (u64, Vec<u8>)>,
     revision: u64,
     pub(crate) calls: usize,
+    /// The entries that scans have returned.
+    pub(crate) scanned: usize,
     /// The commits that were too large.
     pub(crate) refusals: usize,
     /// The transactions that were too large, and were rolled back instead.
@@ -132,9 +134,11 @@ impl KeyValue for Database {
 
     async fn scan(&self, scan: Scan) -> Result<Vec<Entry>> {
         self.call().await;
-        let state = self.state();
+        let mut state = self.state();
         let entries = state.entries.range(scan.keys.clone());
-        Ok(scan.select(entries.map(|(key, (_, value))| (key.clone(), value.clone()))))
+        let page = scan.select(entries.map(|(key, (_, value))| (key.clone(), value.clone())));
+        state.scanned += page.len();
+        Ok(page)
     }
 
     async fn clock(&self, _: Option<&mut Tx>) -> Result<Clock> {

@@ -4,6 +4,7 @@
 
 mod calls;
 mod database;
+mod lanes;
 mod renewals;
 mod sizes;
 mod timers;
@@ -59,10 +60,10 @@ async fn enqueue(inbox: &Billing, messages: impl Iterator<Item = NewMessage>) ->
 
 /// Leases all that is due, for a second.
 async fn take_all(inbox: &Billing) -> Test<Vec<Lease>> {
-    let take = Take::new(1_000, SECOND).per_key(1_000).isolates_interrupted(false);
+    let take = Take::new(1_000, SECOND).per_key(1_000);
     let mut leases = Vec::new();
     loop {
-        let taken = inbox.store().take_batch(inbox.group(), take).await?;
+        let taken = inbox.store().take_batch(inbox.group(), &take).await?.messages;
         if taken.is_empty() {
             return Ok(leases);
         }

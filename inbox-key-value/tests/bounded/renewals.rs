@@ -1,8 +1,6 @@
 //! Takes pass over a renewed lease only while it lasts.
 
-use std::time::Duration;
-
-use inbox_core::{Lease, Pending, Transactions};
+use inbox_core::{Lease, Pending};
 use inbox_test_support::OneMessage;
 use tokio::time::sleep;
 
@@ -31,14 +29,7 @@ async fn earlier_renewals_hide_no_interrupted_message() -> Test {
 
     store.release_batch(group, &leases).await?;
     take_all(&inbox).await?;
-    let leases = take_after_its_end("released, and taken again").await?;
-
-    let suspect = inbox.find_pending(leases[0].id).await?.unwrap();
-    store.finish_batch(group, &leases).await?;
-    let mut tx = store.begin().await?;
-    store.park(&mut tx, &suspect, Duration::ZERO).await?;
-    store.commit(tx).await?;
-    take_after_its_end("parked as running").await.map(drop)
+    take_after_its_end("released, and taken again").await.map(drop)
 }
 
 #[tokio::test(start_paused = true)]

@@ -1,13 +1,15 @@
 //! Transactions stay below the database's limit, or fail with a clear error.
 
 use std::sync::Mutex;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use inbox_consumer::{Broker, Consumer, MemoryBroker, Missed, Schedule};
 use inbox_core::{
-    ErrorKind, MessageId, NewMessage, Pending, PendingChange, PendingState, Revision, Timer, Transactions,
+    AfterUpdate, ErrorKind, MessageId, NewMessage, Pending, PendingChange, PendingState, Revision, Timer, Transactions,
+    Update,
 };
 use inbox_key_value::{KeyValueInbox, TransactionLimit};
+use inbox_test_support::OneMessage;
 use tokio::time::sleep;
 
 use crate::{Billing, Database, HOUR, LIMITS, SECOND, Test, enqueue, messages, open, take_all, with_keys};
@@ -119,15 +121,11 @@ async fn use_each_method(inbox: &Billing, reason: &str) -> Test {
     enqueue(inbox, with_keys(messages("order", MANY), MANY)).await?;
     let leases = take_all(inbox).await?;
     assert_eq!(store.renew_batch(group, &leases, HOUR).await?, all);
-    assert_eq!(store.postpone_batch(group, &leases, reason, HOUR).await?, all);
+    let postpone = |lease| Update::new(lease, AfterUpdate::Due(HOUR)).error(reason).notes("{}");
+    let updates: Vec<Update> = leases.into_iter().map(postpone).collect();
+    assert_eq!(store.update_batch(group, &updates).await?, all);
     assert_eq!(take_all(inbox).await?, []);
-    assert_eq!(
-        store
-            .bring_forward(group, reason, SystemTime::UNIX_EPOCH, 1_000)
-            .await?
-            .len(),
-        MANY
-    );
+    sleep(HOUR).await;
     assert_eq!(store.release_batch(group, &take_all(inbox).await?).await?, all);
     assert_eq!(take_all(inbox).await?.len(), MANY);
     sleep(2 * SECOND).await;
