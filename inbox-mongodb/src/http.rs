@@ -34,4 +34,8 @@ impl EnqueueIn<Tx<Self>> for MongoInbox {
     ) -> Result<Option<PendingMessage>> {
         EnqueueIn::<MongoTx>::replace_in(self, tx, key, new).await
     }
+
+    async fn write_outcome_in(&self, tx: &mut Tx<Self>, key: &Key, outcome: &[u8]) -> Result<()> {
+        EnqueueIn::<MongoTx>::write_outcome_in(self, tx, key, outcome).await
+    }
 }

@@ -10,7 +10,7 @@ use mongodb::bson::{Document, doc};
 
 use super::{Connection, PRIMARY};
 use crate::error::{During, NAMESPACE_NOT_FOUND, code_of, convert};
-use crate::schema::{CollectionKind, Topology, version_in};
+use crate::schema::{CollectionKind, OBSOLETE, Topology, version_in};
 
 /// How long a successful schema check is cached. We have to recheck periodically, because a write to a dropped
 /// collection silently recreates it without its indexes.
@@ -37,6 +37,16 @@ impl Indexes {
         needed
     }
 
+    /// Returns the names of the indexes that only an older schema needed.
+    pub(crate) fn obsolete(&self) -> Vec<&'static str> {
+        let exists = |name: &&str| {
+            self.found
+                .iter()
+                .any(|index| index.get_str("name").is_ok_and(|own| own == *name))
+        };
+        OBSOLETE.into_iter().filter(exists).collect()
+    }
+
     /// Fails on problems that `setup` cannot repair: an unknown schema version, a collation on `_id`, or a TTL index.
     pub(crate) fn require_repairable(&self) -> Result<()> {
         self.version().map_or(Ok(()), SchemaVersion::require_known)?;
@@ -59,6 +69,7 @@ impl Indexes {
 
     pub(crate) fn require_suitable(&self, topology: Topology) -> Result<()> {
         self.require_repairable()?;
+        self.version().map_or(Ok(()), SchemaVersion::require_current)?;
         let namespace = &self.namespace;
         let missing = self.missing(topology);
         let Some(index) = missing.first() else { return Ok(()) };

@@ -1,4 +1,4 @@
-//! Acquires, renews and ends leases.
+//! Acquires, renews and settles leases.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -6,53 +6,16 @@ use std::time::Duration;
 use inbox_core::{
     Acquired, ConsumerGroup, ErrorKind, InFlight, Key, Lease, Message, MessageId, PendingMessage, PendingState, Result,
 };
-use mongodb::bson::{Bson, Document, bson, doc};
+use mongodb::bson::{Document, doc};
 
 use super::WRITE;
 use crate::connection::Connection;
 use crate::error::During;
 use crate::schema::BY_ID;
 use crate::schema::record::{self, IDS_PER_COMMAND, records_filter};
-use crate::schema::row::{Row, RowMetadata, Stage, stored_error};
+use crate::schema::row::{Row, RowMetadata, Stage};
 use crate::schema::time::{age, from_now, to_micros};
 use crate::transaction::{MongoTx, TxOps};
-
-/// What happens to a message whose lease ends without the message being processed.
-#[derive(Clone, Copy)]
-pub(crate) enum LeaseOutcome<'a> {
-    Failed { error: &'a str, delay: Duration },
-    Dead { error: &'a str },
-    Blocking { error: &'a str },
-    Released { reason: Option<&'a str>, delay: Duration },
-}
-
-impl LeaseOutcome<'_> {
-    fn fields(self) -> Document {
-        let blocking = || bson!({ "$cond": ["$queue", Stage::Blocking, Stage::Dead] });
-        let (state, available_at, error) = match self {
-            Self::Failed { error, delay } => (Stage::Waiting.into(), from_now(delay), Some(error)),
-            Self::Released { reason, delay } => (Stage::Waiting.into(), from_now(delay), reason),
-            Self::Dead { error } => (Stage::Dead.into(), Bson::Null, Some(error)),
-            Self::Blocking { error } => (blocking(), Bson::Null, Some(error)),
-        };
-        // A `Leased` row is only a lease on a message that the broker still has, so the retry must come from a
-        // redelivery. Whatever the outcome, the row stays `Leased` and gets a due time, after which a redelivery can
-        // acquire the lease again.
-        let is_leased = bson!({ "$eq": ["$state", Stage::Leased] });
-        let mut fields = revocation();
-        fields.extend(doc! {
-            "state": { "$cond": [&is_leased, "$state", state] },
-            "available_at": { "$ifNull": [available_at, { "$cond": [is_leased, "$$NOW", null] }] },
-        });
-        if let Some(error) = error {
-            fields.insert("error", doc! { "$literal": stored_error(error) });
-        }
-        if matches!(self, Self::Released { .. }) {
-            fields.insert("attempts", doc! { "$max": [0_i64, { "$subtract": ["$attempts", 1] }] });
-        }
-        fields
-    }
-}
 
 /// Returns the `$set` fields that revoke a lease. They increment the fencing token, and remove the `holds` field, which
 /// reserves the message's ordering key for the lease's holder.
@@ -62,7 +25,7 @@ pub(super) fn revocation() -> Document {
 
 impl TxOps<'_, '_> {
     /// Returns, for each lease, the stage of its message, or `None` if the lease is no longer valid.
-    async fn valid_stages(&mut self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<Option<Stage>>> {
+    pub(super) async fn valid_stages(&mut self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<Option<Stage>>> {
         let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
         let rows = self.rows(group, &ids).await?;
         let rows: HashMap<MessageId, &RowMetadata> = rows.iter().map(|row| (row.id(), row)).collect();
@@ -115,15 +78,15 @@ impl TxOps<'_, '_> {
     }
 
     async fn undo_leases(&mut self, group: &ConsumerGroup, granted: &[(Lease, PendingState)]) -> Result<()> {
-        let mut fields = LeaseOutcome::Released {
-            reason: None,
-            delay: Duration::ZERO,
-        }
-        .fields();
         for stage in [Stage::Waiting, Stage::Running, Stage::Leased] {
             let from_stage = granted.iter().filter(|(_, state)| *state == stage.state());
             let leases: Vec<Lease> = from_stage.map(|(lease, _)| *lease).collect();
-            fields.insert("state", stage);
+            let mut fields = revocation();
+            fields.extend(doc! { "state": stage, "available_at": "$$NOW" });
+            // Only `acquire` counts an attempt.
+            if stage == Stage::Leased {
+                fields.insert("attempts", doc! { "$subtract": ["$attempts", 1] });
+            }
             self.set_where_valid(group, &leases, &fields).await?;
         }
         Ok(())
@@ -200,8 +163,7 @@ impl Connection {
     /// state.
     ///
     /// A commit can succeed on the primary, yet fail to reach a majority in time. The caller then gets an error and
-    /// never runs the messages, although they are leased and an attempt has been counted. In that case we undo the
-    /// leases and their attempts.
+    /// never runs the messages, although they are leased. In that case we undo the leases.
     pub(super) async fn end_with_leases<T>(
         &self,
         tx: MongoTx,
@@ -228,17 +190,6 @@ impl Connection {
     ) -> Result<Option<Vec<bool>>> {
         let fields = &doc! { "available_at": from_now(duration) };
         self.try_transact(|ops| Box::pin(ops.set_where_valid(group, leases, fields)))
-            .await
-    }
-
-    pub(crate) async fn end_leases(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        outcome: LeaseOutcome<'_>,
-    ) -> Result<Vec<bool>> {
-        let fields = &outcome.fields();
-        self.transact(|ops| Box::pin(ops.set_where_valid(group, leases, fields)))
             .await
     }
 

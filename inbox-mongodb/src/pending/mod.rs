@@ -4,19 +4,20 @@
 //! row and stays open while the handler runs. A non-transactional write to that row would block until the handler
 //! finishes, whereas a transactional write fails immediately with a conflict.
 
-mod bring_forward;
 mod enqueue;
-pub(crate) mod lease;
+mod lanes;
+mod lease;
 mod operators;
 mod park;
 mod queue;
 mod replace;
 pub(crate) mod take;
+mod update;
 
 use inbox_core::{ConsumerGroup, MessageId, Result};
-use mongodb::bson::{Document, doc};
+use mongodb::bson::{Bson, Document, doc};
 
-use crate::error::During;
+use crate::error::{DUPLICATE_KEY, During, ErrorClass};
 use crate::schema::BY_ID;
 use crate::schema::record::{IDS_PER_COMMAND, ids_filter};
 use crate::schema::row::RowMetadata;
@@ -52,6 +53,26 @@ impl TxOps<'_, '_> {
         Ok(())
     }
 
+    /// Like [`set`](Self::set) for each pair of ids and fields in turn, but in a single command.
+    async fn set_each(
+        &mut self,
+        action: &str,
+        group: &ConsumerGroup,
+        mut changes: Vec<(Vec<MessageId>, Document)>,
+    ) -> Result<()> {
+        changes.retain(|(ids, _)| !ids.is_empty());
+        if changes.is_empty() {
+            return Ok(());
+        }
+        let statement = |(ids, fields): (Vec<MessageId>, Document)| {
+            doc! { "q": ids_filter(group, &ids), "u": [{ "$set": fields }], "multi": true, "hint": "_id_" }
+        };
+        let updates: Vec<Document> = changes.into_iter().map(statement).collect();
+        let update = doc! { "update": self.conn.pending.name(), "updates": updates };
+        let response = self.conn.database.run_command(update).session(&mut *self.session).await;
+        require_written(action, &response.during(action)?)
+    }
+
     pub(crate) async fn delete_rows(&mut self, group: &ConsumerGroup, ids: &[MessageId]) -> Result<()> {
         for ids in ids.chunks(IDS_PER_COMMAND) {
             let delete = self.conn.pending.delete_many(ids_filter(group, ids));
@@ -63,4 +84,17 @@ impl TxOps<'_, '_> {
         }
         Ok(())
     }
+}
+
+/// Fails if the response contains `writeErrors`, which the driver does not check for raw commands.
+fn require_written(action: &str, response: &Document) -> Result<()> {
+    let errors = response.get_array("writeErrors").ok();
+    let Some(error) = errors.and_then(|errors| errors.first()).and_then(Bson::as_document) else {
+        return Ok(());
+    };
+    let class = match error.get_i32("code").unwrap_or_default() {
+        DUPLICATE_KEY => ErrorClass::Conflict,
+        code => ErrorClass::of_code(code),
+    };
+    Err(class.error(action, error.get_str("errmsg").unwrap_or_default()))
 }

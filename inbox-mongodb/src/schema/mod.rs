@@ -14,14 +14,17 @@ pub(crate) const DEFAULT_COLLECTION: &str = "inbox_events";
 pub(crate) const BY_ID: Index = Index("_id_");
 /// Records by group, time and id.
 pub(crate) const BY_AGE: Index = Index("by_age");
-/// Pending messages by group, state, `available_at` and position.
-pub(crate) const BY_TIME: Index = Index("by_time");
+/// Pending messages by group, state, lane (descending), `available_at` and position. The default lane is a missing
+/// field, which sorts last.
+pub(crate) const BY_LANE: Index = Index("by_lane");
 /// Pending messages by queue, state, position and id.
 pub(crate) const BY_QUEUE: Index = Index("by_queue");
 /// Pending messages by group, state, position and id. The index name ends with the schema version, so that storing the
 /// version needs no extra collection or privilege.
-pub(crate) const BY_POSITION: Index = Index("by_position_v3");
+pub(crate) const BY_POSITION: Index = Index("by_position_v4");
 const VERSION_PREFIX: &str = "by_position_v";
+/// The indexes of schema 3 that `setup` drops. A process of that version cannot dequeue without the first one.
+pub(crate) const OBSOLETE: [&str; 2] = ["by_time", "by_position_v3"];
 
 /// The name of an index.
 #[derive(Clone, Copy)]
@@ -39,7 +42,7 @@ pub(crate) enum Topology {
     Cluster,
 }
 
-/// Parses the schema version from an index name such as `by_position_v3`.
+/// Parses the schema version from an index name such as `by_position_v4`.
 pub(crate) fn version_in(name: &str) -> Option<SchemaVersion> {
     name.strip_prefix(VERSION_PREFIX)?.parse().ok().map(SchemaVersion::new)
 }
@@ -71,8 +74,13 @@ impl CollectionKind {
                 [by_age].into_iter().chain(shard_key).collect()
             }
             (Self::Pending, _) => vec![
-                doc! { "name": BY_TIME.0, "key": { "_id.group": 1, "state": 1, "available_at": 1, "position": 1 } },
-                doc! { "name": BY_POSITION.0, "key": { "_id.group": 1, "state": 1, "position": 1, "_id.id": 1 } },
+                doc! {
+                    "name": BY_LANE.0,
+                    "key": { "_id.group": 1, "state": 1, "lane": -1, "available_at": 1, "position": 1 },
+                },
+                // The server rejects a second index with the same key. The group descends only so that we can build
+                // this index while `by_position_v3` still exists.
+                doc! { "name": BY_POSITION.0, "key": { "_id.group": -1, "state": 1, "position": 1, "_id.id": 1 } },
                 doc! {
                     "name": BY_QUEUE.0,
                     "key": { "queue": 1, "state": 1, "position": 1, "_id.id": 1 },

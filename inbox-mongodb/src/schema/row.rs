@@ -112,6 +112,11 @@ pub(crate) fn stored_error(error: &str) -> String {
     error.to_owned()
 }
 
+/// Returns the value of the `lane` field that matches a lane. The default lane has no field, as in schema 3.
+pub(crate) fn stored_lane(lane: &str) -> Option<&str> {
+    Some(lane).filter(|lane| !lane.is_empty())
+}
+
 /// A complete pending message document.
 ///
 /// One stored field is not mapped here: `holds`. A dequeue sets it to the queue's name on the first message that it
@@ -137,6 +142,10 @@ pub(crate) struct Row {
     /// In microseconds since the Unix epoch.
     published_at: Option<i64>,
     error: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    lane: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    notes: String,
     /// `headers` and `payload` are `None` if the query's projection omitted them.
     pub(crate) headers: Option<String>,
     pub(crate) payload: Option<Binary>,
@@ -173,6 +182,8 @@ impl Row {
             origin: message.origin.clone(),
             published_at: message.published_at.map(to_micros),
             error: stored_error(&pending.error),
+            lane: pending.lane.clone(),
+            notes: pending.notes.clone(),
             headers: Some(headers),
             payload: Some(binary(message.payload.as_slice())),
         })
@@ -182,12 +193,13 @@ impl Row {
         self.key.id.0
     }
 
-    /// Turns a leased message into a dead letter, and revokes its lease.
+    /// Turns a leased message into a dead letter that may have effects, and revokes its lease.
     pub(crate) fn make_dead_letter(&mut self, error: &str) {
         self.state = Stage::Dead;
         self.available_at = None;
         self.token += 1;
         error.clone_into(&mut self.error);
+        self.notes.push_str(PendingMessage::EFFECTS_NOTE);
     }
 
     pub(crate) fn into_message(self, group: &ConsumerGroup) -> Result<PendingMessage> {
@@ -203,6 +215,8 @@ impl Row {
         let mut pending = PendingMessage::new(group.clone(), message, self.state.state());
         pending.ordering_key = self.ordering_key;
         pending.error = self.error;
+        pending.lane = self.lane;
+        pending.notes = self.notes;
         pending.created_at = from_micros(self.position);
         pending.available_at = self.available_at.map(SystemTime::from);
         pending.blocks_key = self.state == Stage::Blocking;
@@ -221,6 +235,8 @@ pub(crate) struct RowMetadata {
     pub(crate) token: i64,
     pub(crate) attempts: i64,
     pub(crate) queue: Option<String>,
+    #[serde(default)]
+    pub(crate) lane: String,
     /// The payload size in bytes.
     pub(crate) bytes: usize,
 }
@@ -233,7 +249,7 @@ impl RowMetadata {
 
     pub(crate) fn fields() -> Document {
         doc! {
-            "state": 1, "position": 1, "available_at": 1, "token": 1, "attempts": 1, "queue": 1,
+            "state": 1, "position": 1, "available_at": 1, "token": 1, "attempts": 1, "queue": 1, "lane": 1,
             "bytes": { "$binarySize": "$payload" },
         }
     }

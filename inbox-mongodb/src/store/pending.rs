@@ -1,18 +1,16 @@
 //! Implements [`Pending`].
 
 use std::slice;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use inbox_core::store::Due;
-use inbox_core::store::internal::{lease_of, only};
 use inbox_core::{
     Acquired, ConsumerGroup, Key, KeyQueue, Lease, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
-    Result, Revision, ScanPage, Scanned, Take, async_trait,
+    Result, Revision, ScanPage, Scanned, Take, Taken, Update, async_trait,
 };
 
 use super::MongoInbox;
 use crate::error::During;
-use crate::pending::lease::LeaseOutcome;
 use crate::pending::{READ, take};
 use crate::schema::record;
 use crate::schema::row::Row;
@@ -25,26 +23,16 @@ impl Pending for MongoInbox {
         tx.run(&self.0, |ops| Box::pin(ops.park(messages))).await
     }
 
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.give_back(group, leases, None, Duration::ZERO).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.give_back(group, leases, Some(reason), delay).await
-    }
-
     async fn blocked_keys(&self, tx: &mut MongoTx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
         tx.run(&self.0, |ops| Box::pin(ops.blocked_keys(group, keys))).await
     }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         take::take(&self.0, group, take).await
+    }
+
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        self.0.lanes(group, before, limit as usize).await
     }
 
     async fn acquire(&self, key: &Key, lease: Duration) -> Result<Acquired> {
@@ -75,22 +63,8 @@ impl Pending for MongoInbox {
         Ok(renewed)
     }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        let outcome = retry_after.map_or(LeaseOutcome::Dead { error }, |delay| LeaseOutcome::Failed {
-            error,
-            delay,
-        });
-        self.end_lease(key, token, outcome).await
-    }
-
-    async fn bring_forward(
-        &self,
-        group: &ConsumerGroup,
-        reason: &str,
-        from: SystemTime,
-        limit: u32,
-    ) -> Result<Vec<SystemTime>> {
-        self.0.make_due(group, reason, from, limit).await
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        self.0.update(group, updates).await
     }
 
     async fn replace(
@@ -100,10 +74,6 @@ impl Pending for MongoInbox {
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         tx.run(&self.0, |ops| Box::pin(ops.replace(key, new))).await
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.end_lease(key, token, LeaseOutcome::Blocking { error }).await
     }
 
     async fn change_batch(
@@ -151,24 +121,5 @@ impl Pending for MongoInbox {
 
     async fn queues(&self, group: &ConsumerGroup, ordering_key: Option<&str>, limit: u32) -> Result<Vec<KeyQueue>> {
         self.0.longest_queues(group, ordering_key, limit).await
-    }
-}
-
-impl MongoInbox {
-    /// Releases leases without counting them as attempts. If `reason` is `None`, each message keeps its previous error.
-    async fn give_back(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: Option<&str>,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        let outcome = LeaseOutcome::Released { reason, delay };
-        self.0.end_leases(group, leases, outcome).await
-    }
-
-    async fn end_lease(&self, key: &Key, token: i64, outcome: LeaseOutcome<'_>) -> Result<bool> {
-        let leases = [lease_of(key, token)];
-        only(self.0.end_leases(key.group(), &leases, outcome).await?)
     }
 }

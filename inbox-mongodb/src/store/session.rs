@@ -71,4 +71,10 @@ impl EnqueueIn<ClientSession> for MongoInbox {
         let previous = async { self.0.ops_in(guard.session).await?.replace(key, new).await }.await;
         guard.end(previous).await
     }
+
+    async fn write_outcome_in(&self, session: &mut ClientSession, key: &Key, outcome: &[u8]) -> Result<()> {
+        let guard = CommitGuard::new(&self.0, session, key.group());
+        let written = async { self.0.ops_in(guard.session).await?.write_answer(key, outcome).await }.await;
+        guard.end(written).await
+    }
 }

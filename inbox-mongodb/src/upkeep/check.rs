@@ -25,6 +25,7 @@ impl MongoInbox {
         if health.is_healthy() {
             Consequence::NoClaims.unless(self.try_collections().await, &mut health)?;
             Consequence::NoCheckpoints.unless(self.check_checkpoints(topology, &privileges).await, &mut health)?;
+            self.check_obsolete(&mut health).await?;
         }
         self.check_write_concern(&mut health).await;
         health.note(
@@ -37,6 +38,20 @@ impl MongoInbox {
     async fn check_collection(&self, kind: CollectionKind, topology: Topology, privileges: &Privileges) -> Result<()> {
         privileges.require(&self.0.collection(kind).namespace())?;
         self.0.indexes(kind).await?.require_suitable(topology)
+    }
+
+    async fn check_obsolete(&self, health: &mut Health) -> Result<()> {
+        let indexes = self.0.indexes(CollectionKind::Pending).await?;
+        for name in indexes.obsolete() {
+            health.warning(
+                format!(
+                    "{} still has the unused index {name}, which slows down writes",
+                    indexes.namespace
+                ),
+                "drop it, or run `inbox setup` as a user with the dropIndex privilege",
+            );
+        }
+        Ok(())
     }
 
     /// Writes a test message and rolls it back. This catches problems that the index check misses, such as a schema

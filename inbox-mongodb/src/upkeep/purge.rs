@@ -21,7 +21,7 @@ use crate::error::During;
 use crate::schema::record::{IDS_PER_COMMAND, records_filter};
 use crate::schema::row::{RowMetadata, Stage};
 use crate::schema::time::{earlier, later};
-use crate::schema::{BY_AGE, BY_ID, BY_TIME};
+use crate::schema::{BY_AGE, BY_ID, BY_LANE};
 use crate::store::MongoInbox;
 use crate::transaction::TxOps;
 
@@ -119,7 +119,7 @@ impl MongoInbox {
     ) -> Result<Purged> {
         if after.is_none() {
             let ended = doc! { "_id.group": group.as_str(), "state": Stage::Leased, "available_at": { "$lt": cutoff } };
-            let delete = self.0.pending.delete_many(ended).hint(BY_TIME.hint());
+            let delete = self.0.pending.delete_many(ended).hint(BY_LANE.hint());
             delete.await.during("delete old leases")?;
         }
         let step = self
@@ -154,7 +154,7 @@ impl MongoInbox {
             doc! { "$match": { "record.at": { "$lt": cutoff } } },
             doc! { "$count": "records" },
         ];
-        let kept: Vec<Count> = read(&self.0.pending, BY_TIME, kept).await.during(ACTION)?;
+        let kept: Vec<Count> = read(&self.0.pending, BY_LANE, kept).await.during(ACTION)?;
         let kept = kept.first().map_or(0, |kept| kept.records);
         Ok(old.during(ACTION)?.saturating_sub(kept))
     }

@@ -1,4 +1,5 @@
-//! Creates the collections with their indexes.
+//! Creates the collections with their indexes. That is also the migration, because documents of every earlier schema
+//! are valid as they are.
 
 use std::fmt::Write;
 
@@ -7,10 +8,11 @@ use inbox_core::{ConsumerGroup, Error, ErrorKind, Result};
 use mongodb::bson::{Bson, doc};
 
 use crate::connection::unsuitable;
-use crate::error::{ErrorClass, cause_of, code_of, convert};
-use crate::schema::{CollectionKind, Topology};
+use crate::error::{During, ErrorClass, cause_of, code_of, convert};
+use crate::schema::{CollectionKind, OBSOLETE, Topology};
 use crate::store::MongoInbox;
 
+const INDEX_NOT_FOUND: i32 = 27;
 const CANNOT_CREATE_INDEX: i32 = 67;
 const INDEX_CONFLICTS: [i32; 2] = [85, 86];
 
@@ -31,6 +33,12 @@ impl MongoInbox {
                 let _ = writeln!(script, "inbox.getCollection({name}).createIndex({key}, {index});");
             }
         }
+        let pending = format!("inbox.getCollection({})", quoted(self.0.pending.name()));
+        let _ = writeln!(
+            script,
+            "for (const {{ name }} of {pending}.getIndexes())\n  \
+             if ({OBSOLETE:?}.includes(name)) {pending}.dropIndex(name);"
+        );
         script
     }
 
@@ -41,6 +49,7 @@ impl MongoInbox {
         for kind in [CollectionKind::Pending, CollectionKind::Records] {
             self.create(kind, topology).await?;
         }
+        self.drop_obsolete().await?;
         match self.create(CollectionKind::Checkpoints, topology).await {
             Err(error) if error.kind() == ErrorKind::Denied => tracing::debug!(%error, "there are no checkpoints"),
             created => created?,
@@ -52,6 +61,19 @@ impl MongoInbox {
             Err(error) if error.kind() == ErrorKind::Denied => Ok(()),
             tried => tried,
         }
+    }
+
+    /// Drops the indexes of older schemas. They only slow down writes, so they stay if the user may not drop them.
+    async fn drop_obsolete(&self) -> Result<()> {
+        for name in self.0.indexes(CollectionKind::Pending).await?.obsolete() {
+            match self.0.pending.drop_index(name).await {
+                Err(error) if ErrorClass::of(&error) == ErrorClass::Privilege => break,
+                // A concurrent `setup` was faster.
+                Err(error) if code_of(&error) == Some(INDEX_NOT_FOUND) => {}
+                dropped => dropped.during(&format!("drop the index {name}"))?,
+            }
+        }
+        Ok(())
     }
 
     async fn create(&self, kind: CollectionKind, topology: Topology) -> Result<()> {

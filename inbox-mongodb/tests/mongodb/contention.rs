@@ -74,10 +74,9 @@ async fn eight_takers_get_whole_batches_and_do_not_write_the_same_messages() {
         let (finished, batches) = (AtomicUsize::new(0), AtomicUsize::new(0));
         let relay = async |_| {
             while finished.load(Ordering::SeqCst) < MESSAGES {
-                let taken = inbox
-                    .store()
-                    .take_batch(inbox.group(), Take::new(BATCH, HOUR).per_key(BATCH));
-                let leases: Vec<Lease> = taken.await.unwrap().iter().map(|one| one.message.lease()).collect();
+                let take = Take::new(BATCH, HOUR).per_key(BATCH);
+                let taken = inbox.store().take_batch(inbox.group(), &take).await.unwrap();
+                let leases: Vec<Lease> = taken.messages.iter().map(|one| one.message.lease()).collect();
                 if leases.is_empty() {
                     tokio::time::sleep(Duration::from_millis(100)).await;
                     continue;
@@ -159,9 +158,10 @@ async fn take_costs_no_query_for_further_keys_once_it_is_full() {
     for _ in 0..2 {
         let before = queries(&place).await;
         let taken = store
-            .take_batch(inbox.group(), Take::new(320, HOUR).per_key(10))
+            .take_batch(inbox.group(), &Take::new(320, HOUR).per_key(10))
             .await
-            .unwrap();
+            .unwrap()
+            .messages;
         let queries = queries(&place).await - before;
         assert_eq!(taken.len(), 320);
         assert!((32..48).contains(&queries), "{queries} queries");
@@ -175,8 +175,9 @@ async fn take_fills_up_from_the_free_keys_while_most_are_busy() {
     let inbox = Place::new().await.inbox().await;
     enqueue(&inbox, 400, Some(20)).await;
     assert_eq!(inbox.store().take(inbox.group(), 18, HOUR).await.unwrap().len(), 18);
-    let taken = inbox.store().take_batch(inbox.group(), Take::new(40, HOUR).per_key(40));
-    assert_eq!(taken.await.unwrap().len(), 40);
+    let take = Take::new(40, HOUR).per_key(40);
+    let taken = inbox.store().take_batch(inbox.group(), &take).await.unwrap();
+    assert_eq!(taken.messages.len(), 40);
 }
 
 /// A relay cancels a take that lasts too long, and then has nothing to publish.

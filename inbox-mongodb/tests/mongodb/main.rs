@@ -11,6 +11,7 @@ mod held_documents;
 mod limits;
 mod majority;
 mod managed;
+mod migration;
 mod outages;
 mod place;
 mod privileges;

@@ -111,12 +111,11 @@ async fn lease_that_no_majority_has_confirmed_costs_no_attempt() {
     let hasty = MongoInbox::builder(place.database.clone()).longest_wait(Duration::from_millis(100));
     let hasty = hasty.build().unwrap();
     let key = inbox.key(id("leased"));
-    let mut take = Take::new(10, HOUR);
-    take.isolates_interrupted = false;
+    let take = Take::new(10, HOUR);
     servers.stop_replication();
     enqueue(&hasty, "unconfirmed").await.unwrap_err();
     for _ in 0..2 {
-        let taken = hasty.take_batch(inbox.group(), take).await;
+        let taken = hasty.take_batch(inbox.group(), &take).await;
         assert_eq!(taken.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
         assert_eq!(
             hasty.acquire(&key, HOUR).await.unwrap_err().kind(),
@@ -127,8 +126,8 @@ async fn lease_that_no_majority_has_confirmed_costs_no_attempt() {
     servers.resume_replication();
     let acquired = inbox.store().acquire(&key, HOUR).await.unwrap();
     assert!(matches!(acquired, Acquired::Leased(lease) if lease.attempt == 1));
-    let taken = inbox.store().take_batch(inbox.group(), take).await.unwrap();
+    let taken = inbox.store().take_batch(inbox.group(), &take).await.unwrap().messages;
     let taken: Vec<_> = taken.iter().map(|one| (one.state, one.message.attempt)).collect();
-    let first_attempt = (PendingState::Waiting, 1);
-    assert_eq!(taken, [(PendingState::Running, 2), first_attempt, first_attempt]);
+    let waiting = (PendingState::Waiting, 0);
+    assert_eq!(taken, [(PendingState::Running, 0), waiting, waiting]);
 }

@@ -10,6 +10,7 @@ use inbox_test_servers::{MongoDb, unique_name};
 use inbox_test_support::OutageGauge;
 
 use crate::consumer::PAUSE;
+use crate::migration::load_released;
 use crate::place::{HOUR, HasRun, PATIENCE, Place, WAIT, assert_says, open, process, run_during, write_effect};
 
 static SERVER: LazyLock<MongoDb> = LazyLock::new(MongoDb::with_users);
@@ -116,6 +117,25 @@ async fn consumer_stops_with_the_cause_or_waits_for_the_repair() {
         assert_eq!(inbox.count_pending().await.unwrap().dead, 0, "{case}");
         effects += 4;
     }
+}
+
+#[tokio::test]
+async fn migration_succeeds_without_the_privilege_to_drop_indexes() {
+    let user = User::new().await;
+    load_released(&user.place).await;
+    user.change("grantPrivilegesToRole", "inbox_pending", &["createIndex"])
+        .await;
+    let inbox = user.inbox("billing").await;
+    inbox.setup().await.unwrap();
+    assert!(process(&inbox, "a").await.unwrap().has_run());
+    let health = inbox.store().check().await.unwrap();
+    assert!(health.is_healthy(), "{health}");
+    assert_says(health, &["by_time", "dropIndex"]);
+
+    user.change("grantPrivilegesToRole", "inbox_pending", &["dropIndex"])
+        .await;
+    inbox.setup().await.unwrap();
+    assert_eq!(inbox.store().check().await.unwrap().findings(), []);
 }
 
 #[tokio::test]

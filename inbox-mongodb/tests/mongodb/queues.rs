@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::{join, join_all};
-use inbox_core::{Inbox, Key, Lease, Message, NewMessage, Pending, PendingMessage, PendingState, Take, Transactions};
+use inbox_core::{
+    AfterUpdate, Inbox, Key, LaneQuota, Lease, Message, NewMessage, Pending, PendingMessage, PendingState, Take,
+    Transactions, Update,
+};
 use inbox_mongodb::mongodb::bson::doc;
 use inbox_mongodb::{MongoInbox, MongoTx};
 use inbox_test_servers::MongoDb;
@@ -54,7 +57,7 @@ impl Queues {
     }
 
     async fn take(&self, take: Take) -> Vec<PendingMessage> {
-        self.store().take_batch(self.0.group(), take).await.unwrap()
+        self.store().take_batch(self.0.group(), &take).await.unwrap().messages
     }
 
     async fn expect(&self, names: &[&str], lease: Duration) -> Vec<Lease> {
@@ -121,7 +124,7 @@ async fn slow_transaction_with_expired_leases_holds_up_no_other_message() {
     let renewed = queues.store().renew_batch(queues.0.group(), &all, HOUR).await;
     assert_eq!(renewed.unwrap(), [true; 7]);
     queues.commit(queues.enqueuing(&["y"]).await).await;
-    let together = queues.take(Take::new(10, HOUR).isolates_interrupted(false)).await;
+    let together = queues.take(Take::new(10, HOUR)).await;
     assert_eq!(
         together.iter().map(|taken| taken.message.id).collect::<Vec<_>>(),
         [id("y")]
@@ -222,7 +225,84 @@ async fn keys_have_one_holder_and_lose_no_message_while_all_calls_overlap() {
         .expect("a message is never due");
 }
 
-/// The server counts the reads of all clients.
+/// Returns how many index entries and documents the server has read, for all clients.
+async fn reads(place: &Place) -> i64 {
+    let status = place.admin(doc! { "serverStatus": 1 }).await.unwrap();
+    let counts = status.get_document("metrics").unwrap();
+    let counts = counts.get_document("queryExecutor").unwrap();
+    counts.get_i64("scanned").unwrap() + counts.get_i64("scannedObjects").unwrap()
+}
+
+#[tokio::test]
+async fn take_and_lanes_read_little_of_closed_lanes() {
+    const FLOOD: usize = 20_000;
+    let server = MongoDb::start();
+    let place = Place::at(server.url("shop")).await;
+    let queues = Queues(place.inbox().await);
+    let (store, group) = (queues.store(), queues.0.group());
+    // A flood in three lanes, 2,000 lanes with one message each, and a backlog in the default lane.
+    let message = |number: usize| {
+        let message = Message::new(id(&number.to_string()), "");
+        let mut message = PendingMessage::new(group.clone(), message, PendingState::Waiting);
+        message.lane = match number {
+            0..2_000 => format!("a{number:04}"),
+            2_000..4_000 => String::new(),
+            _ => format!("flood{}", number % 3),
+        };
+        message
+    };
+    for batch in (0..FLOOD).map(message).collect::<Vec<_>>().chunks(2_000) {
+        let batch: Vec<_> = batch.iter().map(|message| (message, Duration::ZERO)).collect();
+        let mut tx = store.begin().await.unwrap();
+        store.park_batch(&mut tx, &batch).await.unwrap();
+        queues.commit(tx).await;
+    }
+    for (lanes, expected) in [
+        (&[""][..], 10),
+        (&["empty"], 0),
+        (&["empty", "a0007", "flood1", ""], 10),
+    ] {
+        let take = Take::new(10, HOUR).lanes(lanes.iter().map(|lane| LaneQuota::new(*lane, 10)));
+        let before = reads(&place).await;
+        let taken = store.take_batch(group, &take).await.unwrap();
+        let read = reads(&place).await - before;
+        println!("{lanes:?}: {read}");
+        assert_eq!((taken.messages.len(), taken.has_named_lanes), (expected, true));
+        assert!(read < 400, "{lanes:?}: {read} index entries and documents");
+    }
+    let before = reads(&place).await;
+    let lanes = store.lanes(group, None, 5).await.unwrap();
+    assert_eq!(lanes, ["flood2", "flood1", "flood0", "a1999", "a1998"]);
+    let read = reads(&place).await - before;
+    assert!(read < 500, "{read} index entries and documents");
+}
+
+#[tokio::test]
+async fn thousand_updates_with_long_errors_exceed_no_command_size() {
+    let queues = Queues(Place::new().await.inbox().await);
+    let (store, group) = (queues.store(), queues.0.group());
+    let message = |number: u32| NewMessage::new(number.to_string(), "").unwrap();
+    let mut tx = store.begin().await.unwrap();
+    let messages: Vec<_> = (0..1_000).map(message).collect();
+    queues.0.enqueue_batch(&mut tx, messages).await.unwrap();
+    queues.commit(tx).await;
+    let error = |message: &Message| format!("${}{}", message.original_id, "e".repeat(20_000));
+    let update = |taken: &PendingMessage| {
+        let update = Update::new(taken.message.lease(), AfterUpdate::Dead);
+        update.error(error(&taken.message)).notes("$notes").lane("$lane")
+    };
+    let updates: Vec<Update> = queues.take(Take::new(1_000, HOUR)).await.iter().map(update).collect();
+    assert_eq!(store.update_batch(group, &updates).await.unwrap(), [true; 1_000]);
+    let dead = store
+        .list_pending(group, Some(PendingState::Dead), None, 1_000)
+        .await
+        .unwrap();
+    let is_updated = |dead: &&PendingMessage| {
+        dead.error == error(&dead.message) && (&dead.notes[..], &dead.lane[..]) == ("$notes", "$lane")
+    };
+    assert_eq!(dead.iter().filter(is_updated).count(), 1_000);
+}
+
 #[tokio::test]
 async fn take_reads_little_of_a_large_backlog() {
     const BACKLOG: usize = 1_500;
@@ -232,15 +312,7 @@ async fn take_reads_little_of_a_large_backlog() {
     // So that takes have the time to look past a busy key, however slow the machine is.
     let store = MongoInbox::builder(place.database.clone()).longest_wait(HOUR);
     let store = store.build().unwrap();
-    let reads = async || {
-        let status = place.admin(doc! { "serverStatus": 1 }).await.unwrap();
-        let counts = status
-            .get_document("metrics")
-            .unwrap()
-            .get_document("queryExecutor")
-            .unwrap();
-        counts.get_i64("scanned").unwrap() + counts.get_i64("scannedObjects").unwrap()
-    };
+    let reads = async || reads(&place).await;
     for kind in ["no keys", "many keys", "one key", "one unmarked key", "dead", "delayed"] {
         let queues = Queues(Inbox::new(store.clone(), kind).unwrap());
         let message = |number: usize| {

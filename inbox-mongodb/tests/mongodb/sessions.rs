@@ -1,6 +1,6 @@
 //! Claims and enqueues in the caller's own session.
 
-use inbox_core::{Enqueued, ErrorKind, Inbox, NewMessage, Upkeep};
+use inbox_core::{EnqueueIn, Enqueued, ErrorKind, Inbox, InboxStore, NewMessage, Upkeep};
 use inbox_mongodb::mongodb::bson::doc;
 use inbox_mongodb::{MongoInbox, driver_error, mongodb};
 
@@ -36,6 +36,25 @@ async fn claims_and_enqueues_end_with_the_transaction() {
             assert_eq!(place.counts().await, if commits { (4, 2) } else { (1, 1) });
             assert_eq!(inbox.count_pending().await.unwrap().waiting, u64::from(commits));
         }
+    }
+}
+
+#[tokio::test]
+async fn outcome_is_written_with_the_transaction_and_only_to_a_record() {
+    for place in [Place::new().await, Place::in_cluster().await] {
+        let inbox = place.inbox().await;
+        let store = inbox.store();
+        let _ = process(&inbox, "old").await.unwrap();
+        let [old, unknown] = ["old", "unknown"].map(|name| inbox.key(id(name)));
+        let mut session = place.database.client().start_session().await.unwrap();
+        session.start_transaction().await.unwrap();
+        for key in [&unknown, &old] {
+            store.write_outcome_in(&mut session, key, b"canceled").await.unwrap();
+        }
+        assert_eq!(store.find_answer(&old).await.unwrap(), None);
+        session.commit_transaction().await.unwrap();
+        assert_eq!(store.find_answer(&old).await.unwrap().unwrap(), b"canceled");
+        assert_eq!(place.counts().await, (1, 1));
     }
 }
 

@@ -112,7 +112,7 @@ async fn unsuitable_collections_are_refused() {
             "another index",
         ),
         (
-            index("inbox_pending", doc! { "name": "by_position_v4", "key": { "a": 1 } }),
+            index("inbox_pending", doc! { "name": "by_position_v5", "key": { "a": 1 } }),
             "upgrade",
         ),
     ] {

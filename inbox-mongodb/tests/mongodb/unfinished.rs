@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use inbox_consumer::{Consumer, MemoryBroker};
 use inbox_core::{
-    BoxError, Inbox, Lease, Message, NewMessage, Outcome, Pending, PendingMessage, PendingState, Result, Transactions,
-    for_consumers,
+    AfterUpdate, BoxError, Inbox, Lease, Message, NewMessage, Outcome, Pending, PendingMessage, PendingState, Result,
+    Transactions, Update, for_consumers,
 };
 use inbox_mongodb::mongodb::bson::doc;
 use inbox_mongodb::{MongoInbox, MongoTx};
@@ -137,7 +137,12 @@ async fn crash_after_a_commit_loses_no_message_of_the_store() {
         for place in places().await {
             let inbox = place.inbox().await;
             let taken = enqueue_and_take(&inbox, names).await;
+            // With notes, the error text no longer says that a message may have effects.
+            let note = Update::new(taken[0].message.lease(), AfterUpdate::KeepLease).notes(r#"{"poison":true}"#);
+            assert!(inbox.store().update_one(inbox.group(), note).await.unwrap());
             insist(async || commit_and_die(settle(&inbox, &taken).await?).await).await;
+            let dead = inbox.store().find_pending(&taken[0].key()).await.unwrap().unwrap();
+            assert!(dead.may_have_effects() && dead.is_poison());
             assert_nothing_is_lost(&place, &inbox, names).await;
             assert_eq!(inbox.count_pending().await.unwrap().dead, 0);
         }

@@ -18,6 +18,7 @@ use mongodb::bson::{DateTime, doc};
 use mongodb::options::{ReadConcern, WriteConcern};
 use tokio::time::sleep;
 
+use super::Search;
 use super::candidates::now_if_due;
 use crate::connection::Connection;
 use crate::error::During;
@@ -55,13 +56,17 @@ const fn slot_of(time: DateTime) -> i64 {
 impl<'g> TakeLock<'g> {
     /// Acquires the group's lock, retrying with backoff. Returns `None` if no message is due, or if the lock is still
     /// contended after `ACQUIRE_TIMEOUT`.
-    pub(super) async fn acquire(conn: &Connection, group: &'g ConsumerGroup) -> Result<Option<Self>> {
+    pub(super) async fn acquire(
+        conn: &Connection,
+        group: &'g ConsumerGroup,
+        search: &mut Search<'_>,
+    ) -> Result<Option<Self>> {
         let deadline = Instant::now() + ACQUIRE_TIMEOUT;
         let mut backoff = delays(INITIAL_BACKOFF, MAX_BACKOFF);
         let mut options = conn.transaction_options();
         options.read_concern = Some(ReadConcern::local());
         options.write_concern = Some(WriteConcern::nodes(1));
-        while let Some(server_time) = now_if_due(conn, group).await? {
+        while let Some(server_time) = now_if_due(conn, group, search).await? {
             let read_at = Instant::now();
             let mut lock = Self {
                 group,

@@ -15,7 +15,7 @@ mod write;
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
-use inbox_core::{ConsumerGroup, ErrorKind, PendingMessage, Result, Take};
+use inbox_core::{ConsumerGroup, ErrorKind, PendingMessage, Result, Take, Taken};
 use mongodb::bson::DateTime;
 
 use self::candidates::Candidates;
@@ -38,11 +38,23 @@ const MAX_CONFLICTS: u32 = 32;
 /// timeout for leasing the messages, which takes a few times longer than reading them.
 const BUDGET_DIVISOR: u32 = 5;
 
-/// The state of one dequeue, carried from round to round.
-struct Search {
-    take: Take,
+/// Where a dequeue looks for messages: among the expired leases, or in one lane.
+struct Source<'t> {
+    /// `None` for the expired leases.
+    lane: Option<&'t str>,
+    quota: u32,
     /// How many candidates the next round reads.
     window: u32,
+}
+
+/// The state of one dequeue, carried from round to round.
+struct Search<'t> {
+    take: &'t Take,
+    /// The maximum number of messages that the next round leases.
+    limit: u32,
+    /// In order of preference. We refer to a source by its index in this list, its *rank*.
+    sources: Vec<Source<'t>>,
+    has_named_lanes: bool,
     /// How many due messages the next round reads in addition to those that it will see again from earlier rounds.
     step: u32,
     began: Instant,
@@ -56,13 +68,29 @@ struct Search {
     skipped: HashSet<QueueName>,
 }
 
-impl Search {
-    fn new(mut take: Take, budget: Duration) -> Self {
-        take.limit = take.limit.min(MAX_MESSAGES);
+impl<'t> Search<'t> {
+    fn new(take: &'t Take, budget: Duration) -> Self {
+        let limit = if take.bytes == 0 {
+            0
+        } else {
+            take.limit.min(MAX_MESSAGES)
+        };
+        let lanes = take
+            .lanes
+            .iter()
+            .map(|lane| (Some(lane.lane.as_str()), lane.quota.min(limit)));
+        let sources = [(None, limit)].into_iter().chain(lanes).filter(|(_, quota)| *quota > 0);
+        let source = |(lane, quota)| Source {
+            lane,
+            quota,
+            window: quota + SPARE_CANDIDATES,
+        };
         Self {
             take,
-            window: take.limit + SPARE_CANDIDATES,
-            step: take.limit + SPARE_CANDIDATES,
+            limit,
+            sources: sources.map(source).collect(),
+            has_named_lanes: false,
+            step: limit + SPARE_CANDIDATES,
             began: Instant::now(),
             budget,
             is_narrow: false,
@@ -101,41 +129,46 @@ impl Search {
             return false;
         }
         self.is_narrow = true;
-        self.take.limit = 1;
+        self.limit = 1;
         self.skipped = HashSet::new();
         true
     }
 
-    /// Raises the number of due messages that the next round reads (`window`), so that it gets further than this round.
+    /// Raises how many due messages the next round reads from a source, so that it gets further than this round.
     ///
     /// - `unchanged` is how many of this round's messages the next query will return again. We add `step` new ones.
     /// - `took` is the duration of this round. `step` only grows if the round stayed within the time budget.
-    fn widen(&mut self, unchanged: u32, took: Duration) {
+    fn widen(&mut self, rank: usize, unchanged: u32, took: Duration) {
+        let window = &mut self.sources[rank].window;
         self.rounds += 1;
         if took < self.budget {
-            self.step = MAX_MESSAGES.min(self.window * 4);
+            self.step = MAX_MESSAGES.min(*window * 4);
         }
-        self.window = unchanged + self.step;
+        *window = unchanged + self.step;
     }
 }
 
-pub(crate) async fn take(conn: &Connection, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+pub(crate) async fn take(conn: &Connection, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
     conn.require_setup().await?;
-    if take.limit == 0 {
-        return Ok(Vec::new());
-    }
-    let Some(lock) = Box::pin(TakeLock::acquire(conn, group)).await? else {
-        return Ok(Vec::new());
+    let mut search = Search::new(take, conn.longest_wait / BUDGET_DIVISOR);
+    let lock = Box::pin(TakeLock::acquire(conn, group, &mut search)).await?;
+    let mut taken = Taken {
+        messages: Vec::new(),
+        has_named_lanes: search.has_named_lanes,
     };
-    let search = Search::new(take, conn.longest_wait / BUDGET_DIVISOR);
-    let rounds = Box::pin(rounds(conn, group, search, lock.server_time));
-    Box::pin(lock.run(rounds)).await
+    if let Some(lock) = lock {
+        // Waiting for the lock does not count toward the budget.
+        search.began = Instant::now();
+        let rounds = Box::pin(rounds(conn, group, search, lock.server_time));
+        taken.messages = Box::pin(lock.run(rounds)).await?;
+    }
+    Ok(taken)
 }
 
 async fn rounds(
     conn: &Connection,
     group: &ConsumerGroup,
-    mut search: Search,
+    mut search: Search<'_>,
     now: DateTime,
 ) -> Result<Vec<PendingMessage>> {
     while search.conflicts < MAX_CONFLICTS {
@@ -144,11 +177,14 @@ async fn rounds(
         let mut plan = Plan::default();
         match round(conn, group, &search, &candidates, &mut plan).await {
             Ok(taken) if !taken.is_empty() => return Ok(taken),
-            Ok(_) if plan.may_have_more => {
-                search.widen(candidates.len().saturating_sub(plan.marked()), began.elapsed());
-            }
-            Ok(_) if search.narrow() => {}
-            Ok(_) => break,
+            Ok(_) => match plan.unfinished {
+                Some(rank) => {
+                    let unchanged = candidates.found_in(rank).saturating_sub(plan.marked());
+                    search.widen(rank, unchanged, began.elapsed());
+                }
+                None if search.narrow() => {}
+                None => break,
+            },
             Err(error) if error.kind() == ErrorKind::Conflict => search.skip(plan.into_names()),
             // The server rejected the transaction as too large. Skip its queues, and retry them one by one later.
             Err(error) if error.kind() == ErrorKind::InvalidInput && !search.is_narrow => {
@@ -165,7 +201,7 @@ async fn rounds(
 async fn round(
     conn: &Connection,
     group: &ConsumerGroup,
-    search: &Search,
+    search: &Search<'_>,
     candidates: &Candidates,
     plan: &mut Plan,
 ) -> Result<Vec<PendingMessage>> {

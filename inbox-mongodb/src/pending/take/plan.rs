@@ -48,6 +48,8 @@ pub(super) struct Queue {
     /// The queue's running messages and its first unleased messages, in queue order.
     rows: Vec<RowMetadata>,
     candidates: Vec<MessageId>,
+    /// The rank of the first source that had a candidate of this queue.
+    found_in: usize,
     /// How many of `rows` to lease, counted from the front.
     leases: usize,
 }
@@ -85,17 +87,32 @@ impl Queue {
             .collect()
     }
 
-    fn is_busy(&self, search: &Search, now: DateTime) -> bool {
-        // A message that is suspected of crashing its process can be stored as `Running` without ever having been
-        // leased. Its fencing token is then 0. Nobody is processing it, so it does not count as an active lease.
+    fn is_busy(&self, search: &Search<'_>, now: DateTime) -> bool {
+        // Schema 3 stored a message that may crash its process as `Running` with the fencing token 0. Nobody is
+        // processing such a message, so it does not count as an active lease.
         let is_busy = |row: &RowMetadata| {
             (row.is_held(now) && row.token != 0) || (row.state.has_lease() && !search.takes_expired())
         };
         self.rows.iter().any(is_busy)
     }
 
-    fn can_be_taken(&self, search: &Search, now: DateTime) -> bool {
-        self.rows.first().is_some_and(|first| first.is_due(now)) && !self.is_busy(search, now)
+    /// Returns the rank of the source that may lease the queue's first message, if there is one.
+    fn rank(&self, search: &Search<'_>, now: DateTime) -> Option<usize> {
+        let first = self
+            .rows
+            .first()
+            .filter(|first| first.is_due(now) && !self.is_busy(search, now))?;
+        let lane = (first.state != Stage::Running).then_some(first.lane.as_str());
+        search.sources.iter().position(|source| source.lane == lane)
+    }
+
+    /// Returns the first message and those that may be leased together with it, up to `depth` in all.
+    fn leasable(&self, depth: u32, now: DateTime) -> &[RowMetadata] {
+        let follows = |row: &&RowMetadata| {
+            let first = &self.rows[0];
+            row.is_due(now) && row.lane == first.lane && row.state.state() == first.state.state()
+        };
+        &self.rows[..self.rows.iter().take(depth as usize).take_while(follows).count()]
     }
 }
 
@@ -103,51 +120,20 @@ impl Queue {
 pub(super) struct Plan {
     /// The queues that this round changes.
     pub(super) queues: Vec<Queue>,
-    /// Whether more candidates may exist beyond this round's window.
-    pub(super) may_have_more: bool,
+    /// The rank of the source at which this round stopped, because it may have more messages than the round has read.
+    pub(super) unfinished: Option<usize>,
 }
 
 impl Plan {
     pub(super) async fn make(
         ops: &mut TxOps<'_, '_>,
         group: &ConsumerGroup,
-        search: &Search,
+        search: &Search<'_>,
         candidates: &Candidates,
     ) -> Result<Self> {
-        let fronts = read_fronts(ops, group, search, candidates).await?;
+        let mut fronts = read_fronts(ops, group, search, candidates).await?;
+        let unfinished = fronts.choose(search, candidates);
         let mut queues = fronts.queues;
-        let take = search.take;
-        let now = candidates.now;
-        let is_isolated = |row: &RowMetadata| take.isolates_interrupted && row.state == Stage::Running;
-        let mut available: Vec<&mut Queue> = queues
-            .iter_mut()
-            .filter(|queue| queue.can_be_taken(search, now))
-            .collect();
-        let wanted = take.limit as usize;
-        // The search for due messages returns a limited number of rows, and one hot ordering key can fill them all. To
-        // avoid starving the other keys, we then lease nothing yet and repeat the search with a higher limit.
-        let scans_further =
-            candidates.is_window_full && available.len() < wanted && !fronts.has_enough && search.wants_more_queues();
-
-        if let Some(interrupted) = available.iter_mut().find(|queue| is_isolated(&queue.rows[0])) {
-            interrupted.leases = 1;
-        } else if !scans_further {
-            available.truncate(wanted);
-            let mut capacity = Capacity {
-                messages: take.limit,
-                bytes: take.bytes,
-            };
-            for queue in &mut available {
-                queue.leases = usize::from(capacity.try_reserve(&queue.rows[0]));
-            }
-            for queue in &mut available {
-                let followers = queue.rows.iter().take(fronts.depth as usize).skip(1);
-                queue.leases += followers
-                    .take_while(|row| row.is_due(now) && !is_isolated(row) && capacity.try_reserve(row))
-                    .count();
-            }
-        }
-
         queues.retain(|queue| queue.leases > 0 || !queue.marks().is_empty());
         if search.is_narrow {
             queues.sort_by_key(|queue| queue.leases == 0);
@@ -156,10 +142,7 @@ impl Plan {
                 queue.candidates.clear();
             }
         }
-        Ok(Self {
-            queues,
-            may_have_more: candidates.is_window_full,
-        })
+        Ok(Self { queues, unfinished })
     }
 
     pub(super) fn marked(&self) -> u32 {
@@ -175,14 +158,17 @@ impl Plan {
 /// How many more messages and payload bytes this dequeue may lease.
 struct Capacity {
     messages: u32,
+    /// How many more messages the current source may yield.
+    quota: u32,
     bytes: usize,
 }
 
 impl Capacity {
     fn try_reserve(&mut self, row: &RowMetadata) -> bool {
-        let fits = self.messages > 0 && self.bytes > 0;
+        let fits = self.messages > 0 && self.quota > 0 && self.bytes > 0;
         if fits {
             self.messages -= 1;
+            self.quota -= 1;
             self.bytes = self.bytes.saturating_sub(row.bytes);
         }
         fits
@@ -197,6 +183,53 @@ struct Fronts {
     depth: u32,
     /// Whether these queues have enough due messages that we can stop reading more.
     has_enough: bool,
+    /// The rank of the first source with a queue that we have not read.
+    unread_from: Option<usize>,
+}
+
+impl Fronts {
+    /// Sets how many messages to lease from each queue. Returns the rank of the source that kept us from going on to
+    /// the next, because it has not reached its quota and may have more messages.
+    fn choose(&mut self, search: &Search<'_>, candidates: &Candidates) -> Option<usize> {
+        let (now, depth) = (candidates.now, self.depth);
+        let mut by_rank: Vec<Vec<&mut Queue>> = search.sources.iter().map(|_| Vec::new()).collect();
+        for queue in &mut self.queues {
+            if let Some(rank) = queue.rank(search, now) {
+                by_rank[rank].push(queue);
+            }
+        }
+        let mut capacity = Capacity {
+            messages: search.limit,
+            quota: 0,
+            bytes: search.take.bytes,
+        };
+        for (rank, (source, mut available)) in search.sources.iter().zip(by_rank).enumerate() {
+            capacity.quota = source.quota.min(capacity.messages);
+            let is_window_full = candidates.full_windows.contains(&rank);
+            // The search for due messages returns a limited number of rows, and one hot ordering key can fill them all.
+            // To avoid starving the other keys, we then lease nothing yet and repeat the search with a higher limit.
+            let is_short = is_window_full && available.len() < capacity.quota as usize;
+            if is_short && !self.has_enough && search.wants_more_queues() {
+                for queue in &mut self.queues {
+                    queue.leases = 0;
+                }
+                return Some(rank);
+            }
+            available.sort_by_key(|queue| (queue.rows[0].available_at, queue.rows[0].position));
+            available.truncate(capacity.quota as usize);
+            for queue in &mut available {
+                queue.leases = usize::from(capacity.try_reserve(&queue.rows[0]));
+            }
+            for queue in &mut available {
+                let followers = queue.leasable(depth, now).iter().skip(1);
+                queue.leases += followers.take_while(|row| capacity.try_reserve(row)).count();
+            }
+            if capacity.quota > 0 && (is_window_full || self.unread_from.is_some_and(|unread| unread <= rank)) {
+                return Some(rank);
+            }
+        }
+        None
+    }
 }
 
 /// Reads the first few messages of each queue in which the search found a due message. Reads the queues in growing
@@ -204,7 +237,7 @@ struct Fronts {
 async fn read_fronts(
     ops: &mut TxOps<'_, '_>,
     group: &ConsumerGroup,
-    search: &Search,
+    search: &Search<'_>,
     candidates: &Candidates,
 ) -> Result<Fronts> {
     let now = candidates.now;
@@ -213,11 +246,11 @@ async fn read_fronts(
     let keyed = queues.iter().filter_map(|queue| queue.name.queue()).count();
     // Decide how many messages to read per queue. With a limit of 100 messages and 10 queues, an even share is 10. We
     // read twice that, so that we reach the limit even if half the queues are nearly empty.
-    let share = (2 * search.take.limit).div_ceil(u32::try_from(keyed.max(1)).unwrap_or(u32::MAX));
+    let share = (2 * search.limit).div_ceil(u32::try_from(keyed.max(1)).unwrap_or(u32::MAX));
     // With many queues, that share is tiny and we would have to read most of them. Raise it, so that the first
     // `INITIAL_QUEUE_BATCH` queues can supply all `limit` messages if they are long enough.
-    let share = share.max(search.take.limit.div_ceil(INITIAL_QUEUE_BATCH));
-    let depth = search.take.per_key.min(search.take.limit).min(share).max(1);
+    let share = share.max(search.limit.div_ceil(INITIAL_QUEUE_BATCH));
+    let depth = search.take.per_key.min(search.limit).min(share).max(1);
     // Messages without an ordering key are cheap to read, so read them in one batch if there are no others.
     let first = if keyed == 0 {
         queues.len()
@@ -232,17 +265,19 @@ async fn read_fronts(
         done = end;
         has_enough = has_enough_queues(&queues[..done], depth, search, now);
     }
+    let unread_from = queues.get(done).map(|queue| queue.found_in);
     queues.truncate(done);
     // A busy queue is one that another consumer is working on, so we cannot lease from it. But its waiting messages may
     // fill the limited results of the search for due messages, and hide other queues. Only in that case do we keep the
     // queue, to mark those messages as `behind`, which later searches skip.
-    busy.retain(|queue| !has_enough && candidates.is_window_full && queue.candidates.len() > 1);
+    busy.retain(|queue| !has_enough && !candidates.full_windows.is_empty() && queue.candidates.len() > 1);
     read_backlogs(ops, group, &mut busy, 1).await?;
     queues.extend(busy);
     Ok(Fronts {
         queues,
         depth,
         has_enough,
+        unread_from,
     })
 }
 
@@ -250,17 +285,19 @@ async fn read_fronts(
 ///
 /// We stop once we can lease from at least `INITIAL_QUEUE_BATCH` queues, and their due messages fill the dequeue's
 /// limit. If the dequeue has used up its time budget, a single queue that we can lease from is enough.
-fn has_enough_queues(queues: &[Queue], depth: u32, search: &Search, now: DateTime) -> bool {
-    let available: Vec<&Queue> = queues.iter().filter(|queue| queue.can_be_taken(search, now)).collect();
+fn has_enough_queues(queues: &[Queue], depth: u32, search: &Search<'_>, now: DateTime) -> bool {
+    // A queue that we found through a later message may have to wait for a source that we have not read yet.
+    let is_available = |queue: &&Queue| queue.rank(search, now).is_some_and(|rank| rank <= queue.found_in);
+    let available: Vec<&Queue> = queues.iter().filter(is_available).collect();
     if search.is_over_budget() {
         return !available.is_empty();
     }
-    let due = |queue: &&Queue| {
-        let front = queue.rows.iter().take(depth as usize);
-        front.take_while(|row| row.is_due(now)).count()
+    let of_source = |queues: &[&Queue]| {
+        let due: usize = queues.iter().map(|queue| queue.leasable(depth, now).len()).sum();
+        due.min(search.sources[queues[0].found_in].quota as usize)
     };
-    let messages: usize = available.iter().map(due).sum();
-    available.len() >= INITIAL_QUEUE_BATCH as usize && messages >= search.take.limit as usize
+    let messages: usize = available.chunk_by(|a, b| a.found_in == b.found_in).map(of_source).sum();
+    available.len() >= INITIAL_QUEUE_BATCH as usize && messages >= search.limit as usize
 }
 
 /// Groups the candidates by queue, preserving their order, and loads the running messages of each ordering key.
@@ -274,6 +311,7 @@ async fn read_running(ops: &mut TxOps<'_, '_>, candidates: &Candidates) -> Resul
                 name: candidate.name(),
                 rows: Vec::new(),
                 candidates: Vec::new(),
+                found_in: candidate.rank,
                 leases: 0,
             });
         }

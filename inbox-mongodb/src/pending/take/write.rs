@@ -4,10 +4,10 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use inbox_core::{ConsumerGroup, MessageId, PendingMessage, Result};
-use mongodb::bson::{Bson, Document, doc};
+use mongodb::bson::{Document, doc};
 
 use super::plan::{Plan, Queue, QueueName};
-use crate::error::{DUPLICATE_KEY, During, ErrorClass};
+use crate::error::During;
 use crate::pending::lease::revocation;
 use crate::pending::queue::promotion;
 use crate::schema::BY_ID;
@@ -26,21 +26,18 @@ pub(super) async fn write(
     lease: Duration,
 ) -> Result<Vec<PendingMessage>> {
     let marks = marks(ops, group, plan).await?;
-    let updates = updates(group, plan, marks, lease);
-    let pending = &ops.conn.pending;
-    if updates.is_empty() {
-        return Ok(Vec::new());
-    }
-    let update = doc! { "update": pending.name(), "updates": updates };
-    let update = ops.conn.database.run_command(update);
-    require_written(&update.session(&mut *ops.session).await.during(ACTION)?)?;
+    ops.set_each(ACTION, group, changes(plan, marks, lease)).await?;
 
     let leased: Vec<&RowMetadata> = plan.queues.iter().flat_map(Queue::leased).collect();
     if leased.is_empty() {
         return Ok(Vec::new());
     }
     let ids: Vec<MessageId> = leased.iter().map(|row| row.id()).collect();
-    let rows = ops.read(pending, BY_ID, vec![doc! { "$match": ids_filter(group, &ids) }]);
+    let rows = ops.read(
+        &ops.conn.pending,
+        BY_ID,
+        vec![doc! { "$match": ids_filter(group, &ids) }],
+    );
     let rows: Vec<Row> = rows.await.during(ACTION)?;
     let mut rows: HashMap<MessageId, Row> = rows.into_iter().map(|row| (row.id(), row)).collect();
     let taken = leased.into_iter().filter_map(|before| {
@@ -51,7 +48,7 @@ pub(super) async fn write(
     taken.collect()
 }
 
-fn updates(group: &ConsumerGroup, plan: &Plan, marks: Vec<MessageId>, lease: Duration) -> Vec<Document> {
+fn changes(plan: &Plan, marks: Vec<MessageId>, lease: Duration) -> Vec<(Vec<MessageId>, Document)> {
     let queues = || plan.queues.iter();
     let revoked = RowMetadata::ids(queues().flat_map(Queue::revoked));
     let heads = RowMetadata::ids(queues().filter_map(|queue| queue.leased().first()));
@@ -63,18 +60,13 @@ fn updates(group: &ConsumerGroup, plan: &Plan, marks: Vec<MessageId>, lease: Dur
     // dequeue commit.
     //
     // The order matters: `revoked` and `followers` remove the `holds` of an expired lease before `heads` sets ours.
-    let changes = [
+    vec![
         (revoked, revocation()),
         (followers, leasing(lease, "$$REMOVE")),
         (heads, leasing(lease, "$queue")),
         (next, promotion()),
         (marks, doc! { "state": Stage::Behind }),
-    ];
-    let changes = changes.into_iter().filter(|(ids, _)| !ids.is_empty());
-    let statement = |(ids, fields): (Vec<MessageId>, Document)| {
-        doc! { "q": ids_filter(group, &ids), "u": [{ "$set": fields }], "multi": true, "hint": "_id_" }
-    };
-    changes.map(statement).collect()
+    ]
 }
 
 fn leasing(lease: Duration, holds: &str) -> Document {
@@ -82,7 +74,6 @@ fn leasing(lease: Duration, holds: &str) -> Document {
         "state": Stage::Running,
         "available_at": from_now(lease),
         "token": { "$max": [{ "$add": ["$token", 1] }, { "$multiply": [{ "$toLong": "$$NOW" }, 1_000] }] },
-        "attempts": { "$add": ["$attempts", 1] },
         "holds": holds,
     }
 }
@@ -106,17 +97,4 @@ async fn marks(ops: &mut TxOps<'_, '_>, group: &ConsumerGroup, plan: &Plan) -> R
     };
     let marks = rows.iter().filter(|row| row.state == Stage::Waiting && follows(row));
     Ok(marks.map(RowMetadata::id).collect())
-}
-
-/// Fails if the response contains `writeErrors`, which the driver does not check for raw commands.
-fn require_written(response: &Document) -> Result<()> {
-    let errors = response.get_array("writeErrors").ok();
-    let Some(error) = errors.and_then(|errors| errors.first()).and_then(Bson::as_document) else {
-        return Ok(());
-    };
-    let class = match error.get_i32("code").unwrap_or_default() {
-        DUPLICATE_KEY => ErrorClass::Conflict,
-        code => ErrorClass::of_code(code),
-    };
-    Err(class.error(ACTION, error.get_str("errmsg").unwrap_or_default()))
 }
