@@ -94,9 +94,9 @@ const fn builds_on(law: Law) -> &'static [Law] {
         Law::RandomTakes
         | Law::EnqueueBatch
         | Law::Blocking
-        | Law::Postpone
+        | Law::Updates
+        | Law::Lanes
         | Law::TakeBytes
-        | Law::TakeTogether
         | Law::EnqueueRunning
         | Law::EnqueueLocks
         | Law::EnqueueFailed
@@ -107,7 +107,7 @@ const fn builds_on(law: Law) -> &'static [Law] {
         Law::Races | Law::Model => &[Law::TakeBatch, Law::BusyKeys, Law::Retention],
         Law::Tokens | Law::Durations => &[Law::Model],
         Law::Sizes | Law::Backlogs => &[Law::Limits],
-        Law::Timers => &[Law::Replace],
+        Law::Timers | Law::Notes | Law::Outcomes => &[Law::Replace],
         Law::CountOld => &[Law::Purge],
         _ => &[],
     }

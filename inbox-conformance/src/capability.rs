@@ -52,7 +52,7 @@ capabilities! {
     PendingMessages "pending messages" [
         Park, Take, Settle, DeadLetters, OrderingKeys, Leases, Retention, TakeBatch, PendingBatches, Scan, Changes,
         Enqueue, BusyKeys, LongPurge, RandomTakes, EnqueueBatch, Replace, Timers, Limits, Races, Model, Tokens,
-        Durations, Sizes, Backlogs, Blocking, Postpone, Restore
+        Durations, Sizes, Backlogs, Blocking, Updates, Notes, Lanes, Outcomes, Restore
     ]
         "the broker redelivers failed messages forever, and there are no dead letters, leases, ordering keys or outbox";
     /// An enqueue writes both a deduplication record and the message. If the enqueue fails and the caller commits
@@ -77,10 +77,6 @@ capabilities! {
     /// A dequeue (`take_batch`) stops once the payloads reach the requested byte limit.
     SmallTakes "small takes" [TakeBytes]
         "dequeuing large messages can use a lot of memory";
-    /// After a crash, the interrupted messages can be dequeued in one batch if the caller allows it. Without this
-    /// capability, they are always dequeued one at a time, in case one of them caused the crash.
-    JointTakes "joint takes" [TakeTogether]
-        "after a crash, an outbox relay dequeues its messages one at a time";
     /// Enqueuing the id of a running message does not wait for that message's handler.
     PromptEnqueues "prompt enqueues" [EnqueueRunning]
         "enqueuing a running message waits for its handler, and can deadlock with it";

@@ -189,6 +189,12 @@ impl Consumer {
         if self.cx.fixture().cannot(Law::Clock).is_some() {
             return Ok(false);
         }
+        self.try_age_data(by).await
+    }
+
+    /// Like [`try_advance_clock`](Self::try_advance_clock), but also accepts a fixture that shifts the stored times
+    /// instead. Timestamps that were read earlier are then no longer comparable.
+    pub(crate) async fn try_age_data(&self, by: Duration) -> Check<bool> {
         match self.store.fixture.advance_clock(by).await {
             Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(false),
             advanced => advanced?,

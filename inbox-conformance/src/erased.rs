@@ -8,9 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use inbox_core::for_consumers;
 pub(crate) use inbox_core::store::internal::AnyTx as Tx;
-use inbox_core::store::internal::Erased;
-use inbox_core::{Claim, ConsumerGroup, Delivery, Error, ErrorKind, InboxStore, Key, Result, Transactions, Upkeep};
+use inbox_core::store::internal::{AnyStore, AnyUpkeep, Erased};
+use inbox_core::{
+    Claim, ConsumerGroup, Delivery, Error, ErrorKind, Inbox, InboxStore, Key, Result, Transactions, Upkeep,
+};
 use inbox_key_value::KeyValueInbox;
 
 use crate::{AnyDatabase, Fixture, Law};
@@ -20,6 +23,7 @@ use crate::{AnyDatabase, Fixture, Law};
 pub(crate) trait AnyFixture: Send + Sync {
     async fn connect(&self) -> Result<Store>;
     async fn connect_named(&self, name: &str) -> Option<Result<Store>>;
+    async fn inboxes(&self, group: &ConsumerGroup) -> Result<Inboxes>;
     async fn count_effects(&self, name: &str) -> Result<u64>;
     async fn make_older(&self) -> Result<Option<Key>>;
     async fn key_value(&self) -> Option<Result<KeyValueInbox<AnyDatabase>>>;
@@ -30,6 +34,12 @@ pub(crate) trait AnyFixture: Send + Sync {
     fn reports_conflicts_as_deadlocks(&self) -> bool;
     fn cannot(&self, law: Law) -> Option<String>;
     fn promises(&self, law: Law) -> bool;
+}
+
+/// Two type-erased views of one [`Inbox`], for tests that use the store as an application does.
+pub(crate) struct Inboxes {
+    pub(crate) transactions: Inbox<AnyStore>,
+    pub(crate) upkeep: Inbox<AnyUpkeep>,
 }
 
 /// A type-erased store.
@@ -107,6 +117,14 @@ impl<F: Fixture> AnyFixture for ErasedFixture<F> {
     async fn connect_named(&self, name: &str) -> Option<Result<Store>> {
         let connected = self.0.connect_named(name).await?;
         Some(connected.map(|store| self.erase(store)))
+    }
+
+    async fn inboxes(&self, group: &ConsumerGroup) -> Result<Inboxes> {
+        let inbox = Inbox::new(self.0.connect().await?, group.as_str())?;
+        Ok(Inboxes {
+            transactions: for_consumers::erase(&inbox),
+            upkeep: for_consumers::erase_upkeep(&inbox),
+        })
     }
 
     async fn count_effects(&self, name: &str) -> Result<u64> {

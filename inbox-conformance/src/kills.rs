@@ -8,7 +8,7 @@ use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant};
 
 use inbox_core::uuid::Uuid;
-use inbox_core::{MessageId, PendingState, Result, Take};
+use inbox_core::{LaneQuota, MessageId, PendingState, Result, Take};
 
 use crate::Fixture;
 use crate::applicability::is_embedded;
@@ -25,6 +25,7 @@ const ACKNOWLEDGED: &str = "acknowledged ";
 /// Starts the line in which a worker tells the parent process why it gave up.
 const FAILED: &str = "worker failed: ";
 const LEASE: Duration = Duration::from_millis(300);
+const LANES: [&str; 2] = ["high", ""];
 
 /// Kills processes while they use a store, and then checks that no effect (a handler's write) was lost or repeated.
 ///
@@ -225,6 +226,7 @@ async fn deliver(consumer: &Consumer, number: u64) -> Result<bool> {
     if store.pending().is_some() {
         let mut message = consumer.message(second, PendingState::Waiting);
         message.ordering_key = (number % 2 == 0).then(|| (number % 6).to_string());
+        message.lane = LANES[usize::from(number % 5 > 1)].into();
         store.enqueue(&mut tx, &message, Duration::ZERO).await?;
     }
     store.commit(tx).await.map(|()| true)
@@ -235,7 +237,8 @@ async fn run_enqueued(consumer: &Consumer) -> Result<bool> {
     let Some(pending) = consumer.store.pending() else {
         return Ok(false);
     };
-    let taken = pending.take_batch(&consumer.group, Take::new(3, LEASE)).await?;
+    let take = Take::new(3, LEASE).lanes(LANES.map(|lane| LaneQuota::new(lane, 2)));
+    let taken = pending.take_batch(&consumer.group, &take).await?.messages;
     for message in &taken {
         let mut tx = consumer.store.begin().await?;
         let leases = [message.message.lease()];

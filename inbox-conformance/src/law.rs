@@ -35,8 +35,8 @@ macro_rules! __each_law {
             Statistics statistics "The store lists its consumer groups and counts their records correctly.";
             Answers answers "A handler's stored answer is committed and deleted together with the message's record.";
             Park park "A parked (persisted) message is committed together with its claim, and is read back unchanged.";
-            Take take "`take_batch` leases each due message to one consumer at a time, and returns an interrupted \
-                       message on its own.";
+            Take take "`take_batch` leases each due message to one consumer at a time, counts no attempt, and returns \
+                       interrupted messages first.";
             Settle settle "Only the lease holder can settle (complete) a message, and does so in the handler's \
                            transaction.";
             DeadLetters dead_letters "A failed message waits for its next attempt or becomes a dead letter. Operators \
@@ -72,12 +72,13 @@ macro_rules! __each_law {
                                         overlapping batches work.";
             Blocking blocking "A dead letter that blocks its ordering key delays later messages until it is retried \
                                or discarded.";
-            Postpone postpone "A postponed message waits for its delay and blocks its ordering key. The run does \
-                               not count as an attempt.";
+            Updates updates "`update_batch` writes the fields that each update sets, and then keeps or ends its lease.";
+            Notes notes "Every write stores a message's lane and notes exactly, and every read returns them.";
+            Lanes lanes "`take_batch` follows the order and the quotas of its lanes, and `lanes` lists those that have \
+                         waiting messages.";
+            Outcomes outcomes "A record keeps how its message ended, and a pending message keeps its failures.";
             TakeBytes take_bytes "`take_batch` should stop at the byte limit, and must lease only the messages that \
                                   it returns.";
-            TakeTogether take_together "`take_batch` should return interrupted messages in one batch if the caller \
-                                        does not need them isolated.";
             EnqueueRunning enqueue_running "Enqueuing the id of a running message returns `Duplicate`, and should not \
                                             wait for its handler.";
             EnqueueLocks enqueue_locks "Batches that enqueue the same ids in different orders should not deadlock.";

@@ -91,7 +91,8 @@
 //!
 //! To run many more consumers and rounds, set the environment variable `INBOX_CONFORMANCE_HEAVY=1`.
 //!
-//! With the `brokers` feature, the `broker` module provides a suite for brokers and publishers.
+//! With the `brokers` feature, the `broker` module provides a suite for brokers and publishers, and
+//! [`Law::Outcomes`] also runs a real consumer on the store.
 
 mod any_database;
 mod applicability;

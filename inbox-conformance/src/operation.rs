@@ -5,17 +5,18 @@ use std::mem::discriminant;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
+use inbox_core::store::internal::only;
 use inbox_core::store::{Due, change_one};
 use inbox_core::{
-    Acquired, Enqueued, Error, ErrorKind, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingChange,
-    PendingMessage, PendingState, Purge, Result, Take,
+    Acquired, AfterUpdate, Enqueued, Error, ErrorKind, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingChange,
+    PendingMessage, PendingState, Purge, Result, Take, Update,
 };
 
 use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Check, Context};
 use crate::erased::{Tx, erase};
-use crate::pending::{HOUR, LONG, leases_of};
+use crate::pending::{HOUR, LONG, due_or_dead, failure, from_lanes, leases_of};
 use crate::{Fixture, Law};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,14 +24,18 @@ pub(crate) enum Operation {
     Process,
     /// Parks the message (stores it for later) in the given state. The flag says whether it has an ordering key.
     Park(PendingState, bool),
+    /// Parks the message as waiting in this lane, with an ordering key.
+    ParkIn(&'static str),
     /// Stores the message as waiting, to become due after this delay.
     Delay(Duration),
     /// Enqueues the message with an ordering key, due after this delay.
     Enqueue(Duration),
     /// Replaces the message with a new one that is due after this delay, as setting a timer does.
     Set(Duration),
-    /// Dequeues repeatedly until nothing is due.
+    /// Dequeues from the default lane until nothing is due.
     Take,
+    /// Dequeues from these lanes until nothing is due.
+    TakeFrom(&'static [&'static str]),
     /// Dequeues once, with a lease of this duration.
     TakeFor(Duration),
     Acquire(Duration),
@@ -41,7 +46,10 @@ pub(crate) enum Operation {
     Renew(Duration),
     Fail(Option<Duration>),
     Release,
-    Postpone(Duration),
+    /// Ends the lease, and moves the message to this lane, where it is due after this delay.
+    Move(&'static str, Duration),
+    /// Writes the attempts and the notes, but keeps the lease, as a consumer does to record a start.
+    Mark,
     Block,
     Retry,
     Discard,
@@ -76,6 +84,7 @@ pub(crate) struct Stored {
     has_record: bool,
     pub(crate) state: Option<PendingState>,
     attempts: u32,
+    lane_and_notes: Option<[String; 2]>,
     is_repaired: bool,
 }
 
@@ -94,6 +103,9 @@ impl ExcludedOperations {
 
 /// The ordering key shared by all test messages that have one.
 pub(crate) const KEY: &str = "key";
+
+/// The named lane of test messages that have one.
+pub(crate) const LANE: &str = "a";
 
 const REPAIRED: &[u8] = b"repaired";
 
@@ -151,6 +163,9 @@ impl Consumer {
             has_record: self.find(id).await?.is_some(),
             state: pending.as_ref().map(|pending| pending.state),
             attempts: pending.as_ref().map_or(0, |pending| pending.message.attempt),
+            lane_and_notes: pending
+                .as_ref()
+                .map(|pending| [pending.lane.clone(), pending.notes.clone()]),
             is_repaired: pending.is_some_and(|pending| pending.message.payload == REPAIRED),
         })
     }
@@ -168,19 +183,18 @@ impl Consumer {
     pub(crate) fn method_for(&self, operation: Operation) -> &'static str {
         match operation {
             Operation::Process => self.method(),
-            Operation::Park(..) | Operation::Delay(_) => "park_batch",
+            Operation::Park(..) | Operation::ParkIn(_) | Operation::Delay(_) => "park_batch",
             Operation::Enqueue(_) if self.in_batches => "enqueue_batch",
             Operation::Enqueue(_) => "enqueue",
             Operation::Set(_) | Operation::Cancel => "replace",
-            Operation::Take | Operation::TakeFor(_) => "take_batch",
+            Operation::Take | Operation::TakeFrom(_) | Operation::TakeFor(_) => "take_batch",
             Operation::Acquire(_) => "acquire",
             Operation::Settle => "settle_batch",
             Operation::Finish => "finish_batch",
             Operation::Renew(_) => "renew_batch",
-            Operation::Fail(_) => "fail",
-            Operation::Release => "release_batch",
-            Operation::Postpone(_) => "postpone_batch",
-            Operation::Block => "block",
+            Operation::Fail(_) | Operation::Release | Operation::Move(..) | Operation::Mark | Operation::Block => {
+                "update_batch"
+            }
             Operation::Retry | Operation::Discard | Operation::Restore => "change_batch",
             Operation::Repair => "repair",
             Operation::Forget => "forget",
@@ -218,10 +232,12 @@ impl Consumer {
         hold_open: Duration,
     ) -> Result<OperationResult> {
         let store = self.try_pending()?;
-        let (key, token, mut leases) = (self.key(lease.id), lease.token, Vec::new());
+        let (key, mut leases) = (self.key(lease.id), Vec::new());
+        let update = |update| async move { only(store.update_batch(&self.group, &[update]).await?) };
         let succeeded = match operation {
             Operation::Process
             | Operation::Park(..)
+            | Operation::ParkIn(_)
             | Operation::Delay(_)
             | Operation::Enqueue(_)
             | Operation::Set(_)
@@ -240,11 +256,15 @@ impl Consumer {
                 self.store.commit(tx).await.map(|()| true)?
             }
             Operation::TakeFor(duration) => {
-                leases = self.take_once(store, duration).await?;
+                leases = self.take_once(store, &Take::new(10, duration)).await?;
                 !leases.is_empty()
             }
             Operation::Take => {
-                leases = self.take_all(store).await?;
+                leases = self.take_all(store, &[""]).await?;
+                !leases.is_empty()
+            }
+            Operation::TakeFrom(lanes) => {
+                leases = self.take_all(store, lanes).await?;
                 !leases.is_empty()
             }
             Operation::Acquire(duration) => {
@@ -255,14 +275,16 @@ impl Consumer {
             }
             Operation::Finish => self.store.finish_batch(&self.group, &[lease]).await.map(|()| false)?,
             Operation::Renew(duration) => store.renew_batch(&self.group, &[lease], duration).await? == [true],
-            Operation::Release => store.release_batch(&self.group, &[lease]).await? == [true],
+            Operation::Release => update(Update::release(lease)).await?,
             Operation::Retry => change_one(store, &key, PendingChange::Retry).await?,
             Operation::Discard => change_one(store, &key, PendingChange::Discard).await?,
-            Operation::Fail(retry_after) => store.fail(&key, token, "it failed", retry_after).await?,
-            Operation::Postpone(delay) => {
-                store.postpone_batch(&self.group, &[lease], "not yet", delay).await? == [true]
+            Operation::Fail(retry_after) => update(failure(lease, due_or_dead(retry_after)).notes("failed")).await?,
+            Operation::Move(lane, delay) => update(Update::new(lease, AfterUpdate::Due(delay)).lane(lane)).await?,
+            Operation::Mark => {
+                let mark = Update::new(lease, AfterUpdate::KeepLease).notes("started");
+                update(mark.attempts(lease.attempt + 2)).await?
             }
-            Operation::Block => store.block(&key, token, "it blocks").await?,
+            Operation::Block => update(failure(lease, AfterUpdate::Block)).await?,
             Operation::Restore => change_one(store, &key, PendingChange::Restore).await?,
             Operation::Repair => match store.find_pending(&key).await? {
                 Some(mut seen) if PendingChange::Retry.applies_to(&seen) => {
@@ -312,6 +334,11 @@ impl Consumer {
                 message.error = "it was parked".into();
                 self.claim_and_park(tx, &message, Duration::ZERO).await?
             }
+            Operation::ParkIn(lane) => {
+                let mut message = self.populated_message(id, PendingState::Waiting, true);
+                message.lane = lane.into();
+                self.claim_and_park(tx, &message, Duration::ZERO).await?
+            }
             Operation::Delay(delay) => {
                 self.claim_and_park(tx, &self.message(id, PendingState::Waiting), delay)
                     .await?
@@ -335,6 +362,7 @@ impl Consumer {
     fn populated_message(&self, id: MessageId, state: PendingState, has_key: bool) -> PendingMessage {
         let mut pending = self.message(id, state);
         pending.ordering_key = has_key.then(|| KEY.into());
+        pending.notes = "notes".into();
         let message = &mut pending.message;
         [message.original_id, message.subject, message.origin] = ["id", "subject", "origin"].map(String::from);
         message.headers.push("group", self.group.as_str());
@@ -366,15 +394,15 @@ impl Consumer {
         Ok(self.is_new(tx, message.message.id).await? && store.park_batch(tx, &[(message, delay)]).await? == [true])
     }
 
-    async fn take_once(&self, store: &dyn Pending<Tx = Tx>, lease: Duration) -> Result<Vec<Lease>> {
-        let taken = store.take_batch(&self.group, Take::new(10, lease)).await?;
-        Ok(leases_of(&taken))
+    async fn take_once(&self, store: &dyn Pending<Tx = Tx>, take: &Take) -> Result<Vec<Lease>> {
+        Ok(leases_of(&store.take_batch(&self.group, take).await?.messages))
     }
 
-    async fn take_all(&self, store: &dyn Pending<Tx = Tx>) -> Result<Vec<Lease>> {
+    async fn take_all(&self, store: &dyn Pending<Tx = Tx>, lanes: &[&str]) -> Result<Vec<Lease>> {
+        let take = from_lanes(lanes, LONG);
         let mut leases: Vec<Lease> = Vec::new();
         loop {
-            let taken = match self.take_once(store, LONG).await {
+            let taken = match self.take_once(store, &take).await {
                 Err(error) if error.is_retryable() && !leases.is_empty() => continue,
                 taken => taken?,
             };

@@ -5,7 +5,10 @@ use std::time::Duration;
 
 use inbox_core::store::change_one;
 use inbox_core::store::internal::only;
-use inbox_core::{Acquired, Lease, Message, MessageId, Pending, PendingChange, PendingMessage, PendingState, Take};
+use inbox_core::{
+    Acquired, AfterUpdate, LaneQuota, Lease, Message, MessageId, Pending, PendingChange, PendingMessage, PendingState,
+    Take, Taken, Update,
+};
 
 use crate::consumer::Consumer;
 use crate::context::{Check, Problem, expect};
@@ -19,13 +22,11 @@ pub(crate) const LONG: Duration = Duration::from_secs(24 * 60 * 60);
 /// A lease duration of zero, for leases that expire immediately.
 pub(crate) const EXPIRED: Duration = Duration::ZERO;
 
-/// The reason that tests give when they postpone a message.
-pub(crate) const POSTPONED: &str = "the 'destination' is full";
-
 /// A store call that returns whether it changed a message.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Change {
     Renew(Lease),
+    /// Counts a failed attempt. The message is due after the delay, or else becomes a dead letter.
     Fail(Lease, Option<Duration>),
     Release(Lease),
     Block(Lease),
@@ -75,6 +76,15 @@ impl Consumer {
         keys.iter().copied().map(message).collect()
     }
 
+    /// Like [`messages`](Self::messages), but builds one message for each of `lanes`, all with the same ordering key.
+    pub(crate) fn messages_in(&self, lanes: &[&str], key: Option<&str>) -> Vec<PendingMessage> {
+        let mut messages = self.messages(&vec![key; lanes.len()]);
+        for (message, &lane) in messages.iter_mut().zip(lanes) {
+            message.lane = lane.into();
+        }
+        messages
+    }
+
     /// Claims messages and stores them as pending messages, in one transaction if they fit.
     pub(crate) async fn park(&self, messages: &[PendingMessage], delay: Duration) -> Check {
         for batch in self.cx.batches(messages) {
@@ -122,8 +132,24 @@ impl Consumer {
     }
 
     pub(crate) async fn take_batch(&self, take: Take) -> Check<Vec<PendingMessage>> {
+        Ok(self.dequeue(&take).await?.messages)
+    }
+
+    pub(crate) async fn dequeue(&self, take: &Take) -> Check<Taken> {
         let store = self.pending()?;
         self.cx.retry(|| store.take_batch(&self.group, take)).await
+    }
+
+    pub(crate) async fn lanes(&self, before: Option<&str>, limit: u32) -> Check<Vec<String>> {
+        let store = self.pending()?;
+        self.cx.step(format!("listed up to {limit} lanes before {before:?}"));
+        self.cx.retry(|| store.lanes(&self.group, before, limit)).await
+    }
+
+    /// Checks that the group has exactly these named lanes.
+    pub(crate) async fn expect_lanes(&self, expected: &[&str]) -> Check {
+        let got = self.lanes(None, 100).await?;
+        expect(got == expected, format!("the lanes {expected:?}"), format!("{got:?}"))
     }
 
     /// Claims messages, and stores them as pending messages with one `park_batch` call. Checks that the call returns
@@ -157,23 +183,24 @@ impl Consumer {
         )
     }
 
-    /// Releases leases with one `release_batch` call and checks its results.
-    pub(crate) async fn release_batch(&self, leases: &[Lease], expected: &[bool]) -> Check {
+    /// Calls `update_batch` and checks its results.
+    pub(crate) async fn update_batch(&self, updates: &[Update], expected: &[bool]) -> Check {
         let store = self.pending()?;
-        self.cx.step(format!("released a batch of {} leases", leases.len()));
+        let effects: Vec<_> = updates
+            .iter()
+            .map(|update| (update.id.to_string(), update.then))
+            .collect();
+        self.cx.step(format!("called `update_batch` with {effects:?}"));
         expect_same(
-            &self.cx.retry(|| store.release_batch(&self.group, leases)).await?,
+            &self.cx.retry(|| store.update_batch(&self.group, updates)).await?,
             expected,
         )
     }
 
-    /// Postpones messages with one `postpone_batch` call and checks its results.
-    pub(crate) async fn postpone_batch(&self, leases: &[Lease], delay: Duration, expected: &[bool]) -> Check {
-        let store = self.pending()?;
-        let ids: Vec<MessageId> = leases.iter().map(|lease| lease.id).collect();
-        self.cx.step(format!("postponed {} by {delay:?}", list(&ids)));
-        let call = || store.postpone_batch(&self.group, leases, POSTPONED, delay);
-        expect_same(&self.cx.retry(call).await?, expected)
+    /// Releases leases with one `update_batch` call and checks its results.
+    pub(crate) async fn release_batch(&self, leases: &[Lease], expected: &[bool]) -> Check {
+        let updates: Vec<Update> = leases.iter().copied().map(Update::release).collect();
+        self.update_batch(&updates, expected).await
     }
 
     /// Settles (completes) running messages in a new transaction and commits it.
@@ -191,17 +218,13 @@ impl Consumer {
             "dequeued the due messages of group {}, with a lease of {lease:?}",
             self.group
         ));
-        let taken = self.take(10, lease).await?;
-        let lease_of = |id: &MessageId| Some(taken.iter().find(|taken| taken.message.id == *id)?.message.lease());
-        let leases: Option<Vec<Lease>> = ids.iter().map(lease_of).collect();
-        let got: Vec<MessageId> = taken.iter().map(|taken| taken.message.id).collect();
-        let problem = || {
-            Problem::new(
-                format!("the messages {}", list(ids)),
-                format!("the messages {}", list(&got)),
-            )
-        };
-        leases.filter(|leases| leases.len() == taken.len()).ok_or_else(problem)
+        Ok(leases_of(&exactly(ids, &self.take(10, lease).await?)?))
+    }
+
+    /// Dequeues once, and checks that the messages are exactly `ids`, in any order. Returns them in the order of `ids`.
+    pub(crate) async fn take_exactly(&self, ids: &[MessageId], take: Take) -> Check<Vec<PendingMessage>> {
+        self.cx.step(describe_take(&take));
+        exactly(ids, &self.take_batch(take).await?)
     }
 
     /// Dequeues due messages, checks that `id` is the only one, and returns its lease.
@@ -238,13 +261,14 @@ impl Consumer {
     /// Applies `change` and checks that the store returns `expected`.
     pub(crate) async fn change(&self, change: Change, expected: bool) -> Check {
         let (store, key) = (self.pending()?, |id| self.key(id));
+        let update = |update| async move { only(store.update_batch(&self.group, &[update]).await?) };
         self.cx.step(change.to_string());
         let call = || async {
             match change {
                 Change::Renew(lease) => only(store.renew_batch(&self.group, &[lease], LONG).await?),
-                Change::Fail(lease, retry) => store.fail(&key(lease.id), lease.token, "it failed", retry).await,
-                Change::Release(lease) => only(store.release_batch(&self.group, &[lease]).await?),
-                Change::Block(lease) => store.block(&key(lease.id), lease.token, "it failed").await,
+                Change::Fail(lease, retry) => update(failure(lease, due_or_dead(retry))).await,
+                Change::Release(lease) => update(Update::release(lease)).await,
+                Change::Block(lease) => update(failure(lease, AfterUpdate::Block)).await,
                 Change::Retry(id) => change_one(store, &key(id), PendingChange::Retry).await,
                 Change::Discard(id) => change_one(store, &key(id), PendingChange::Discard).await,
             }
@@ -292,6 +316,42 @@ impl Consumer {
         let found = self.find_pending(id).await?;
         expect(found.is_none(), "no pending message", format!("{found:?}"))
     }
+}
+
+/// Returns the update that counts a failed attempt.
+pub(crate) fn failure(lease: Lease, then: AfterUpdate) -> Update {
+    Update::new(lease, then).attempts(lease.attempt + 1).error("it failed")
+}
+
+pub(crate) fn due_or_dead(retry_after: Option<Duration>) -> AfterUpdate {
+    retry_after.map_or(AfterUpdate::Dead, AfterUpdate::Due)
+}
+
+/// Requests up to 10 messages from `lanes`, without quotas.
+pub(crate) fn from_lanes(lanes: &[&str], lease: Duration) -> Take {
+    Take::new(10, lease).lanes(lanes.iter().map(|&lane| LaneQuota::new(lane, u32::MAX)))
+}
+
+/// Describes a dequeue as a step of a test.
+pub(crate) fn describe_take(take: &Take) -> String {
+    let Take {
+        limit, per_key, lease, ..
+    } = take;
+    let lanes: Vec<_> = take.lanes.iter().map(|lane| (&lane.lane, lane.quota)).collect();
+    format!("dequeued up to {limit} messages, {per_key} per ordering key, for {lease:?}, with the quotas {lanes:?}")
+}
+
+/// Checks that `taken` has exactly the messages `ids`, and returns them in that order.
+fn exactly(ids: &[MessageId], taken: &[PendingMessage]) -> Check<Vec<PendingMessage>> {
+    let find = |id: &MessageId| taken.iter().find(|taken| taken.message.id == *id).cloned();
+    let found: Option<Vec<PendingMessage>> = ids.iter().map(find).collect();
+    let problem = || {
+        Problem::new(
+            format!("the messages {}", list(ids)),
+            format!("the messages {}", list(&ids_of(taken))),
+        )
+    };
+    found.filter(|found| found.len() == taken.len()).ok_or_else(problem)
 }
 
 pub(crate) fn ids_of(messages: &[PendingMessage]) -> Vec<MessageId> {

@@ -77,8 +77,9 @@ async fn backlogs<K: KeyValue>(name: &str, open: impl AsyncFn(&str) -> Result<K>
     let step = async |inbox: &Inbox<KeyValueInbox<K>>, id| {
         let taken = inbox
             .store()
-            .take_batch(inbox.group(), Take::new(1, Duration::from_secs(60)))
+            .take_batch(inbox.group(), &Take::new(1, Duration::from_secs(60)))
             .await?
+            .messages
             .remove(0);
         let mut tx = inbox.store().begin().await?;
         let leases = [taken.message.lease()];

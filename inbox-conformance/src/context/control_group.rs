@@ -22,7 +22,7 @@ pub(crate) struct ControlGroup {
     before: Snapshot,
 }
 
-type Snapshot = (usize, Vec<(MessageId, PendingState, u32, i64, String)>);
+type Snapshot = (usize, Vec<(MessageId, PendingState, u32, i64, [String; 3])>);
 
 impl ControlGroup {
     /// Fills the group with messages, and takes a snapshot to compare with after the test.
@@ -39,6 +39,7 @@ impl ControlGroup {
             };
             let mut message = PendingMessage::new(group.clone(), Message::new(id, GROUP), state);
             message.ordering_key = [None, Some("a"), Some("key")][number % 3].map(Into::into);
+            message.lane = ["", "a", "", GROUP][number % 4].into();
             message
         };
         let messages: Vec<PendingMessage> = ids().into_iter().enumerate().map(message).collect();
@@ -101,7 +102,7 @@ async fn snapshot(store: &Store, batch_size: usize) -> Result<Snapshot> {
             pending.state,
             pending.message.attempt,
             pending.message.token,
-            pending.error,
+            [pending.error, pending.lane, pending.notes],
         )
     };
     Ok((

@@ -30,6 +30,7 @@ pub(super) async fn law(cx: &Context) -> Check {
             .because("the answer is stored or read by message id alone, without the group")?;
     }
     rolled_back(cx, &consumer).await?;
+    earlier_record(cx, &consumer).await?;
     deleted(cx, &consumer).await
 }
 
@@ -46,6 +47,28 @@ async fn rolled_back(cx: &Context, consumer: &Consumer) -> Check {
     expect_answer(consumer, id, None).await?;
     consumer.process_all(&[id]).await?;
     expect_answer(consumer, id, None).await
+}
+
+async fn earlier_record(cx: &Context, consumer: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, whose record an earlier transaction wrote"),
+        "`write_answer` works only in the transaction that claims the message, or changes the rest of the record",
+    );
+    let _new = consumer.process(id.with_payload("payload")).await?;
+    let before = consumer.find(id).await?;
+    for answer in [&b"first"[..], b"second"] {
+        let mut tx = consumer.begin().await?;
+        write(consumer, &mut tx, id, answer).await?;
+        consumer.commit(tx).await?;
+        expect_answer(consumer, id, Some(answer)).await?;
+    }
+    let [before, after] = [before, consumer.find(id).await?].map(|record| record.map(|record| record.fingerprint));
+    expect(
+        after == before,
+        format!("a record with the fingerprint {before:?}"),
+        format!("{after:?}"),
+    )
 }
 
 async fn deleted(cx: &Context, consumer: &Consumer) -> Check {
@@ -82,7 +105,7 @@ async fn write(consumer: &Consumer, tx: &mut crate::erased::Tx, id: MessageId, a
     Ok(consumer.store.write_answer(tx, &consumer.key(id), answer).await?)
 }
 
-async fn expect_answer(consumer: &Consumer, id: MessageId, answer: Option<&[u8]>) -> Check {
+pub(super) async fn expect_answer(consumer: &Consumer, id: MessageId, answer: Option<&[u8]>) -> Check {
     let key = consumer.key(id);
     consumer.cx.step(format!("looked up the stored answer of {key}"));
     let found = consumer.cx.retry(|| consumer.store.find_answer(&key)).await?;

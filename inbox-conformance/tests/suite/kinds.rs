@@ -52,14 +52,7 @@ async fn ignored_token() {
     finds(
         Law::Tokens,
         Mistake::IgnoresToken,
-        &[
-            "settle_batch",
-            "renew_batch",
-            "fail",
-            "release_batch",
-            "block",
-            "repair",
-        ],
+        &["settle_batch", "renew_batch", "update_batch", "repair"],
     )
     .await;
 }
@@ -69,14 +62,14 @@ async fn duration_of_32_bits() {
     finds(
         Law::Durations,
         Mistake::CutsDuration,
-        &["park_batch", "take_batch", "acquire", "renew_batch", "fail"],
+        &["park_batch", "take_batch", "acquire", "renew_batch", "update_batch"],
     )
     .await;
 }
 
 #[tokio::test]
 async fn error_that_is_cut() {
-    finds(Law::Sizes, Mistake::CutsError, &["fail", "block"]).await;
+    finds(Law::Sizes, Mistake::CutsError, &["update_batch"]).await;
 }
 
 #[tokio::test]
@@ -84,7 +77,7 @@ async fn batch_that_is_cut() {
     finds(
         Law::Backlogs,
         Mistake::CutsBatch,
-        &["blocked_keys", "postpone_batch", "settle_batch"],
+        &["blocked_keys", "update_batch", "settle_batch"],
     )
     .await;
 }

@@ -76,7 +76,8 @@ broken_stores! {
     park_over_a_lease: ParkIgnoresLeases breaks Park, "without checking its lease";
     payload_as_text: PayloadIsText breaks Park, "holds text instead of bytes";
     take_without_lease: TakeDoesNotLease breaks Take, "does not lease what it returns";
-    interrupted_runs_with_others: InterruptedRunsWithOthers breaks Take, "interrupted message first and alone";
+    interrupted_one_at_a_time: InterruptedRunsAlone breaks Take, "one at a time";
+    take_that_counts: TakeCountsAttempt breaks Take, "counts an attempt";
     stale_tokens: TokensAreNotCompared breaks Settle, "does not compare the token";
     settle_that_commits_alone: SettleCommitsAlone breaks Settle, "outside the transaction";
     discard_that_forgets: DiscardForgets breaks DeadLetters, "discarding deletes the record";
@@ -131,11 +132,21 @@ broken_stores! {
     enqueued_batch_with_a_limit: BatchIsLimited breaks EnqueueBatch, "exceeds a database limit";
     block_that_only_fails: BlockOnlyFails breaks Blocking, "does not block its ordering key";
     blocking_counted_as_waiting: BlockingCountsAsWaiting breaks Blocking, "does not treat it as a dead letter";
-    postponed_without_delay: PostponeIgnoresDelay breaks Postpone, "the delay";
-    postponed_attempt_that_counts: PostponeCountsAttempt breaks Postpone, "counts the attempt";
+    update_without_delay: UpdateIgnoresDelay breaks Updates, "the delay";
+    update_that_clears_notes: UpdateClearsNotes breaks Updates, "overwrites a field that is `None`";
+    park_without_notes: ParkDropsNotes breaks Notes, "`park_batch`, or the method that reads";
+    lanes_that_are_cut: LanesAreCut breaks Notes, "drops or changes the lane";
+    list_without_notes: ListOmitsNotes breaks Notes, "`list_pending` omits";
+    lanes_without_quotas: QuotasAreIgnored breaks Lanes, "a quota";
+    lanes_in_order_of_names: LanesAreSorted breaks Lanes, "the order of the lanes";
+    lanes_without_pages: LanesRepeatTheirFirstPage breaks Lanes, "ignores `before`";
+    lanes_that_stay_hidden: ReportsOnlyTakenLanes breaks RandomTakes, "`has_named_lanes` misses a lane";
+    random_lanes_in_order_of_names: LanesAreSorted breaks RandomTakes, "goes on to the next lane";
+    move_that_stays: UpdateIgnoresLane breaks Model, "stores the wrong lane";
+    outcome_only_for_own_claims: OutcomeNeedsOwnClaim breaks Outcomes, "an earlier transaction";
+    outcome_without_record: OutcomeWithoutRecord breaks Outcomes, "there is no record";
     take_that_drops_leases: DropsWhatDoesNotFit breaks TakeBytes, "after the messages are leased";
     take_of_any_size: BreaksPromises breaks TakeBytes, "ignores the byte limit";
-    interrupted_always_alone: BreaksPromises breaks TakeTogether, "ignores `Take::isolates_interrupted`";
     running_message_enqueued_again: EnqueuesRunningAgain breaks EnqueueRunning, "misses the existing record";
     batch_that_deadlocks: LocksInOrderOfBatch breaks EnqueueLocks, "in batch order";
     record_of_a_failed_enqueue: BreaksPromises breaks EnqueueFailed, "the record stays";
@@ -145,8 +156,8 @@ broken_stores! {
     promised_checkpoints: LacksWhatItPromises breaks Checkpoints, "not implemented or not forwarded";
     replace_that_ignores_its_time: ReplaceIgnoresDue breaks Replace, "the wrong due time";
     settle_in_every_group: SettleIgnoresGroup breaks Settle, "ignores the group";
-    fail_that_looks_first: FailLooksFirst breaks Races, "reads the message and then writes it";
-    postponed_with_a_stale_token: PostponeIgnoresToken breaks Postpone, "ignores a token";
+    update_that_looks_first: UpdateLooksFirst breaks Races, "reads the message and then writes it";
+    update_with_a_stale_token: TokensAreNotCompared breaks Updates, "ignores a token";
     stale_tokens_in_any_method: TokensAreNotCompared breaks Tokens, "a stale fencing token";
     renewal_that_adds_to_the_old_end: RenewalAddsToOldEnd breaks Durations, "`renew_batch` does not count the duration";
     settle_that_drops_the_fingerprint: SettleDropsFingerprint breaks Model, "stores the wrong fingerprint";
@@ -180,7 +191,6 @@ async fn laws_of_unsupported_parts_are_skipped() {
         (Law::Checkpoints, Mistake::KeepsNoCheckpoints, "checkpoints"),
         (Law::RandomTakes, Mistake::KeepsNoPending, "pending"),
         (Law::TakeBytes, Mistake::None, "bytes"),
-        (Law::TakeTogether, Mistake::None, "interrupted"),
         (Law::EnqueueFailed, Mistake::None, "without its message"),
         (Law::Listen, Mistake::None, "cannot listen"),
         (Law::CountOld, Mistake::None, "cannot count"),
@@ -197,6 +207,12 @@ async fn commit_may_fail_with_possible_effects_after_a_failed_statement() {
         run_law(Law::FailedStatement, &Options::new(), store).await,
         Outcome::Passed
     );
+}
+
+#[tokio::test]
+async fn outcomes_need_no_answers() {
+    let store = async || Store::new(Mistake::HasNoAnswers);
+    assert_eq!(run_law(Law::Outcomes, &Options::new(), store).await, Outcome::Passed);
 }
 
 #[tokio::test]

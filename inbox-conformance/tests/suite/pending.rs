@@ -5,8 +5,8 @@ use std::time::Duration;
 use inbox_conformance::async_trait;
 use inbox_core::store::Due;
 use inbox_core::{
-    Acquired, Checkpoints, ConsumerGroup, Key, Lease, Pending, PendingChange, PendingCounts, PendingMessage,
-    PendingState, Result, Revision, Take, Transactions, Upkeep,
+    Acquired, AfterUpdate, Checkpoints, ConsumerGroup, Key, Lease, Pending, PendingChange, PendingCounts,
+    PendingMessage, PendingState, Result, Revision, Take, Taken, Transactions, Update, Upkeep,
 };
 use inbox_test_support::OneMessage;
 
@@ -29,7 +29,7 @@ impl Store {
                 }
             }
             Mistake::ParksAfterFailedLease => {
-                // The test's clock advances only while all tasks wait, so a racing `fail` always comes first.
+                // The test's clock advances only while all tasks wait, so a racing update always comes first.
                 tokio::time::sleep(Duration::from_millis(20)).await;
                 let current = self.memory.find_pending(&message.key()).await?;
                 if let Some(failed) = current.filter(|current| !current.error.is_empty()) {
@@ -42,6 +42,8 @@ impl Store {
                 let text = String::from_utf8_lossy(&message.message.payload).into_owned();
                 message.message.payload = text.into_bytes();
             }
+            Mistake::ParkDropsNotes => message.notes.clear(),
+            Mistake::LanesAreCut => message.lane.truncate(64),
             Mistake::OrderIsIgnored => message.ordering_key = None,
             Mistake::KeysAreCut => message.ordering_key.iter_mut().for_each(|key| key.truncate(255)),
             _ => {}
@@ -51,19 +53,20 @@ impl Store {
             .await
     }
 
-    async fn take_heads(&self, group: &ConsumerGroup, limit: u32, lease: Duration) -> Result<Vec<PendingMessage>> {
-        let lease = match self.mistake {
-            Mistake::TakeDoesNotLease => Duration::ZERO,
-            _ => self.duration("take_batch", lease),
-        };
-        if self.mistake == Mistake::TakeLooksAtFewRows && self.memory.count_pending(group).await?.waiting > 100 {
-            return Ok(Vec::new());
+    /// Returns the request that the store really executes.
+    fn distort(&self, take: &Take) -> Take {
+        let mut take = take.clone();
+        take.lease = self.duration("take_batch", take.lease);
+        match self.mistake {
+            Mistake::TakesBackwards | Mistake::TokensAreNotCompared => return take,
+            Mistake::IgnoresLimitPerKey => return take.clone().per_key(take.limit),
+            Mistake::TakeDoesNotLease => take.lease = Duration::ZERO,
+            Mistake::QuotasAreIgnored => take.lanes.iter_mut().for_each(|lane| lane.quota = u32::MAX),
+            Mistake::LanesAreSorted => take.lanes.sort_by(|a, b| a.lane.cmp(&b.lane)),
+            _ => {}
         }
-        let mut taken = self.memory.take_batch(group, Take::new(limit, lease)).await?;
-        if self.mistake == Mistake::InterruptedRunsWithOthers && taken.len() == 1 {
-            taken.extend(self.memory.take_batch(group, Take::new(limit - 1, lease)).await?);
-        }
-        Ok(taken)
+        // The laws must accept a store that returns one message per key and ignores the byte limit.
+        take.per_key(1).bytes(usize::MAX)
     }
 
     async fn settle_one(&self, tx: &mut Tx, key: &Key, token: i64) -> Result<Option<PendingState>> {
@@ -112,16 +115,36 @@ impl Store {
             .await
     }
 
-    async fn release_one(&self, key: &Key, token: i64) -> Result<bool> {
+    async fn apply_update(&self, group: &ConsumerGroup, mut update: Update) -> Result<bool> {
+        let key = Key::new(group.clone(), update.id);
+        let seen = self.memory.find_pending(&key).await?;
+        let is_release = update == Update::release(update.lease());
+        update.token = self.token("update_batch", &key, update.token).await?;
+        update.error = update.error.map(|error| self.error("update_batch", &error).into());
+        update.then = match (self.mistake, update.then) {
+            (Mistake::BlockOnlyFails, AfterUpdate::Block) => AfterUpdate::Dead,
+            (Mistake::UpdateIgnoresDelay, AfterUpdate::Due(_)) => AfterUpdate::Due(Duration::ZERO),
+            (Mistake::ReleaseStallsKey, _) if is_release => AfterUpdate::Due(Duration::MAX),
+            (_, AfterUpdate::Due(delay)) => AfterUpdate::Due(self.duration("update_batch", delay)),
+            (_, then) => then,
+        };
         match self.mistake {
-            Mistake::ReleaseCountsAttempt => self.memory.fail(key, token, "", Some(Duration::ZERO)).await,
-            Mistake::ReleaseStallsKey => self.memory.fail(key, token, "", Some(Duration::MAX)).await,
-            _ => {
-                self.memory
-                    .release(key, self.token("release_batch", key, token).await?)
-                    .await
+            Mistake::ReleaseCountsAttempt if is_release => {
+                update.attempts = seen.as_ref().map(|seen| seen.message.attempt + 1);
             }
+            Mistake::UpdateClearsNotes => update.notes = Some(update.notes.unwrap_or_default()),
+            Mistake::UpdateIgnoresLane => update.lane = None,
+            _ => {}
         }
+        let token = update.token;
+        let is_updated = self.memory.update_batch(group, &[update]).await? == [true];
+        let stale = seen.filter(|seen| seen.message.token == token && !is_updated);
+        let Some(seen) = stale.filter(|_| self.mistake == Mistake::UpdateLooksFirst) else {
+            return Ok(is_updated);
+        };
+        let mut own = self.memory.begin().await?;
+        self.memory.park(&mut own, &seen, Duration::ZERO).await?;
+        self.memory.commit(own).await.map(|()| true)
     }
 
     async fn change_one(&self, key: &Key, mut change: PendingChange, mut seen: Revision) -> Result<bool> {
@@ -169,13 +192,17 @@ impl Pending for Store {
         Ok(renewed)
     }
 
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        let mut released = Vec::new();
-        for lease in leases {
-            let key = Key::new(group.clone(), lease.id);
-            released.push(self.release_one(&key, lease.token).await?);
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        let mut results = Vec::new();
+        for update in self.batch("update_batch", updates) {
+            results.push(self.apply_update(group, update.clone()).await?);
         }
-        Ok(released)
+        Ok(results)
+    }
+
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        let before = before.filter(|_| self.mistake != Mistake::LanesRepeatTheirFirstPage);
+        self.memory.lanes(group, before, limit).await
     }
 
     async fn change_batch(
@@ -214,73 +241,6 @@ impl Pending for Store {
         self.memory.replace(tx.open()?, key, new).await
     }
 
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        let delay = match self.mistake {
-            Mistake::PostponeIgnoresDelay => Duration::ZERO,
-            _ => delay,
-        };
-        let mut postponed = Vec::new();
-        for &(mut lease) in self.batch("postpone_batch", leases) {
-            let key = Key::new(group.clone(), lease.id);
-            if self.mistake == Mistake::PostponeIgnoresToken {
-                lease.token = self
-                    .memory
-                    .find_pending(&key)
-                    .await?
-                    .map_or(0, |current| current.message.token);
-            }
-            if self.mistake == Mistake::PostponeCountsAttempt {
-                postponed.push(self.fail(&key, lease.token, reason, Some(delay)).await?);
-            } else {
-                postponed.extend(self.memory.postpone_batch(group, &[lease], reason, delay).await?);
-            }
-        }
-        Ok(postponed)
-    }
-
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        if self.mistake == Mistake::FailLooksFirst {
-            let seen = self
-                .memory
-                .find_pending(key)
-                .await?
-                .filter(|seen| seen.message.token == token);
-            let has_failed = self.memory.fail(key, token, error, retry_after).await?;
-            let Some(seen) = seen.filter(|_| !has_failed) else {
-                return Ok(has_failed);
-            };
-            let mut own = self.memory.begin().await?;
-            self.memory.park(&mut own, &seen, Duration::ZERO).await?;
-            return self.memory.commit(own).await.map(|()| true);
-        }
-        let retry_after = retry_after.map(|delay| self.duration("fail", delay));
-        self.memory
-            .fail(
-                key,
-                self.token("fail", key, token).await?,
-                self.error("fail", error),
-                retry_after,
-            )
-            .await
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        match self.mistake {
-            Mistake::BlockOnlyFails => self.memory.fail(key, token, error, None).await,
-            _ => {
-                self.memory
-                    .block(key, self.token("block", key, token).await?, self.error("block", error))
-                    .await
-            }
-        }
-    }
-
     async fn blocked_keys(&self, tx: &mut Tx, group: &ConsumerGroup, keys: &[String]) -> Result<Vec<String>> {
         self.memory
             .blocked_keys(tx.open()?, group, self.batch("blocked_keys", keys))
@@ -309,7 +269,13 @@ impl Pending for Store {
         limit: u32,
     ) -> Result<Vec<PendingMessage>> {
         let after = after.filter(|_| self.mistake != Mistake::ListRepeatsItsFirstPage);
-        self.memory.list_pending(group, state, after, limit).await
+        let mut listed = self.memory.list_pending(group, state, after, limit).await?;
+        if self.mistake == Mistake::ListOmitsNotes {
+            for pending in &mut listed {
+                pending.notes.clear();
+            }
+        }
+        Ok(listed)
     }
 
     async fn count_pending(&self, group: &ConsumerGroup) -> Result<PendingCounts> {
@@ -342,19 +308,39 @@ impl Pending for Store {
         Ok(parked)
     }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
+        let mut take = self.distort(take);
         match self.mistake {
-            Mistake::TakesBackwards => Ok(self.memory.take_batch(group, take).await?.into_iter().rev().collect()),
-            Mistake::IgnoresLimitPerKey => self.memory.take_batch(group, take.per_key(take.limit)).await,
-            Mistake::TokensAreNotCompared => self.memory.take_batch(group, take).await,
-            Mistake::DropsWhatDoesNotFit => {
-                let mut taken = self.memory.take_batch(group, take.bytes(usize::MAX)).await?;
-                taken.truncate(1);
-                Ok(taken)
+            Mistake::TakeLooksAtFewRows if self.memory.count_pending(group).await?.waiting > 100 => take.limit = 0,
+            Mistake::InterruptedRunsAlone => {
+                let alone = self
+                    .memory
+                    .take_batch(group, &Take::new(1, take.lease).lanes([]))
+                    .await?;
+                if !alone.messages.is_empty() {
+                    return Ok(alone);
+                }
             }
-            // The laws must accept a store that returns one message per key and ignores the other options.
-            _ => self.take_heads(group, take.limit, take.lease).await,
+            _ => {}
         }
+        let mut taken = self.memory.take_batch(group, &take).await?;
+        match self.mistake {
+            Mistake::TakesBackwards => taken.messages.reverse(),
+            Mistake::DropsWhatDoesNotFit => taken.messages.truncate(1),
+            Mistake::ReportsOnlyTakenLanes => {
+                taken.has_named_lanes = taken.messages.iter().any(|taken| !taken.lane.is_empty());
+            }
+            Mistake::TakeCountsAttempt => {
+                for pending in &taken.messages {
+                    let update = Update::new(pending.message.lease(), AfterUpdate::KeepLease);
+                    self.memory
+                        .update_batch(group, &[update.attempts(pending.message.attempt + 1)])
+                        .await?;
+                }
+            }
+            _ => {}
+        }
+        Ok(taken)
     }
 
     async fn settle_batch(

@@ -51,7 +51,17 @@ pub(crate) enum Mistake {
     ParkIgnoresLeases,
     PayloadIsText,
     TakeDoesNotLease,
-    InterruptedRunsWithOthers,
+    InterruptedRunsAlone,
+    TakeCountsAttempt,
+    QuotasAreIgnored,
+    LanesAreSorted,
+    LanesAreCut,
+    LanesRepeatTheirFirstPage,
+    ReportsOnlyTakenLanes,
+    ParkDropsNotes,
+    ListOmitsNotes,
+    OutcomeNeedsOwnClaim,
+    OutcomeWithoutRecord,
     TokensAreNotCompared,
     SettleCommitsAlone,
     DiscardForgets,
@@ -93,14 +103,14 @@ pub(crate) enum Mistake {
     LocksInOrderOfBatch,
     BlockOnlyFails,
     BlockingCountsAsWaiting,
-    PostponeIgnoresDelay,
-    PostponeCountsAttempt,
+    UpdateIgnoresDelay,
+    UpdateIgnoresLane,
+    UpdateClearsNotes,
     RestoreRetries,
     DropsWhatDoesNotFit,
     ReplaceIgnoresDue,
     SettleIgnoresGroup,
-    FailLooksFirst,
-    PostponeIgnoresToken,
+    UpdateLooksFirst,
     TakeLooksAtFewRows,
     KeysAreCut,
     RenewalAddsToOldEnd,
@@ -338,6 +348,14 @@ impl InboxStore for Store {
             _ => answer,
         };
         self.memory.write_answer(tx.open()?, key, answer).await
+    }
+
+    async fn write_outcome(&self, tx: &mut Tx, key: &Key, outcome: &[u8]) -> Result<()> {
+        match self.mistake {
+            Mistake::OutcomeNeedsOwnClaim if tx.claimed.is_empty() => Ok(()),
+            Mistake::OutcomeWithoutRecord => self.write_answer(tx, key, outcome).await,
+            _ => self.memory.write_outcome(tx.open()?, key, outcome).await,
+        }
     }
 
     async fn find_answer(&self, key: &Key) -> Result<Option<Vec<u8>>> {

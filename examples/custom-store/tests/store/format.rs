@@ -70,7 +70,11 @@ async fn keys_and_values_are_those_of_version_1_and_a_newer_one_is_refused() -> 
         .enqueue(&mut tx, NewMessage::new("waiting", "")?.subject("s").delay(minute))
         .await?;
     store.commit(tx).await?;
-    let running = store.take_batch(inbox.group(), Take::new(1, minute)).await?.remove(0);
+    let running = store
+        .take_batch(inbox.group(), &Take::new(1, minute))
+        .await?
+        .messages
+        .remove(0);
     let leases = [running.message.lease()];
     store.renew_batch(inbox.group(), &leases, 2 * minute).await?;
     let _ = store.acquire(&inbox.key(MessageId::new("leased")?), minute).await?;

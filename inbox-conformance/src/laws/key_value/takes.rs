@@ -91,10 +91,5 @@ async fn released_meanwhile(cx: &Context, store: &Store, consumer: &Consumer) ->
         let _ = holder.change(Change::Release(lease), true).await;
         same_store.database().controls().clock_ahead += SHORT;
     }));
-    let attempt = consumer.take_only(lease.id, LONG).await?.attempt;
-    expect(
-        attempt == 1,
-        "attempt 1, because a released run does not count as an attempt",
-        attempt,
-    )
+    consumer.take_only(lease.id, LONG).await.map(drop)
 }

@@ -4,7 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use inbox_core::PendingState::Waiting;
 use inbox_core::{
-    ErrorKind, KeyQueue, Lease, MessageId, PendingChange, PendingMessage, Purge, Result, Revision, ScanPage, Take,
+    AfterUpdate, ErrorKind, KeyQueue, Lease, MessageId, PendingChange, PendingMessage, Purge, Result, Revision,
+    ScanPage, Take, Update,
 };
 
 use super::enqueue_batch::due;
@@ -14,7 +15,7 @@ use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, UNKNOWN_CAUSE, expect};
 use crate::operation::no_lease;
-use crate::pending::{HOUR, LONG, POSTPONED, ids_of, leases_of};
+use crate::pending::{HOUR, LONG, ids_of, leases_of};
 
 const NOW: Duration = Duration::ZERO;
 
@@ -29,6 +30,7 @@ pub(crate) async fn law(cx: &Context) -> Check {
     long_queue(cx, &consumer).await?;
     if can_test(Law::PendingBatches, cx) && can_test(Law::Changes, cx) {
         batches(cx, &consumer.of_group("batches")).await?;
+        many_updates(cx, &consumer.of_group("updates")).await?;
     }
     Ok(())
 }
@@ -127,20 +129,26 @@ async fn long_queue(cx: &Context, consumer: &Consumer) -> Check {
     Ok(())
 }
 
-async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
-    let cx = &consumer.cx;
+/// Lists all waiting messages, but stops early if there are more than `expected`.
+async fn list_waiting(consumer: &Consumer, expected: usize) -> Check<Vec<PendingMessage>> {
     let store = consumer.pending()?;
-    let group = &consumer.group;
     let mut listed = Vec::new();
-    while listed.len() <= ids.len() {
-        let page = cx
-            .retry(|| store.list_pending(group, Some(Waiting), listed.last(), 1_000))
-            .await?;
+    while listed.len() <= expected {
+        let next = || store.list_pending(&consumer.group, Some(Waiting), listed.last(), 1_000);
+        let page = consumer.cx.retry(next).await?;
         if page.is_empty() {
             break;
         }
         listed.extend(page);
     }
+    Ok(listed)
+}
+
+async fn pages(consumer: &Consumer, ids: &[MessageId]) -> Check {
+    let cx = &consumer.cx;
+    let store = consumer.pending()?;
+    let group = &consumer.group;
+    let listed = list_waiting(consumer, ids.len()).await?;
     expect_all(consumer, "list_pending", &sorted(ids_of(&listed)), ids)?;
     if !can_test(Law::Scan, cx) {
         return Ok(());
@@ -243,17 +251,10 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
         &cx.retry(|| store.renew_batch(group, &leases, LONG)).await?,
         &expected,
     )?;
-    expect_all(
-        consumer,
-        "release_batch",
-        &cx.retry(|| store.release_batch(group, &leases)).await?,
-        &expected,
-    )?;
-    let leases = take_all(consumer, "release_batch").await?;
-    let postponed = cx
-        .retry(|| store.postpone_batch(group, &leases, POSTPONED, HOUR))
-        .await?;
-    expect_all(consumer, "postpone_batch", &postponed, &expected)?;
+    let delay = |&lease| Update::new(lease, AfterUpdate::Due(HOUR));
+    let updates: Vec<Update> = leases.iter().map(delay).collect();
+    let results = cx.retry(|| store.update_batch(group, &updates)).await?;
+    expect_all(consumer, "update_batch", &results, &expected)?;
     let shown: Vec<Revision> = messages.iter().map(Revision::from).collect();
     let shown = spread(&shown, || Revision::from(&consumer.message(cx.new_id(), Waiting)));
     let retried = cx
@@ -278,6 +279,43 @@ async fn batches(cx: &Context, consumer: &Consumer) -> Check {
         Ok(cx.retry(|| store.count_pending(group)).await?.running),
         0,
     )
+}
+
+async fn many_updates(cx: &Context, consumer: &Consumer) -> Check {
+    let store = consumer.pending()?;
+    // A store with a batch limit has to split far fewer updates, and would be slow to prepare 1,000.
+    let count = 5 * cx.clamp_batch(200);
+    let messages = consumer.messages(&vec![None; count]);
+    consumer.park_all(&due(&messages)).await?;
+    cx.case(
+        format!("{count} updates in one call, each with its own values and its own lane"),
+        truncation_cause("update_batch"),
+    );
+    let mut leases = Vec::new();
+    while leases.len() < count {
+        let taken = consumer.take(1_000, LONG).await?;
+        expect(!taken.is_empty(), format!("{count} due messages"), leases.len())?;
+        leases.extend(leases_of(&taken));
+    }
+    let values = |number: u32| ["error", "notes", "lane"].map(|field| format!("{field} {number:04}"));
+    let update = |(number, &lease): (u32, &Lease)| {
+        let [error, notes, lane] = values(number);
+        let update = Update::new(lease, AfterUpdate::Due(number * HOUR));
+        update.attempts(number).error(error).notes(notes).lane(lane)
+    };
+    let updates: Vec<Update> = (0..).zip(&leases).map(update).collect();
+    let results = cx.retry(|| store.update_batch(&consumer.group, &updates)).await?;
+    expect_all(consumer, "update_batch", &results, &vec![true; count])?;
+
+    let stored = |row: PendingMessage| (row.message.attempt, row.message.id, [row.error, row.notes, row.lane]);
+    let got = sorted(list_waiting(consumer, count).await?.into_iter().map(stored));
+    let expected = (0..)
+        .zip(&leases)
+        .map(|(number, lease)| (number, lease.id, values(number)));
+    let expected: Vec<_> = expected.collect();
+    expect_all(consumer, "update_batch", &got, &expected)?;
+    let lanes: Vec<String> = expected.into_iter().rev().map(|(_, _, [_, _, lane])| lane).collect();
+    expect_all(consumer, "lanes", &consumer.lanes(None, 1_025).await?, &lanes)
 }
 
 /// Dequeues the messages that `method` has just made due. Returns their leases in a long batch, which [`spread`] pads

@@ -35,20 +35,15 @@ pub(crate) async fn law(cx: &Context) -> Check {
         (false, Decision::Batch(PendingChange::Discard)),
         (false, Decision::Repair),
     ];
-    // `CHECK_EFFECTS` is the error text that warns that a failed handler's writes may have been committed. Test it too,
-    // because the SQL stores save such a dead letter in a different state, which keeps older operator tools from
-    // retrying it.
-    let errors = ["it failed", PendingMessage::CHECK_EFFECTS];
-    let cases = decisions.into_iter().flat_map(|case| errors.map(|error| (case, error)));
-    for (number, ((is_parked, decision), error)) in cases.enumerate() {
+    for (number, (is_parked, decision)) in decisions.into_iter().enumerate() {
         let consumer = one.of_group(&format!("blocking {number}"));
         cx.case(
-            format!("a dead letter with the error {error:?} that blocks two messages, and then {decision:?}"),
+            format!("a dead letter that blocks two messages, and then {decision:?}"),
             "the dead letter does not block its ordering key, or a method does not treat it as a dead letter",
         );
-        let ids = block(&consumer, is_parked, error).await?;
-        if number < 4 {
-            expect_listed(&consumer, &ids, error).await?;
+        let ids = block(&consumer, is_parked).await?;
+        if number < 2 {
+            expect_listed(&consumer, &ids).await?;
             expect_kept(&consumer, ids[0]).await?;
         }
         consumer.take_these(&[], LONG).await?;
@@ -62,23 +57,17 @@ pub(crate) async fn law(cx: &Context) -> Check {
 /// 1. A dead letter that blocks the other two.
 /// 2. A message that is stored together with the first.
 /// 3. A message that is enqueued after the first has begun to block.
-async fn block(consumer: &Consumer, is_parked: bool, error: &str) -> Check<Vec<MessageId>> {
+async fn block(consumer: &Consumer, is_parked: bool) -> Check<Vec<MessageId>> {
     let mut messages = consumer.messages(&[Some("a"); 3]);
     if is_parked {
         messages[0].state = Dead;
         messages[0].blocks_key = true;
-        messages[0].error = error.into();
+        messages[0].error = "it failed".into();
     }
     consumer.park(&messages[..2], Duration::ZERO).await?;
     if !is_parked {
         let lease = consumer.take_only(messages[0].message.id, LONG).await?;
-        let store = consumer.pending()?;
-        let key = messages[0].key();
-        consumer
-            .cx
-            .step("made the first message a dead letter that blocks its ordering key");
-        let blocked = consumer.cx.retry(|| store.block(&key, lease.token, error)).await?;
-        expect_same(&[blocked], &[true])?;
+        consumer.change(Change::Block(lease), true).await?;
         consumer.change(Change::Block(lease), false).await?;
         consumer.expect_lost(lease).await?;
     }
@@ -86,12 +75,12 @@ async fn block(consumer: &Consumer, is_parked: bool, error: &str) -> Check<Vec<M
     Ok(ids_of(&messages))
 }
 
-async fn expect_listed(consumer: &Consumer, ids: &[MessageId], error: &str) -> Check {
+async fn expect_listed(consumer: &Consumer, ids: &[MessageId]) -> Check {
     let cx = &consumer.cx;
     let store = consumer.pending()?;
     let group = &consumer.group;
     let found = find(consumer, ids[0], Dead, true).await?;
-    expect_same(&[found.error.as_str()], &[error])?;
+    expect_same(&[found.error.as_str()], &["it failed"])?;
     let all = [
         (ids[0], Dead, true, false),
         (ids[1], Waiting, false, true),

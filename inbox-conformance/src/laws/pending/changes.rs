@@ -42,7 +42,7 @@ async fn outdated(cx: &Context, one: &Consumer, operator: &Consumer) -> Check {
     change(operator, Retry, &shown, &[false; 4]).await?;
     one.expect_pending(same, Discarded, 0).await?;
     other.expect_pending(same, Dead, 0).await?;
-    one.expect_pending(running, Running, 1).await?;
+    one.expect_pending(running, Running, 0).await?;
     one.expect_not_pending(done).await?;
     let current = one.expect_pending(died_again, Dead, 1).await?;
     change(operator, Retry, &[Revision::from(&current)], &[true]).await?;

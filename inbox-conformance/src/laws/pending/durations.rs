@@ -8,8 +8,10 @@ use inbox_core::{Lease, Purge};
 use super::retention::purge;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, UNKNOWN_CAUSE, expect};
-use crate::operation::Operation::{self, Acquire, Delay, Enqueue, Fail, Park, Postpone, Renew, Set, Take, TakeFor};
-use crate::operation::no_lease;
+use crate::operation::Operation::{
+    self, Acquire, Delay, Enqueue, Fail, Move, Park, Renew, Set, Take, TakeFor, TakeFrom,
+};
+use crate::operation::{LANE, no_lease};
 use crate::pending::{EXPIRED, HOUR, LONG};
 
 const PARK: Operation = Park(Waiting, false);
@@ -45,7 +47,7 @@ fn histories(duration: Duration) -> [(Vec<Operation>, Operation); 14] {
         (vec![PARK, TakeFor(duration / 2)], Renew(duration)),
         (vec![PARK, TakeFor(EXPIRED), Renew(duration / 2)], Renew(duration)),
         (vec![PARK, Take], Fail(Some(duration))),
-        (vec![PARK, Take], Postpone(duration)),
+        (vec![PARK, Take], Move(LANE, duration)),
         (vec![Acquire(EXPIRED)], Acquire(duration)),
         (vec![Acquire(EXPIRED)], Delay(duration)),
         (vec![Acquire(duration / 2)], Renew(duration)),
@@ -159,8 +161,11 @@ impl Case {
             "advanced the clock to shortly {side} the expiry, and tried to get the message"
         ));
         let found = consumer.find_pending(self.lease.id).await?;
-        let is_leased = found.is_some_and(|found| found.state == Leased);
-        let request = if is_leased { Acquire(LONG) } else { Take };
+        let request = match found {
+            Some(found) if found.state == Leased => Acquire(LONG),
+            Some(found) if found.lane == LANE => TakeFrom(&[LANE]),
+            _ => Take,
+        };
         let is_available = consumer.perform_with_retries(request, self.lease).await?.succeeded;
         let describe = |is_available| {
             if is_available {

@@ -1,9 +1,7 @@
 //! Tests `acquire`, which leases a message by its id while the message itself stays at the broker. Only one consumer
 //! may hold the lease at a time. Once the message is recorded as processed, nobody can acquire it.
 
-use std::time::Duration;
-
-use inbox_core::{Acquired, Lease, MessageId, PendingState};
+use inbox_core::{Acquired, Lease, MessageId, PendingState, Update};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
@@ -64,11 +62,13 @@ async fn ended(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
     let second = other.lease(id, LONG).await?;
     expect_next(lost, second, 2)?;
     one.expect_lost(lost).await?;
-    other.change(Change::Release(second), true).await?;
+    other
+        .update_batch(&[Update::release(second).attempts(1)], &[true])
+        .await?;
     other.expect_lost(second).await?;
     let again = one.lease(id, LONG).await?;
     expect_next(second, again, 2)?;
-    one.change(Change::Fail(again, Some(Duration::ZERO)), true).await?;
+    one.change(Change::Release(again), true).await?;
     one.expect_lost(again).await?;
     let third = one.lease(id, LONG).await?;
     expect_next(again, third, 3)?;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox_core::PendingState::{Dead, Leased, Running, Waiting};
 use inbox_core::{Headers, Lease};
 
+use super::settle::REDATING_AGE;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, expect};
 use crate::pending::{Change, EXPIRED, HOUR, LONG};
@@ -99,18 +100,17 @@ async fn settle(cx: &Context, consumer: &Consumer) -> Check {
     consumer.settle_batch(&mut tx, &leases, &expected).await?;
     consumer.rollback(tx).await?;
 
+    let must_redate = consumer.try_age_data(REDATING_AGE).await?;
     let parked_at = consumer
         .find(leases[1].id)
         .await?
         .and_then(|record| record.processed_at);
-    // Completing a message updates its record's timestamp. Sleep so that the update shows at millisecond resolution.
-    tokio::time::sleep(Duration::from_millis(2)).await;
     let mut tx = consumer.begin().await?;
     consumer.settle_batch(&mut tx, &leases, &expected).await?;
     let renewed = consumer.renew_batch(&leases[1..3], &[true; 2]).await;
     renewed.because("`renew_batch` does not find messages that an open transaction has settled")?;
     consumer.commit(tx).await?;
-    consumer.expect_pending(leases[0].id, Running, 2).await?;
+    consumer.expect_pending(leases[0].id, Running, 0).await?;
     for lease in &leases[1..] {
         consumer.expect_not_pending(lease.id).await?;
     }
@@ -119,7 +119,7 @@ async fn settle(cx: &Context, consumer: &Consumer) -> Check {
         .await?
         .and_then(|record| record.processed_at);
     expect(
-        at > parked_at,
+        at > parked_at || !must_redate,
         format!("a record with a timestamp later than {parked_at:?}"),
         format!("{at:?}"),
     )
@@ -134,7 +134,7 @@ async fn finish(cx: &Context, consumer: &Consumer) -> Check {
     let leases = three_leases(consumer, LONG).await?;
     cx.step("called `finish_batch` for three messages");
     consumer.store.finish_batch(&consumer.group, &leases).await?;
-    consumer.expect_pending(leases[0].id, Running, 2).await?;
+    consumer.expect_pending(leases[0].id, Running, 0).await?;
     consumer.expect_not_pending(leases[1].id).await?;
     consumer.expect_not_pending(leases[2].id).await
 }
@@ -149,7 +149,7 @@ async fn renew_and_release(cx: &Context, consumer: &Consumer) -> Check {
     consumer.renew_batch(&leases, &[false, true, true]).await?;
     consumer.take_these(&[], LONG).await?;
     consumer.release_batch(&leases, &[false, true, true]).await?;
-    consumer.expect_pending(leases[0].id, Running, 2).await?;
+    consumer.expect_pending(leases[0].id, Running, 0).await?;
     for lease in &leases[1..] {
         consumer.change(Change::Renew(*lease), false).await?;
         consumer.expect_pending(lease.id, Waiting, 0).await?;

@@ -11,10 +11,10 @@ use inbox_core::{ErrorKind, MessageId};
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, describe, expect};
 use crate::operation::Operation::{
-    self, Acquire, Block, Cancel, Discard, Fail, Forget, Park, Postpone, Purge, Release, Renew, Repair, Restore, Retry,
-    Settle, Take, TakeFor,
+    self, Acquire, Block, Cancel, Discard, Fail, Forget, Mark, Move, Park, Purge, Release, Renew, Repair, Restore,
+    Retry, Settle, Take, TakeFor,
 };
-use crate::operation::{Stored, model, no_lease};
+use crate::operation::{LANE, Stored, model, no_lease};
 use crate::pending::{EXPIRED, HOUR, LONG};
 
 /// For each message state: the operations that lead to that state, and the operations to race against each other in it.
@@ -31,7 +31,8 @@ const STATES: [(&[Operation], &[Operation]); 6] = [
             Fail(Some(HOUR)),
             Fail(None),
             Release,
-            Postpone(HOUR),
+            Move(LANE, HOUR),
+            Mark,
             Block,
         ],
     ),

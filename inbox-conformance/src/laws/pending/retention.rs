@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use inbox_core::{ErrorKind, PendingState, Purge};
+use inbox_core::{PendingState, Purge};
 
 use crate::Law;
 use crate::consumer::Consumer;
@@ -83,19 +83,15 @@ async fn discarded_later(cx: &Context, consumer: &Consumer) -> Check {
     consumer
         .park(&[consumer.message(id, PendingState::Dead)], Duration::ZERO)
         .await?;
-    cx.step("advanced the database's clock by 2 hours");
-    match consumer.store.fixture.advance_clock(2 * HOUR).await {
-        // The fixture cannot advance the clock.
-        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
-        advanced => advanced?,
+    if !consumer.try_age_data(2 * HOUR).await? {
+        return Ok(());
     }
     consumer.change(Change::Discard(id), true).await?;
     purge(consumer, Purge::older_than(HOUR)).await?;
     consumer.expect_duplicate(id).await?;
     consumer.expect_pending(id, PendingState::Discarded, 0).await?;
 
-    cx.step("advanced the database's clock by 2 hours");
-    consumer.store.fixture.advance_clock(2 * HOUR).await?;
+    consumer.try_age_data(2 * HOUR).await?;
     purge(consumer, Purge::older_than(HOUR)).await?;
     consumer.expect_not_pending(id).await?;
     consumer.expect_new(id).await

@@ -9,10 +9,15 @@ use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
 use crate::pending::{Change, EXPIRED, HOUR, LONG};
 
+/// The age at which settling a message must update its record's timestamp. For a record that was written together with
+/// its pending row, a store may skip that write during the first minute.
+pub(super) const REDATING_AGE: Duration = Duration::from_secs(62);
+
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("settle").await?;
     let other = cx.consumer("settle").await?;
     with_the_effects(cx, &one).await?;
+    older_record(cx, &one).await?;
     while_others_take(cx, &one, &other).await?;
     by_the_holder(cx, &one, &other).await?;
     for commits in [true, false] {
@@ -41,9 +46,8 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
         "`settle_batch` deletes the message outside the transaction, so a rollback loses the message",
     );
     let lease = park_and_take(consumer, id, LONG).await?;
+    let must_redate = consumer.try_age_data(REDATING_AGE).await?;
     let parked_at = processed_at(consumer, id).await?;
-    // Completing a message updates its record's timestamp. Sleep so that the update shows at millisecond resolution.
-    tokio::time::sleep(Duration::from_millis(2)).await;
     for commit in [false, true] {
         let mut tx = consumer.begin().await?;
         consumer.settle(&mut tx, lease, Some(PendingState::Running)).await?;
@@ -65,7 +69,11 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
             "an unchanged timestamp"
         };
         expect(
-            if commit { at > parked_at } else { at == parked_at },
+            if at == parked_at {
+                !(commit && must_redate)
+            } else {
+                commit && at > parked_at
+            },
             format!("{expected} in the record, compared with {parked_at:?} when the message was parked"),
             format!("{at:?}"),
         )
@@ -83,6 +91,28 @@ async fn with_the_effects(cx: &Context, consumer: &Consumer) -> Check {
         again.token,
     )
     .because("fencing tokens restart after the message is deleted, so an old token becomes valid again")
+}
+
+async fn older_record(cx: &Context, consumer: &Consumer) -> Check {
+    let id = cx.new_id();
+    cx.case(
+        format!("message {id}, which is parked and settled long after its record was written"),
+        "`settle_batch` keeps the record's timestamp because the pending row is new, although the record is older",
+    );
+    consumer.process_all(&[id]).await?;
+    if !consumer.try_age_data(REDATING_AGE).await? {
+        return Ok(());
+    }
+    let before = processed_at(consumer, id).await?;
+    let message = consumer.message(id, PendingState::Waiting);
+    consumer.park_all(&[(&message, Duration::ZERO)]).await?;
+    consumer.settle_all(&[consumer.take_only(id, LONG).await?]).await?;
+    let after = processed_at(consumer, id).await?;
+    expect(
+        after > before,
+        format!("a timestamp later than {before:?}"),
+        format!("{after:?}"),
+    )
 }
 
 async fn while_others_take(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
@@ -128,7 +158,7 @@ async fn by_the_holder(cx: &Context, one: &Consumer, other: &Consumer) -> Check 
     let lease = other.take_only(id, LONG).await?;
     other.change(Change::Fail(lease, Some(HOUR)), true).await?;
     other.expect_lost(lease).await?;
-    other.expect_pending(id, PendingState::Waiting, 2).await.map(drop)
+    other.expect_pending(id, PendingState::Waiting, 1).await.map(drop)
 }
 
 async fn renewed_beside_a_handler(cx: &Context, consumer: &Consumer, commits: bool) -> Check {

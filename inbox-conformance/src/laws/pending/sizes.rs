@@ -1,16 +1,16 @@
-//! Tests that no method truncates long error messages, headers or payloads.
+//! Tests that no method truncates long error messages, notes, headers or payloads.
 
 use std::time::Duration;
 
 use inbox_core::PendingState::Waiting;
 use inbox_core::store::Due;
-use inbox_core::{ErrorKind, MessageId, PendingMessage};
+use inbox_core::{AfterUpdate, ErrorKind, MessageId, PendingMessage, Update};
 
 use super::enqueue::enqueue;
 use super::enqueue_batch::try_enqueue_batch;
 use crate::consumer::Consumer;
 use crate::context::{Check, Context, Problem, expect};
-use crate::operation::Operation::{self, Block, Delay, Enqueue, Fail, Park, Postpone, Repair, Set, Take};
+use crate::operation::Operation::{self, Delay, Enqueue, Park, Release, Repair, Set, Take};
 use crate::operation::no_lease;
 use crate::pending::LONG;
 
@@ -21,8 +21,13 @@ pub(crate) async fn law(cx: &Context) -> Check {
     let excluded = consumer.excluded_operations().await?;
     let [single, batch] = consumer.with_both_pending_methods();
     for bytes in [256, 16_385] {
-        for operation in [Fail(Some(LONG)), Fail(None), Block, Postpone(LONG)] {
-            error(&single, operation, bytes).await?;
+        for then in [
+            AfterUpdate::Due(LONG),
+            AfterUpdate::Dead,
+            AfterUpdate::Block,
+            AfterUpdate::KeepLease,
+        ] {
+            texts(&single, then, bytes).await?;
         }
     }
     let writers = [
@@ -97,30 +102,19 @@ fn start_case(consumer: &Consumer, operation: Operation, part: &str, bytes: usiz
     id
 }
 
-async fn error(consumer: &Consumer, operation: Operation, bytes: usize) -> Check {
-    let id = start_case(consumer, operation, "error", bytes);
-    let store = consumer.pending()?;
-    let key = consumer.key(id);
-    let text = format!("'é{} ", "e".repeat(bytes - 4));
+async fn texts(consumer: &Consumer, then: AfterUpdate, bytes: usize) -> Check {
+    let id = start_case(consumer, Release, "error or notes text", bytes);
+    let [error, notes] = ["e", "n"].map(|letter| format!("'é{} ", letter.repeat(bytes - 4)));
     let lease = consumer
         .apply_history(&[Park(Waiting, false), Take], no_lease(id))
         .await?;
-    let call = || async {
-        match operation {
-            Fail(retry_after) => store.fail(&key, lease.token, &text, retry_after).await.map(drop),
-            Postpone(delay) => store
-                .postpone_batch(&consumer.group, &[lease], &text, delay)
-                .await
-                .map(drop),
-            _ => store.block(&key, lease.token, &text).await.map(drop),
-        }
-    };
-    consumer.cx.retry(call).await?;
-    let found = find(consumer, id).await?.error;
+    let update = Update::new(lease, then).error(&error).notes(&notes);
+    consumer.update_batch(&[update], &[true]).await?;
+    let found = find(consumer, id).await?;
     expect(
-        found == text,
-        "the unchanged error text",
-        format!("a different text of {} bytes", found.len()),
+        found.error == error && found.notes == notes,
+        "the unchanged error and notes",
+        format!("texts of {} and {} bytes", found.error.len(), found.notes.len()),
     )
 }
 

@@ -1,15 +1,14 @@
-//! Tests `take_batch` (dequeue): a due message is leased to one consumer at a time, and each run counts as an attempt.
+//! Tests `take_batch` (dequeue): a due message is leased to one consumer at a time, and a dequeue counts no attempt.
 //!
-//! A message whose lease has expired may have crashed its consumer. It must be dequeued alone, so that it cannot bring
-//! down other messages too.
+//! Messages whose leases have expired come first, and in batches, so that a crash does not slow down the queue.
 
 use std::time::Duration;
 
-use inbox_core::{ErrorKind, MessageId, PendingMessage, PendingState};
+use inbox_core::{MessageId, PendingMessage, PendingState, Take};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
-use crate::pending::{EXPIRED, HOUR, LONG};
+use crate::pending::{EXPIRED, HOUR, LONG, expect_same, ids_of, leases_of};
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let one = cx.consumer("take").await?;
@@ -46,20 +45,18 @@ async fn due(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         format!("{:?}", first[0].state),
     )
     .because(
-        "`take_batch` returns the new state instead of the previous one, so consumers isolate every message as if it \
+        "`take_batch` returns the new state instead of the previous one, so consumers treat every message as if it \
          had crashed",
     )?;
     let first = first[0].message.id;
     let second = if first == now { now_too } else { now };
     other.take_only(second, LONG).await?;
     one.take_these(&[], LONG).await?;
-    other.expect_pending(first, PendingState::Running, 1).await?;
+    let running = other.expect_pending(first, PendingState::Running, 0).await;
+    running.because("`take_batch` counts an attempt, or does not store the new state")?;
 
-    cx.step("advanced the database's clock by 2 hours");
-    match one.store.fixture.advance_clock(2 * HOUR).await {
-        // The fixture cannot advance the clock.
-        Err(error) if error.kind() == ErrorKind::Unsupported => return Ok(()),
-        advanced => advanced?,
+    if !one.try_age_data(2 * HOUR).await? {
+        return Ok(());
     }
     one.take_only(later, LONG)
         .await
@@ -68,46 +65,37 @@ async fn due(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
 }
 
 async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
-    let [waiting, waiting_too, interrupted] = [(); 3].map(|()| cx.new_id());
     cx.case(
-        format!("two waiting messages, and message {interrupted}, whose last run was interrupted"),
-        "`take_batch` does not return an interrupted message first and alone, so other messages fail with it if it \
-         crashes again",
+        "three messages whose leases have expired, and a waiting message that was due before them",
+        "`take_batch` does not return the interrupted messages first, or returns them one at a time",
     );
-    let messages = [waiting, waiting_too].map(|id| consumer.message(id, PendingState::Waiting));
-    consumer.park(&messages, Duration::ZERO).await?;
-    consumer
-        .park(&[consumer.message(interrupted, PendingState::Running)], Duration::ZERO)
-        .await?;
-    let first = consumer.take_only(interrupted, EXPIRED).await?;
-    let second = consumer.take_only(interrupted, LONG).await?;
-    expect(
-        (first.attempt, second.attempt) == (1, 2),
-        "attempts 1 and 2",
-        format!("{} and {}", first.attempt, second.attempt),
-    )
-    .because(
-        "`take_batch` does not count interrupted runs, so a message that crashes its process is retried forever",
-    )?;
-    expect(
-        second.token > first.token,
-        format!("a token greater than {}", first.token),
-        second.token,
-    )
-    .because("the fencing token does not increase, so it cannot distinguish two lease holders")?;
+    let mut messages = consumer.messages(&[None, Some("a"), None, None]);
+    messages[0].message.attempt = 2;
+    let ids = ids_of(&messages);
+    consumer.park(&messages[..3], Duration::ZERO).await?;
+    let first = consumer.take_these(&ids[..3], EXPIRED).await?;
+    consumer.park(&messages[3..], Duration::ZERO).await?;
+    // These leases expire after the waiting message became due, so the due times alone would put that message first.
+    tokio::time::sleep(Duration::from_millis(2)).await;
+    consumer.take_exactly(&ids[..3], Take::new(3, EXPIRED)).await?;
+    let taken = consumer.take_exactly(&ids[..3], Take::new(3, LONG)).await?;
 
-    consumer.take_these(&[waiting, waiting_too], EXPIRED).await?;
-    cx.step("dequeued up to 10 messages after both leases expired");
-    for _ in 0..2 {
-        let taken = consumer.take(10, LONG).await?;
-        expect(taken.len() == 1, "exactly one message", taken.len())?;
+    let states: Vec<PendingState> = taken.iter().map(|taken| taken.state).collect();
+    expect_same(&states, &[PendingState::Running; 3])
+        .because("`take_batch` does not return an interrupted message as Running, so consumers miss the crash")?;
+    let last = leases_of(&taken);
+    let attempts: Vec<u32> = first.iter().chain(&last).map(|lease| lease.attempt).collect();
+    expect_same(&attempts, &[2, 0, 0, 2, 0, 0])
+        .because("`take_batch` counts an attempt, so a message that never started can become a dead letter")?;
+    for (first, last) in first.iter().zip(&last) {
         expect(
-            taken[0].state == PendingState::Running,
-            "the state before the dequeue, Running",
-            format!("{:?}", taken[0].state),
-        )?;
+            last.token > first.token,
+            format!("a token greater than {}", first.token),
+            last.token,
+        )
+        .because("the fencing token does not increase, so it cannot distinguish two lease holders")?;
     }
-    consumer.take_these(&[], LONG).await.map(drop)
+    consumer.take_only(ids[3], LONG).await.map(drop)
 }
 
 async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
@@ -119,18 +107,11 @@ async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
         ),
         "`take_batch` selects due messages and then leases them, without a lock",
     );
-    let state = |index| {
-        if index % 4 == 0 {
-            PendingState::Running
-        } else {
-            PendingState::Waiting
-        }
-    };
-    let messages: Vec<PendingMessage> = (0..)
-        .zip(&ids)
-        .map(|(index, id)| one.message(*id, state(index)))
-        .collect();
-    one.park(&messages, Duration::ZERO).await?;
+    let messages: Vec<PendingMessage> = ids.iter().map(|id| one.message(*id, PendingState::Waiting)).collect();
+    let (interrupted, waiting) = messages.split_at(ids.len() / 4);
+    one.park(interrupted, Duration::ZERO).await?;
+    one.take(1_000, EXPIRED).await?;
+    one.park(waiting, Duration::ZERO).await?;
     let takers = [one, other].into_iter().cycle().take(6).cloned();
     let mut taken: Vec<MessageId> = Tasks::start(takers.map(take_all)).join().await?.concat();
     taken.extend(take_all(one.clone()).await?);

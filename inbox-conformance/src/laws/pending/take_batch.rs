@@ -9,7 +9,7 @@ use inbox_core::{Lease, MessageId, PendingMessage, PendingState, Take};
 
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Tasks, expect};
-use crate::pending::{Change, EXPIRED, HOUR, LONG, list};
+use crate::pending::{Change, EXPIRED, HOUR, LONG, describe_take, list};
 
 const NOW: Duration = Duration::ZERO;
 
@@ -86,32 +86,42 @@ async fn after_a_failure(cx: &Context, consumer: &Consumer) -> Check {
 
 async fn interrupted(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "four messages with one ordering key, whose leases have expired",
-        "`take_batch` returns an interrupted message together with others, ahead of an earlier message, or not at all",
+        "four messages with one ordering key, of which the first three have expired leases",
+        "`take_batch` leaves the later messages' leases valid, no longer treats those messages as interrupted, or \
+         returns a waiting message together with them",
     );
     let ids = park(consumer, "a", &[NOW; 4]).await?;
     let expired = take_start_of(consumer, &ids[..3], Take::new(3, EXPIRED).per_key(3)).await?;
-    for lost in &expired {
-        let leases = take_start_of(consumer, &[lost.id], all(LONG)).await?;
-        take_start_of(consumer, &[], all(LONG)).await?;
+    let mut leases = take_start_of(consumer, &ids[..1], Take::new(10, LONG)).await?;
+    consumer.renew_batch(&expired, &vec![false; expired.len()]).await?;
+    take_start_of(consumer, &[], all(LONG)).await?;
+    let mut rest = &ids[..expired.len()];
+    loop {
         consumer.settle_all(&leases).await?;
+        rest = &rest[leases.len()..];
+        if rest.is_empty() {
+            return drain(consumer, &ids[expired.len()..]).await;
+        }
+        leases = take_start_of(consumer, rest, all(LONG)).await?;
     }
-    drain(consumer, &ids[expired.len()..]).await
 }
 
 async fn interrupted_follower(cx: &Context, consumer: &Consumer) -> Check {
     cx.case(
-        "a waiting message, followed by a message that may have crashed its process",
-        "`take_batch` isolates an interrupted message only if it is first in line for its ordering key",
+        "a retried dead letter, followed by an interrupted message",
+        "`take_batch` lets an interrupted message overtake, returns it together with a waiting one, or forgets that \
+         it was interrupted",
     );
     let mut messages = consumer.messages(&[Some("a"); 2]);
-    messages[1].state = PendingState::Running;
+    messages[0].state = PendingState::Dead;
+    let [first, second] = [0, 1].map(|index| messages[index].message.id);
     consumer.park(&messages, NOW).await?;
-    for parked in &messages {
-        let leases = take_start_of(consumer, &[parked.message.id], all(LONG)).await?;
-        consumer.settle_all(&leases).await?;
-    }
-    Ok(())
+    consumer.take_only(second, EXPIRED).await?;
+    consumer.change(Change::Retry(first), true).await?;
+    take_start_of(consumer, &[], all(LONG).lanes([])).await?;
+    let leases = take_start_of(consumer, &[first], all(LONG)).await?;
+    consumer.settle_all(&leases).await?;
+    take_start_of(consumer, &[second], all(LONG).lanes([])).await.map(drop)
 }
 
 async fn concurrently(cx: &Context, one: &Consumer, other: &Consumer) -> Check {
@@ -172,7 +182,7 @@ async fn park(consumer: &Consumer, key: &str, delays: &[Duration]) -> Check<Vec<
 
 /// Dequeues a batch and checks that it is a prefix of `ids`. The batch may be empty only if `ids` is empty.
 async fn take_start_of(consumer: &Consumer, ids: &[MessageId], take: Take) -> Check<Vec<Lease>> {
-    consumer.cx.step(format!("called `take_batch` with {take:?}"));
+    consumer.cx.step(describe_take(&take));
     let taken = consumer.take_batch(take).await?;
     let got: Vec<MessageId> = taken.iter().map(|taken| taken.message.id).collect();
     expect(

@@ -206,7 +206,11 @@ async fn act(consumer: &Consumer, action: &Action) -> Check<ActionResult> {
 async fn begin(consumer: &Consumer, action: &Action) -> Result<(Option<Tx>, ActionResult)> {
     let store = consumer.try_pending()?;
     if matches!(action, Action::Take) {
-        let taken = store.take_batch(&consumer.group, Take::new(1, LONG)).await?.pop();
+        let taken = store
+            .take_batch(&consumer.group, &Take::new(1, LONG))
+            .await?
+            .messages
+            .pop();
         return Ok((
             None,
             taken.map_or(ActionResult::TooLate, |taken| {

@@ -11,10 +11,10 @@ use crate::applicability::can_test;
 use crate::consumer::Consumer;
 use crate::context::{Because, Check, Context, Problem, UNKNOWN_CAUSE, expect};
 use crate::operation::Operation::{
-    self, Acquire, Block, Cancel, Discard, Fail, Finish, Forget, Park, Postpone, Release, Renew, Repair, Retry, Set,
+    self, Acquire, Block, Cancel, Discard, Fail, Finish, Forget, Mark, Move, Park, Release, Renew, Repair, Retry, Set,
     Settle, Take, TakeFor,
 };
-use crate::operation::{ExcludedOperations, no_lease};
+use crate::operation::{ExcludedOperations, LANE, no_lease};
 use crate::pending::{EXPIRED, HOUR, LONG};
 
 const PARK: Operation = Park(Waiting, true);
@@ -29,7 +29,7 @@ const LEASE_LOSSES: &[(&[Operation], &[Operation])] = &[
     (&[PARK, Take], &[Fail(None), Discard]),
     (&[PARK, Take], &[Fail(None), Retry, Take]),
     (&[PARK, Take], &[Release]),
-    (&[PARK, Take], &[Postpone(HOUR)]),
+    (&[PARK, Take], &[Move(LANE, HOUR)]),
     (&[PARK, Take], &[Block]),
     (&[PARK, Take], &[Cancel]),
     (&[PARK, Take], &[Settle, Forget, PARK, Take]),
@@ -96,7 +96,8 @@ async fn expect_rejected(consumer: &Consumer, lease: Lease, excluded: &ExcludedO
         Fail(Some(HOUR)),
         Fail(None),
         Block,
-        Postpone(HOUR),
+        Move(LANE, HOUR),
+        Mark,
         Finish,
     ] {
         if excluded.contains(operation) {

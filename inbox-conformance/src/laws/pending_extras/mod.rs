@@ -6,4 +6,3 @@ pub(super) mod enqueue_running;
 pub(super) mod listen;
 pub(super) mod repair;
 pub(super) mod take_bytes;
-pub(super) mod take_together;

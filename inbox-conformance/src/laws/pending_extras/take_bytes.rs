@@ -39,11 +39,6 @@ pub(crate) async fn law(cx: &Context) -> Check {
             expect(!taken.is_empty(), "at least one message", "none")?;
             let ids = ids_of(&taken);
             let leases = leases_of(&taken);
-            expect(
-                leases.iter().all(|lease| lease.attempt == 1),
-                "only messages on their first attempt",
-                format!("{leases:?}"),
-            )?;
             if key.is_some() {
                 expect_same(&ids, &rest[..ids.len().min(rest.len())])?;
             }

@@ -128,6 +128,8 @@ impl Fields<'_> {
         }
         self.time("creation time", Some(pending.created_at));
         self.text("error", &pending.error);
+        self.text("lane", &pending.lane);
+        self.text("notes", &pending.notes);
         self.text("ordering key", &pending.ordering_key);
         self.text("`blocks_key`", pending.blocks_key && pending.ordering_key.is_some());
         self.text(

@@ -1,5 +1,5 @@
-//! Randomized test of ordering keys. In any sequence of calls, each key is leased to at most one consumer, no message
-//! overtakes an earlier one, and every due message is eventually dequeued.
+//! Randomized test of ordering keys and lanes. In any sequence of calls, each key is leased to at most one consumer, no
+//! message overtakes an earlier one, and every due message is eventually dequeued.
 //!
 //! No step depends on timing: every delay and lease is either zero or longer than the test.
 
@@ -7,18 +7,20 @@ mod model;
 
 use std::time::Duration;
 
-use inbox_core::{Enqueued, PendingMessage, PendingState, Take};
+use inbox_core::{AfterUpdate, Enqueued, LaneQuota, PendingMessage, PendingState, Take, Taken, Update};
 
 use self::model::{Model, Row, State};
 use super::enqueue::enqueue_in;
 use crate::consumer::Consumer;
 use crate::context::{Check, Context};
-use crate::pending::{Change, EXPIRED, HOUR, LONG, ids_of, leases_of, list};
+use crate::pending::{Change, EXPIRED, HOUR, LONG, describe_take, from_lanes, ids_of, leases_of, list};
 
 const STEPS: usize = 80;
 
 /// Keep few messages pending, so that most steps touch an ordering key that earlier steps have changed.
 const MAX_MESSAGES: usize = 9;
+
+const LANES: [&str; 3] = ["", "a", "b"];
 
 pub(crate) async fn law(cx: &Context) -> Check {
     let consumers = [cx.consumer("random").await?, cx.consumer("random").await?];
@@ -34,6 +36,8 @@ pub(crate) async fn law(cx: &Context) -> Check {
             one,
             other,
             model: Model::default(),
+            // A store may dequeue differently while only the default lane is in use.
+            lanes: if seed % 4 == 1 { &LANES[..1] } else { &LANES },
             random: seed as u64,
         };
         for _ in 0..STEPS {
@@ -49,6 +53,7 @@ struct Run {
     /// A second simulated process, which performs about half of the dequeues.
     other: Consumer,
     model: Model,
+    lanes: &'static [&'static str],
     random: u64,
 }
 
@@ -77,10 +82,29 @@ impl Run {
             _ => {
                 let take = Take::new(self.pick(&[1, 2, 10]), self.pick(&[LONG, LONG, EXPIRED]))
                     .per_key(self.pick(&[1, 2, 10]))
-                    .isolates_interrupted(self.pick(&[true, true, false]));
+                    .lanes(self.pick_quotas());
                 self.take(take).await.map(drop)
             }
         }
+    }
+
+    fn pick_quotas(&mut self) -> Vec<LaneQuota> {
+        if self.lanes.len() == 1 {
+            return vec![LaneQuota::new("", u32::MAX)];
+        }
+        let lanes: [&[&str]; 7] = [
+            &[],
+            &[""],
+            &["a"],
+            &["b", ""],
+            &["", "a", "b"],
+            &["a", "", "b"],
+            &["b", "a", ""],
+        ];
+        let lanes = self.pick(&lanes).iter();
+        lanes
+            .map(|&lane| LaneQuota::new(lane, self.pick(&[1, 2, u32::MAX])))
+            .collect()
     }
 
     /// Parks or enqueues a few messages in one transaction.
@@ -97,9 +121,12 @@ impl Run {
                 State::Dead,
             ]);
             let delay = if state == State::Delayed { HOUR } else { Duration::ZERO };
-            let mut message = self.one.messages(&[key]).remove(0);
+            let lane = self.pick(self.lanes);
+            let mut message = self.one.messages_in(&[lane], key).remove(0);
             let id = message.message.id;
-            self.one.cx.step(format!("chose the ordering key {key:?}"));
+            self.one
+                .cx
+                .step(format!("chose the ordering key {key:?} and the lane {lane:?}"));
             if state == State::Dead {
                 message.state = PendingState::Dead;
             }
@@ -112,6 +139,7 @@ impl Run {
             self.model.rows.push(Row {
                 id,
                 key,
+                lane,
                 state,
                 lease: None,
             });
@@ -125,32 +153,27 @@ impl Run {
         } else {
             &self.other
         };
-        let Take {
-            limit,
-            per_key,
-            lease,
-            isolates_interrupted,
-            ..
-        } = take;
-        consumer.cx.step(format!(
-            "dequeued up to {limit} messages, {per_key} per ordering key, for {lease:?}, with \
-             isolates_interrupted({isolates_interrupted})"
-        ));
-        let taken = if take == Take::new(limit, lease) {
-            consumer.take(limit, lease).await?
-        } else {
-            consumer.take_batch(take).await?
-        };
-        self.model.check(take, &taken)?;
+        consumer.cx.step(describe_take(&take));
+        let Taken {
+            messages: taken,
+            has_named_lanes,
+        } = consumer.dequeue(&take).await?;
+        self.model.check(&take, &taken)?;
         consumer.cx.step(format!("got {}", list(&ids_of(&taken))));
-        let state = if lease == EXPIRED { State::Expired } else { State::Held };
+        let state = if take.lease == EXPIRED {
+            State::Expired
+        } else {
+            State::Held
+        };
         for revoked in self.model.lease(&taken, state) {
             self.one.change(Change::Renew(revoked), false).await?;
         }
+        self.model
+            .check_lanes(&consumer.lanes(None, 9).await?, has_named_lanes)?;
         Ok(taken)
     }
 
-    /// Applies a random lease operation, such as fail, release, renew or settle, to a random message. If the lease is
+    /// Applies a random lease operation, such as fail, move, renew or settle, to a random message. If the lease is
     /// no longer valid, the operation must change nothing.
     async fn use_lease(&mut self, is_wanted: fn(&Row) -> bool) -> Check {
         let Some(index) = self.pick_row(is_wanted) else {
@@ -166,13 +189,14 @@ impl Run {
         };
         let is_valid = state.has_valid_lease();
         let (delay, waiting) = self.pick(&[(Duration::ZERO, State::Due), (HOUR, State::Delayed)]);
-        let (change, next) = match self.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8]) {
+        let (change, next) = match self.pick(&[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10]) {
             0 => (Some(Change::Fail(lease, Some(delay))), waiting),
             1 => (Some(Change::Release(lease)), State::Due),
             2 => (Some(Change::Renew(lease)), State::Held),
             3 => (Some(Change::Block(lease)), State::Blocking),
             4 => (Some(Change::Fail(lease, None)), State::Dead),
-            5 => (None, waiting),
+            5 | 6 => (None, waiting),
+            7 => (None, state),
             _ => {
                 let mut tx = self.one.begin().await?;
                 self.one
@@ -185,9 +209,24 @@ impl Run {
                 return self.one.commit(tx).await;
             }
         };
-        match change {
-            Some(change) => self.one.change(change, is_valid).await?,
-            None => self.one.postpone_batch(&[lease], delay, &[is_valid]).await?,
+        if let Some(change) = change {
+            self.one.change(change, is_valid).await?;
+        } else {
+            let lane = self.pick(self.lanes);
+            let then = if next == state {
+                AfterUpdate::KeepLease
+            } else {
+                AfterUpdate::Due(delay)
+            };
+            self.one
+                .cx
+                .step(format!("chose to move message {} to the lane {lane:?}", lease.id));
+            self.one
+                .update_batch(&[Update::new(lease, then).lane(lane)], &[is_valid])
+                .await?;
+            if is_valid {
+                self.model.rows[index].lane = lane;
+            }
         }
         if is_valid {
             self.model.rows[index].state = next;
@@ -222,10 +261,10 @@ impl Run {
             row.state = State::Due;
         }
         while !self.model.rows.is_empty() {
-            let taken = self.take(Take::new(10, LONG).per_key(10)).await?;
+            let taken = self.take(from_lanes(self.lanes, LONG).per_key(10)).await?;
             self.one.settle_all(&leases_of(&taken)).await?;
             self.model.rows.retain(|row| row.state != State::Held);
         }
-        self.take(Take::new(10, LONG)).await.map(drop)
+        self.take(from_lanes(self.lanes, LONG)).await.map(drop)
     }
 }
