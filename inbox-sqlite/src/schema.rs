@@ -49,7 +49,7 @@ impl Names {
     }
 
     /// Returns the schema version. Versions 1 and 2 did not store a version number, so we infer them from which tables
-    /// exist.
+    /// exist. A database that has been migrated from version 3 keeps that number, so we also look at its columns.
     pub(crate) fn version(&self, connection: &Connection) -> rusqlite::Result<Option<SchemaVersion>> {
         let stored: Option<u32> = if exists(connection, &self.versions)? {
             let newest = format!("SELECT max(version) FROM {}", self.versions);
@@ -63,6 +63,7 @@ impl Names {
             // that were written after an earlier migration.
             _ if exists(connection, &self.dead_letters)? => Some(SchemaVersion::V1),
             None if exists(connection, &self.table)? => Some(SchemaVersion::V2),
+            Some(SchemaVersion::V3) if has_column(connection, &self.pending, "notes") => Some(SchemaVersion::CURRENT),
             stored => stored,
         })
     }
@@ -72,6 +73,11 @@ impl Names {
 fn exists(connection: &Connection, table: &str) -> rusqlite::Result<bool> {
     const EXISTS: &str = r#"SELECT 1 FROM sqlite_schema WHERE printf('"%w"', name) = ?1 COLLATE NOCASE"#;
     connection.prepare_cached(EXISTS)?.exists([table])
+}
+
+/// Returns whether the table with this quoted name exists and has the column.
+pub(crate) fn has_column(connection: &Connection, table: &str, column: &str) -> bool {
+    connection.prepare(&format!("SELECT {column} FROM {table}")).is_ok()
 }
 
 /// Derives a table name from the name of the records table: for example, `inbox_pending` from `inbox_events`.

@@ -29,6 +29,9 @@ async fn database_and_user_of_09cf252_work_without_checkpoints_until_they_get_th
     let restricted = Inbox::new(restricted, "billing").unwrap();
     let grant = "DELETE on `inbox_checkpoints`";
 
+    assert_eq!(restricted.setup().await.unwrap_err().kind(), ErrorKind::Denied);
+    root.setup().await.unwrap();
+    database.run("DROP TABLE inbox_checkpoints").await;
     restricted.setup().await.unwrap();
     assert_works_without_checkpoints(&restricted, ErrorKind::Denied, grant).await;
     assert_works_without_checkpoints(&root, ErrorKind::Schema, "call `setup`").await;

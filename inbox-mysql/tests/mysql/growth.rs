@@ -90,7 +90,16 @@ async fn send_burst(database: &Database, count: usize) {
     let _ = inbox.enqueue_batch(&mut tx, messages("store")).await.unwrap();
     inbox.store().commit(tx).await.unwrap();
     let take = Take::new(100, HOUR).bytes(128 * KIB);
-    assert_eq!(inbox.store().take_batch(inbox.group(), take).await.unwrap().len(), 1);
+    assert_eq!(
+        inbox
+            .store()
+            .take_batch(inbox.group(), &take)
+            .await
+            .unwrap()
+            .messages
+            .len(),
+        1
+    );
     inbox.store().take(inbox.group(), 100, HOUR).await.unwrap();
     own.commit().await.unwrap();
     eventually("both connections are idle", async || database.pool.num_idle() == 2).await;

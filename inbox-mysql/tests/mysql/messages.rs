@@ -30,8 +30,8 @@ pub(crate) async fn park(inbox: &Inbox<MySqlInbox>, messages: &[PendingMessage],
 
 pub(crate) async fn take(inbox: &Inbox<MySqlInbox>, limit: u32, per_key: u32) -> Vec<Message> {
     let take = Take::new(limit, HOUR).per_key(per_key);
-    let taken = inbox.store().take_batch(inbox.group(), take).await.unwrap();
-    taken.into_iter().map(|pending| pending.message).collect()
+    let taken = inbox.store().take_batch(inbox.group(), &take).await.unwrap();
+    taken.messages.into_iter().map(|pending| pending.message).collect()
 }
 
 /// Takes and processes messages, and returns their names.

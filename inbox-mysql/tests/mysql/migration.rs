@@ -70,8 +70,7 @@ async fn data_of_version_2_is_complete_after_setup() {
     database
         .run("UPDATE inbox_pending SET available_at = available_at - INTERVAL 20 YEAR")
         .await;
-    assert_eq!(work(&inbox, 10, 10).await, ["running"]);
-    assert_eq!(work(&inbox, 10, 10).await, ["waiting", "behind"]);
+    assert_eq!(work(&inbox, 10, 10).await, ["running", "waiting", "behind"]);
     assert!(inbox.retry_checked(id("dead")).await.unwrap());
     assert_eq!(work(&inbox, 10, 10).await, ["dead"]);
     assert!(!inbox.retry_checked(id("dead")).await.unwrap());
@@ -92,7 +91,7 @@ async fn newer_version_is_refused() {
     let database = Database::new(1).await;
     let inbox = database.inbox().await;
     database
-        .run("ALTER TABLE inbox_pending COMMENT = 'inbox schema version 4'")
+        .run("ALTER TABLE inbox_pending COMMENT = 'inbox schema version 5'")
         .await;
     database.run(&inbox.store().setup_sql()).await;
     assert_eq!(inbox.setup().await.unwrap_err().kind(), ErrorKind::Schema);
@@ -146,6 +145,20 @@ async fn migration_that_waits_reports_progress_lets_claims_pass_and_can_be_kille
         outcome = meanwhile => assert_eq!(outcome, Outcome::Processed(())),
     }
     reader.rollback().await.unwrap();
+    inbox.setup().await.unwrap();
+    assert_is_current(inbox.store()).await;
+    assert_eq!(database.number("SELECT COUNT(*) FROM inbox_pending").await, 6);
+}
+
+/// Each step is one `ALTER TABLE`, so a migration can only stop between two of them.
+#[tokio::test]
+async fn migration_that_stopped_at_version_3_resumes() {
+    let (database, inbox) = version_2().await;
+    let sql = inbox.store().setup_sql();
+    let (first_step, _) = sql.split_once("DEALLOCATE").unwrap();
+    database.run(first_step).await;
+    assert_eq!(inbox.store().schema_version().await.unwrap(), Some(SchemaVersion::V3));
+    assert_is_refused(inbox.store(), "call `setup`").await;
     inbox.setup().await.unwrap();
     assert_is_current(inbox.store()).await;
     assert_eq!(database.number("SELECT COUNT(*) FROM inbox_pending").await, 6);

@@ -36,6 +36,10 @@ async fn check_reports_what_hides_rows() {
             "blocked_key",
         ),
         (
+            "ALTER TABLE inbox_pending MODIFY due_lane VARBINARY(255) NOT NULL DEFAULT ''",
+            "due_lane",
+        ),
+        (
             "ALTER TABLE inbox_pending MODIFY position BIGINT NOT NULL DEFAULT 0",
             "position",
         ),

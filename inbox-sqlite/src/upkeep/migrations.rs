@@ -227,6 +227,9 @@ DELETE FROM {dead_letters} WHERE rowid IN ({step});
 
 /// Returns a script that drops the version 1 dead letter table and stores the schema version. Run it only after all
 /// dead letters have been moved.
+///
+/// A stored version 3 stays. A running consumer of that version reads the number after every outage, and would exit if
+/// it found a newer one. The [`lockout`] stops it from dequeuing instead.
 pub(crate) fn finish(names: &Names) -> String {
     let Names {
         dead_letters, versions, ..
@@ -234,8 +237,8 @@ pub(crate) fn finish(names: &Names) -> String {
     let current = SchemaVersion::CURRENT.get();
     format!(
         "DROP TABLE IF EXISTS {dead_letters};
-CREATE TABLE IF NOT EXISTS {versions} (version INTEGER PRIMARY KEY) STRICT; -- the greatest one applies
-INSERT INTO {versions} VALUES ({current}) ON CONFLICT DO NOTHING;
+CREATE TABLE IF NOT EXISTS {versions} (version INTEGER PRIMARY KEY) STRICT; -- 3 also stands for a migrated 4
+INSERT INTO {versions} SELECT {current} WHERE NOT EXISTS (SELECT 1 FROM {versions} WHERE version >= 3);
 "
     )
 }

@@ -5,6 +5,7 @@ use rusqlite::{Connection, TransactionBehavior};
 
 use super::migrations::{self, NEW_COLUMNS};
 use crate::connection::query_value;
+use crate::schema::has_column;
 use crate::store::{SqliteTable, Statements};
 use crate::{checkpoints, error};
 
@@ -85,7 +86,7 @@ pub(super) fn step(sql: &Statements, tx: &Connection) -> rusqlite::Result<Step> 
     if ensure_usable(sql, tx).is_err() {
         tx.execute_batch(&migrations::tables(names))?;
         for column in NEW_COLUMNS {
-            if tx.prepare(&format!("SELECT {column} FROM {}", names.pending)).is_err() {
+            if !has_column(tx, &names.pending, column) {
                 tx.execute_batch(&migrations::add_column(names, column))?;
             }
         }

@@ -5,12 +5,12 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use inbox_consumer::Outbox;
-use inbox_core::{Enqueued, ErrorKind, NewMessage, Pending, Take, Transactions};
+use inbox_core::{Cancellation, Enqueued, ErrorKind, InboxStore, NewMessage, Pending, Resolution, Take, Transactions};
 use inbox_sqlite::SqliteTable;
 use inbox_sqlite::rusqlite::limits::Limit;
 use inbox_test_support::OneMessage;
 
-use crate::Database;
+use crate::{Database, id};
 
 #[tokio::test]
 async fn message_joins_the_callers_transaction_unless_it_is_too_large() {
@@ -42,7 +42,7 @@ async fn batch_in_the_callers_transaction_keeps_its_order() {
     );
     tx.commit().unwrap();
     let take = Take::new(9, Duration::from_secs(3600)).per_key(9);
-    let taken = inbox.store().take_batch(inbox.group(), take).await.unwrap();
+    let taken = inbox.store().take_batch(inbox.group(), &take).await.unwrap().messages;
     assert!(taken.iter().map(|taken| &taken.message.original_id).eq(["c", "a", "b"]));
 
     // A deferred transaction finds a duplicate without the write lock, which the message's handler has.
@@ -102,4 +102,27 @@ async fn timers_and_cancels_follow_the_callers_transaction() {
         assert_eq!(inbox.find_timer("a").await.unwrap().is_none(), commits);
         assert_eq!(inbox.find_pending(id).await.unwrap().is_none(), commits);
     }
+}
+
+#[tokio::test]
+async fn cancellation_writes_its_outcome_only_if_the_column_exists() {
+    let database = Database::new();
+    let (inbox, mut connection) = (database.inbox().await, database.connect());
+    let (table, group) = (SqliteTable::default(), inbox.group());
+    let mut cancel = |name| {
+        let tx = connection.transaction().unwrap();
+        let _ = table
+            .enqueue_in(&tx, group, NewMessage::new(name, "").unwrap())
+            .unwrap();
+        assert_eq!(table.cancel_in(&tx, group, id(name)).unwrap(), Cancellation::Cancelled);
+        tx.commit().unwrap();
+    };
+    cancel("a");
+    let outcome = inbox.store().find_answer(&inbox.key(id("a"))).await.unwrap();
+    assert_eq!(outcome, Some(Resolution::Canceled.to_bytes()));
+
+    let drop_column = "ALTER TABLE inbox_events DROP COLUMN answer";
+    database.connect().execute_batch(drop_column).unwrap();
+    cancel("b");
+    assert!(inbox.find_pending(id("b")).await.unwrap().is_none());
 }

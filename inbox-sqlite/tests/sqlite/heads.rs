@@ -9,9 +9,9 @@ use proptest::test_runner::RngSeed;
 
 use crate::Database;
 
-const STORED: &str = "SELECT position, state, available_at FROM inbox_pending_heads ORDER BY position";
+const STORED: &str = "SELECT position, state, available_at, lane FROM inbox_pending_heads ORDER BY position";
 const EXPECTED: &str = "
-    SELECT position, state, available_at FROM inbox_pending message
+    SELECT position, state, available_at, iif(state = 'waiting', lane, '') FROM inbox_pending message
     WHERE state IN ('waiting', 'running') AND NOT EXISTS (
         SELECT 1 FROM inbox_pending WHERE state IN ('waiting', 'running') AND position < message.position
             AND consumer_group = message.consumer_group AND ordering_key = message.ordering_key)
@@ -20,7 +20,7 @@ const EXPECTED: &str = "
 prop_compose! {
     /// A statement that changes one or several pending messages.
     fn change()(
-        kind in 0..5,
+        kind in 0..6,
         id in 10..22,
         group in 0..2,
         key in select(&["NULL", "'a'", "'b'"]),
@@ -32,6 +32,7 @@ prop_compose! {
         match kind {
             0 => format!("DELETE FROM inbox_pending WHERE {rows}"),
             1 => format!("UPDATE inbox_pending SET state = '{state}', available_at = {time} WHERE {rows}"),
+            2 => format!("UPDATE inbox_pending SET lane = '{time}' WHERE {rows}"),
             _ => format!(
                 "REPLACE INTO inbox_pending (event_id, consumer_group, ordering_key, state, available_at, attempts, token)
                  VALUES (x'{id}', '{group}', {key}, '{state}', {time}, 0, 0)"
@@ -40,7 +41,7 @@ prop_compose! {
     }
 }
 
-fn heads(connection: &Connection, query: &str) -> Vec<(i64, String, i64)> {
+fn heads(connection: &Connection, query: &str) -> Vec<(i64, String, i64, String)> {
     let mut statement = connection.prepare_cached(query).unwrap();
     let rows = statement.query_map([], |row| row.try_into()).unwrap();
     rows.map(Result::unwrap).collect()
@@ -53,7 +54,8 @@ async fn heads_that_do_not_match_the_messages_are_reported_and_repaired() {
         "DELETE FROM inbox_pending_heads",
         "UPDATE inbox_pending_heads SET position = position + 1",
         "UPDATE inbox_pending_heads SET available_at = available_at + 1000000",
-        "INSERT INTO inbox_pending_heads VALUES (99, 'group', NULL, 'waiting', 0)",
+        "INSERT INTO inbox_pending_heads VALUES (99, 'group', NULL, 'waiting', 0, '')",
+        "UPDATE inbox_pending_heads SET lane = 'low'",
     ] {
         let database = Database::new();
         let inbox = database.inbox().await;

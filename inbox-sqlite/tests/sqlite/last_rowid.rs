@@ -92,7 +92,7 @@ async fn calls_in_the_callers_transaction_preserve_the_last_rowid_and_the_queue(
     let health = inbox.store().check().await.unwrap();
     assert!(health.findings().is_empty(), "{health}");
     let take = Take::new(99, Duration::from_secs(3600)).per_key(99);
-    let taken = inbox.store().take_batch(group, take).await.unwrap();
+    let taken = inbox.store().take_batch(group, &take).await.unwrap().messages;
     assert!(taken.iter().map(|taken| &taken.message.original_id).eq(&expected));
 }
 

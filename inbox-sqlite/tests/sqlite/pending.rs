@@ -41,17 +41,28 @@ async fn park(inbox: &Inbox<SqliteInbox>, count: u32, shape: Shape) -> Result<()
 async fn take(inbox: &Inbox<SqliteInbox>, lease: Duration) -> Vec<Lease> {
     let taken = inbox
         .store()
-        .take_batch(inbox.group(), Take::new(10, lease).per_key(10))
+        .take_batch(inbox.group(), &Take::new(10, lease).per_key(10))
         .await;
-    taken.unwrap().iter().map(|taken| taken.message.lease()).collect()
+    taken
+        .unwrap()
+        .messages
+        .iter()
+        .map(|taken| taken.message.lease())
+        .collect()
 }
 
-/// Returns how many steps SQLite needs to take and settle ten messages.
+/// Returns how many steps SQLite needs to take and settle ten messages, and to list the lanes.
 async fn steps(backlog: u32, shape: Shape) -> u64 {
     let inbox = Inbox::new(SqliteInbox::open(":memory:").await.unwrap(), "group").unwrap();
     let (store, steps) = (inbox.store(), Arc::new(AtomicU64::new(0)));
     inbox.setup().await.unwrap();
     park(&inbox, backlog, shape).await.unwrap();
+    let fill_closed_lanes = "
+        INSERT INTO inbox_pending (event_id, consumer_group, state, attempts, token, available_at, lane)
+        SELECT randomblob(16), consumer_group, state, 0, 0, 0, position % 3 FROM inbox_pending";
+    let tx = store.begin().await.unwrap();
+    tx.execute_batch(fill_closed_lanes).unwrap();
+    store.commit(tx).await.unwrap();
     let counter = Arc::clone(&steps);
     let count = move || {
         counter.fetch_add(1, Ordering::Relaxed);
@@ -61,6 +72,7 @@ async fn steps(backlog: u32, shape: Shape) -> u64 {
 
     let leases = take(&inbox, HOUR).await;
     assert_eq!(leases.len(), 10);
+    assert_eq!(store.lanes(inbox.group(), None, 10).await.unwrap(), ["2", "1", "0"]);
     let mut tx = store.begin().await.unwrap();
     store
         .blocked_keys(&mut tx, inbox.group(), &["other".into()])

@@ -6,6 +6,7 @@ use std::time::Duration;
 use inbox_core::{
     Delivery, ErrorKind, Fingerprint, Inbox, InboxStore, Key, PendingState, SchemaVersion, SetupProgress, Upkeep,
 };
+use inbox_sqlite::rusqlite::ErrorCode;
 use inbox_sqlite::{SqliteInbox, SqliteTable, SqliteTx};
 use inbox_test_support::OneMessage;
 use tokio::sync::Notify;
@@ -18,6 +19,7 @@ const V2: &str = concat!(
     include_str!("../fixtures/v2.sql"),
     "UPDATE inbox_pending SET available_at = available_at / 2;"
 );
+const V3: &str = include_str!("../fixtures/d99447e.sql");
 const SAMPLE: &str = include_str!("../../../examples/data/order-deliveries.ndjson");
 
 type Sqlite = Inbox<SqliteInbox>;
@@ -79,10 +81,7 @@ async fn process_due(inbox: &Sqlite) -> Vec<String> {
 async fn assert_retried_once(database: &Database, inbox: &Sqlite, name: &str) {
     assert!(inbox.retry_checked(id(name)).await.unwrap());
     assert_eq!(process_due(inbox).await, [name]);
-    database
-        .connect()
-        .execute_batch(&SqliteTable::default().setup_sql())
-        .unwrap();
+    SqliteTable::default().setup(&mut database.connect()).unwrap();
     assert!(!inbox.retry_checked(id(name)).await.unwrap());
     assert!(is_duplicate(inbox, name).await);
     assert_eq!(database.effects(name), 1);
@@ -219,4 +218,63 @@ async fn missing_trigger_is_reported_and_repaired() {
     assert!(!inbox.check().await.unwrap().is_healthy());
     inbox.setup().await.unwrap();
     assert_eq!(process_due(&inbox).await, ["waiting"]);
+}
+
+/// Runs the statements of version 0.1.10, which may still be running when a newer program migrates the tables.
+#[tokio::test]
+async fn old_consumer_cannot_dequeue_but_can_enqueue_and_finish_its_messages() {
+    const PARK: &str = "
+        REPLACE INTO inbox_pending (event_id, consumer_group, token, state, attempts, available_at, message_id,
+            error, published_at, subject, origin, ordering_key, headers, payload)
+        SELECT randomblob(16), 'group', 7, ?1, 0, 0, '', '', NULL, '', '', NULL, '[]', x''";
+    const LEASE: &str = "
+        UPDATE inbox_pending SET state = 'running', attempts = attempts + 1, token = max(token + 1, 8), available_at = 0
+        WHERE position = ?1 RETURNING *";
+    const RELEASE: &str = "
+        UPDATE inbox_pending SET attempts = attempts - 1, available_at = 0, token = token + 1,
+            state = CASE state WHEN 'running' THEN 'waiting' ELSE state END
+        WHERE position = ?1";
+    let (database, inbox) = load(V3).await;
+    let old = database.connect();
+    old.execute_batch("DELETE FROM inbox_pending").unwrap();
+    let lease = |position: i64| old.prepare_cached(LEASE)?.query_row([position], |_| Ok(()));
+    old.execute(PARK, ["waiting"]).unwrap();
+    lease(1).unwrap();
+
+    inbox.setup().await.unwrap();
+    assert_eq!(
+        inbox.store().schema_version().await.unwrap(),
+        Some(SchemaVersion::CURRENT)
+    );
+    let old_version = old.query_row("SELECT max(version) FROM inbox_events_schema", [], |row| row.get(0));
+    assert_eq!(old_version, Ok(3));
+    for state in ["waiting", "running"] {
+        old.execute(PARK, [state]).unwrap();
+    }
+    for position in 1..=3 {
+        // Version 0.1.10 waits after this error, and exits after a generic one or a violated constraint.
+        let error = lease(position).unwrap_err();
+        assert_eq!(error.sqlite_error_code(), Some(ErrorCode::TypeMismatch), "{error}");
+    }
+    assert_eq!(old.execute(RELEASE, [1]), Ok(1));
+    let taken = inbox.store().take(inbox.group(), 9, Duration::MAX).await.unwrap();
+    let states: Vec<_> = taken.iter().map(|pending| pending.state).collect();
+    assert_eq!(
+        states,
+        [PendingState::Running, PendingState::Waiting, PendingState::Waiting]
+    );
+}
+
+#[tokio::test]
+async fn printed_sql_migrates_version_3_once_and_keeps_the_applications_triggers() {
+    const TRIGGER: &str = "
+        CREATE TRIGGER audit AFTER DELETE ON inbox_pending BEGIN INSERT INTO effects VALUES ('deleted'); END";
+    let (database, inbox) = load(&format!("{V3} {TRIGGER}")).await;
+    let (connection, sql) = (database.connect(), SqliteTable::default().setup_sql());
+    connection.execute_batch(&sql).unwrap();
+    let error = connection.execute_batch(&sql).unwrap_err();
+    assert!(error.to_string().contains("duplicate column name"), "{error}");
+    assert_eq!(inbox.store().check().await.unwrap().findings(), []);
+    let deleted = connection.execute("DELETE FROM inbox_pending", []).unwrap();
+    assert_eq!(database.effects("deleted") as usize, deleted);
 }

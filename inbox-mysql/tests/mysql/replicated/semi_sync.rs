@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use inbox_core::{
-    Acquired, Checkpoints, ErrorKind, Inbox, InboxStore, Outcome, Pending, RetryPolicy, Transactions, Upkeep,
+    Acquired, Checkpoints, ErrorKind, Inbox, InboxStore, Outcome, Pending, PendingState, RetryPolicy, Transactions,
+    Upkeep,
 };
 use inbox_mysql::{MySqlInbox, sqlx};
 use inbox_test_servers::{MySql, Stop};
@@ -155,9 +156,10 @@ async fn lease_that_no_replica_has_confirmed_costs_no_attempt() {
     let pair = Pair::start().await;
     let inbox = &pair.primary;
     let take_one = || inbox.store().take(inbox.group(), 1, HOUR);
-    let attempts = async || {
-        let taken = take(inbox, 10, 1).await;
-        taken.iter().map(|message| message.attempt).collect::<Vec<_>>()
+    let states = async || {
+        let taken = inbox.store().take(inbox.group(), 10, HOUR).await.unwrap();
+        assert!(taken.iter().all(|pending| pending.message.attempt == 0));
+        taken.iter().map(|pending| pending.state).collect::<Vec<_>>()
     };
     let resume = async || {
         run(&pair.replica, "START REPLICA").await;
@@ -177,7 +179,7 @@ async fn lease_that_no_replica_has_confirmed_costs_no_attempt() {
     let next = tokio::time::timeout(Duration::from_secs(30), take_one()).await;
     assert!(next.expect("no further commit waits").unwrap_err().is_retryable());
     resume().await;
-    assert_eq!(attempts().await, [1, 1]);
+    assert_eq!(states().await, [PendingState::Waiting; 2]);
 
     let key = inbox.key(id("leased"));
     run(&pair.replica, "STOP REPLICA").await;
@@ -194,7 +196,7 @@ async fn lease_that_no_replica_has_confirmed_costs_no_attempt() {
     let (taken, ()) = tokio::join!(take_one(), pair.kill_waiting_commit());
     assert_eq!(taken.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     resume().await;
-    assert_eq!(attempts().await, [1]);
+    assert_eq!(states().await, [PendingState::Waiting]);
 
     // Another process is faster, and its handler holds nothing up.
     park(inbox, &[waiting("d", "d")], Duration::ZERO).await;
@@ -206,7 +208,7 @@ async fn lease_that_no_replica_has_confirmed_costs_no_attempt() {
     let later = take(&other, 1, 1).await[0].token;
     let mut tx = other.store().begin().await.unwrap();
     other.store().settle(&mut tx, &other.key(id("d")), later).await.unwrap();
-    assert!(attempts().await.is_empty());
+    assert!(states().await.is_empty());
 }
 
 #[tokio::test]
