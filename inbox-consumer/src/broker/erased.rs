@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::BoxFuture;
-use inbox_core::Result;
+use inbox_core::{Message, Result};
 
 use super::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, KeyScope, Log};
 use crate::broker::ids::IdSource;
@@ -98,6 +98,10 @@ impl<B: Broker> Broker for Erased<B> {
 
     fn source(&self) -> Option<String> {
         self.0.source()
+    }
+
+    fn source_of(&self, message: &Message) -> Option<String> {
+        self.0.source_of(message)
     }
 
     fn id_source(&self) -> Option<IdSource> {

@@ -47,6 +47,8 @@ pub struct Fetched<R> {
     /// look up the messages in the database, which is slower.
     pub number: Option<u64>,
     pub(crate) aliases: Aliases,
+    /// Whether the message is `invalid` because its id source found no id.
+    pub(crate) lacks_id: bool,
     /// Whether the application has configured `OrderedIds::switching_at`, the first of the two deployments that migrate
     /// a group to sortable ids. Always `false` if the message's id has no number to sort by.
     pub(crate) is_switching: bool,
@@ -66,6 +68,7 @@ impl<R> Fetched<R> {
             position: None,
             number: None,
             aliases: Aliases::NONE,
+            lacks_id: false,
             is_switching: false,
         }
     }
@@ -82,6 +85,7 @@ impl<R> Fetched<R> {
             position: self.position,
             number: self.number,
             aliases: self.aliases,
+            lacks_id: self.lacks_id,
             is_switching: self.is_switching,
         }
     }

@@ -178,6 +178,18 @@ pub trait Broker: Send + Sync + 'static {
         None
     }
 
+    /// Names the topic, stream or queue from which this client gets `message`. Returns `None` if the client would not
+    /// get such a message. The default implementation returns [`source`](Self::source).
+    ///
+    /// A message that is stored, for a retry for example, remembers this name. Only a consumer whose broker returns the
+    /// same name for the message runs it, or one that has [adopted](crate::Consumer::adopt_source) the name. Keep the
+    /// name stable across versions, and leave out whatever changes without a change of the messages, such as the name
+    /// of a subscription or the client's other topics. Any consumer of the group runs a message that got no name.
+    fn source_of(&self, message: &Message) -> Option<String> {
+        let _ = message;
+        self.source()
+    }
+
     /// Returns the id source that this broker uses to [identify](IdSource::identify) messages.
     ///
     /// Replacing the source, or turning [ordered ids](crate::OrderedIds) on or off, changes message ids, so existing

@@ -26,7 +26,7 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
     let home = Arc::new(Home::new(parts.inboxes()));
     let limits = RateLimits::new(&home, &parts.options)?.map(Arc::new);
     if let Some(limits) = limits.clone() {
-        parts.rate_limiter = Some(limits);
+        parts.backlogs.rates = Some(limits);
     }
     if parts.options.group == GroupKind::Handlers {
         parts.check_taken = outbox_mark::reject_outbox_message;
@@ -36,11 +36,7 @@ pub(super) fn engine(mut parts: Parts, schedules: Vec<Schedule>, until: BoxFutur
         schedules,
     };
     let timers: Box<dyn Extension> = match parts.drain.clone() {
-        Some(drain) => Box::new(DrainTask {
-            drain,
-            timers,
-            limits: limits.clone(),
-        }),
+        Some(drain) => Box::new(DrainTask { drain, timers }),
         None => Box::new(timers),
     };
     // Extensions run their startup checks on each shard in this order. Two constraints apply:

@@ -20,7 +20,9 @@ use crate::broker::erased::erase;
 use crate::broker::none::NoBroker;
 use crate::engine::counts::{ConsumerCounts, LiveCounts};
 use crate::engine::options::rate::Rate;
-use crate::engine::options::{Checkpointing, Comparison, HandlerInput, Options, Selector, Sources, Until, YEAR};
+use crate::engine::options::{
+    Adopted, Checkpointing, Comparison, HandlerInput, Options, Selector, Sources, Until, YEAR,
+};
 use crate::engine::parts::{Parts, ShardStore};
 use crate::engine::run::Engine;
 use crate::engine::status::LiveStatus;
@@ -252,17 +254,33 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
 
     /// Makes a message a dead letter after this many failed attempts. The default is 10.
     ///
-    /// Crashes of the process count as attempts too, with these differences:
-    ///
-    /// - The message's first two deliveries from the broker may not count.
-    /// - A crash does not show which message caused it. The message therefore runs alone before a crash can make it a
-    ///   dead letter, even if that takes extra attempts. A consumer with a [lease](Prepared::leased) grants no extra
-    ///   attempts.
-    /// - The consumer notices a crash only when it starts the next attempt. After the last crash, that attempt is
-    ///   counted although it does not run the handler.
+    /// A crash of the process counts as an attempt only for a message that had started and that was involved in a crash
+    /// before. A crash does not show which message caused it, so the message runs alone before a crash can make it a
+    /// dead letter, even if that takes extra attempts. A step with a [lease](Prepared::leased) never starts more often
+    /// than this.
     pub fn attempts(mut self, attempts: u32) -> Self {
         let attempts = NonZeroU32::new(attempts).unwrap_or(NonZeroU32::MIN);
         self.options.retry = self.options.retry.with_attempts(attempts);
+        self
+    }
+
+    /// Also runs the stored messages, such as retries, that came from another broker source.
+    ///
+    /// A stored message normally waits for a consumer of its [source](inbox_core::PendingMessage::source), because
+    /// another consumer's handler was not written for it. Call this after you have renamed or removed a queue, stream
+    /// or topic, with the name that `inbox show` or the `source_not_consumed` warning gives. You can call it several
+    /// times.
+    pub fn adopt_source(mut self, source: impl Into<String>) -> Self {
+        if let Adopted::Sources(sources) = &mut self.options.adopted {
+            sources.push(source.into());
+        }
+        self
+    }
+
+    /// Runs the stored messages of every source. Only for this project's tools.
+    #[doc(hidden)]
+    pub fn adopt_all_sources(mut self) -> Self {
+        self.options.adopted = Adopted::All;
         self
     }
 

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use inbox_core::{Acquired, Key, Pending, Result};
+use inbox_core::{Acquired, Key, Pending, Result, Update};
 use tokio::time::Instant;
 
 use crate::engine::store::AnyTx;
@@ -64,7 +64,9 @@ impl Candidate {
         let first_seen = Instant::now();
         let overlong = self.overlong.get_or_insert(OverlongLease { token, end, first_seen });
         if overlong.first_seen.elapsed() > self.max_lease {
-            store.release_batch(key.group(), &[held.message.lease()]).await?;
+            store
+                .update_batch(key.group(), &[Update::release(held.message.lease())])
+                .await?;
         }
         Ok(())
     }

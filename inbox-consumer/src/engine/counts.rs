@@ -7,8 +7,8 @@ use inbox_core::for_consumers::meter;
 use inbox_core::store::internal::cut_text;
 use inbox_core::{ConsumerGroup, Error, InFlight, Outcome, Processed};
 
+use crate::engine::job::Job;
 use crate::engine::job::log::{self, LogContext};
-use crate::engine::job::{Job, Task};
 
 /// The messages that a [`Consumer`](crate::Consumer) has handled so far, by result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -67,12 +67,14 @@ impl LiveCounts {
         self.add(|counts| counts.postponed += 1);
         meter::postponed(&job.pending.group);
         let reason = &job.pending.error;
-        if matches!(job.task, Task::HandOff(_)) {
-            // This is normal during a rolling deployment, and repeats every few seconds for each message.
-            tracing::debug!(parent: &job.span, reason, ?delay, "leaving the message to a consumer that has its route");
-        } else {
-            tracing::info!(parent: &job.span, reason, ?delay, "the handler has postponed the message");
-        }
+        tracing::info!(parent: &job.span, reason, ?delay, "the handler has postponed the message");
+    }
+
+    /// Counts a stored message that we leave to another consumer.
+    pub(crate) fn skipped_stored(&self, job: &Job) {
+        self.add(|counts| counts.postponed += 1);
+        meter::postponed(&job.pending.group);
+        tracing::debug!(parent: &job.span, "leaving the message to a consumer that has its route and source");
     }
 
     pub(crate) fn duplicate(&self, job: &Job) {

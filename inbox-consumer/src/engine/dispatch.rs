@@ -11,10 +11,11 @@ use inbox_core::{Error, Result};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use crate::engine::job::{Job, Task, WaitLocation};
+use crate::engine::job::{Job, Task};
 use crate::engine::options::Sources;
 use crate::engine::parts::Parts;
 use crate::engine::parts::drain::Drain;
+use crate::engine::parts::rate_limiter::Limit;
 use crate::engine::scheduler::{Batch, Scheduler};
 use crate::engine::source::broker::BrokerSource;
 use crate::engine::source::standby::Role;
@@ -120,9 +121,10 @@ impl<'p> Dispatcher<'p> {
         }
         let expects_suspects = is_active && self.broker.expects_suspects(&self.scheduler, now);
         self.scheduler.delay_isolated(expects_suspects);
-        let drain = parts.drain.as_deref();
-        let may_take = drain.is_none_or(|drain| self.report_to(drain, activity == Status::Paused, now));
-        let next_take = self.store.start_take(&mut self.scheduler, is_active && may_take, now);
+        if let Some(drain) = &parts.drain {
+            self.report_to(drain, activity == Status::Paused, now);
+        }
+        let next_take = self.store.start_take(&mut self.scheduler, is_active, now);
         // An operator can pause the group. During a pause:
         // - Broker deliveries stay in memory, because a nack would raise their delivery count and could reorder them.
         // - Messages that came from the store go back to it, where operators can change them.
@@ -132,9 +134,15 @@ impl<'p> Dispatcher<'p> {
             // Even during a pause, finish a job that is on its last attempt and has already run its step (the hook that
             // runs before the transaction). Releasing the job would discard the step's result. The step would then run
             // again later, and exceed the attempt limit. The same holds for a leased step whose failure handler is due.
-            let must_finish = |job: &Job| match job.task {
-                Task::HandleFailure(_) => parts.options.is_leased() && job.has_started,
-                _ => job.wait_location == WaitLocation::Store && job.has_step_result(),
+            let must_finish = |job: &Job| {
+                let is_last = job.message().attempt >= job.retry(parts.options.retry).attempts();
+                let handles_failure = matches!(job.task, Task::HandleFailure(_));
+                let has_run = if handles_failure {
+                    job.has_started
+                } else {
+                    is_last && job.has_step_result()
+                };
+                parts.options.is_leased() && has_run
             };
             if is_paused && !batch.jobs.iter().any(must_finish) {
                 self.store.release_batch(batch, &mut self.scheduler);
@@ -142,9 +150,6 @@ impl<'p> Dispatcher<'p> {
                 self.store.offers.record_start(&batch.jobs);
                 start(batch);
             }
-        }
-        if is_active {
-            self.store.refill(&mut self.scheduler.limiter, now);
         }
         let has_ready_jobs = self.scheduler.has_ready_jobs();
         // A lookup before the transaction needs a second connection, and a connection pooler may have none left.
@@ -158,18 +163,16 @@ impl<'p> Dispatcher<'p> {
         times.fold(now + TICK, Instant::min)
     }
 
-    /// Tells `drain` if no due message is left. Returns whether to keep dequeuing.
-    fn report_to(&mut self, drain: &Drain, is_paused: bool, now: Instant) -> bool {
-        let is_available = self.parts.shards.iter().all(|shard| shard.health.is_available());
-        if drain.needs_poll(is_available, now) {
+    /// Tells `drain` if no due message is left that can run soon.
+    fn report_to(&mut self, drain: &Drain, is_paused: bool, now: Instant) {
+        if drain.needs_poll(self.parts.are_shards_available()) {
             self.store.poll_now(now);
         }
-        let has_cycle = drain.has_cycle();
         let is_at_rest = self.scheduler.is_empty() && !self.store.has_requests();
-        if is_at_rest && (is_paused || has_cycle || self.store.is_drained(now)) {
+        let is_held = (self.parts.backlogs.rates.as_ref()).is_some_and(|rates| rates.has_long_wait(Limit::Consumer));
+        if is_at_rest && (is_paused || is_held || self.store.is_drained(now)) {
             drain.report_idle(is_paused);
         }
-        !has_cycle
     }
 
     /// Returns [`Status::Working`] if the consumer may request messages, or else the status that explains why not.

@@ -17,7 +17,6 @@ pub(crate) mod run;
 mod start;
 
 // Shared types and state.
-pub(crate) mod backlog;
 pub(crate) mod candidate;
 pub(crate) mod counts;
 pub(crate) mod job;

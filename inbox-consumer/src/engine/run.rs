@@ -107,7 +107,7 @@ impl Engine {
         parts.commits.next.close();
 
         let spent = shutdown_started_at.get().map_or(Duration::ZERO, Instant::elapsed);
-        let is_available = parts.shards.iter().all(|shard| shard.health.is_available());
+        let is_available = parts.are_shards_available();
         Ok(Stopping {
             time_left: parts.options.shutdown_timeout.saturating_sub(spent),
             error: (error.into_inner()).or_else(|| parts.drain.as_ref()?.take_error(is_available)),

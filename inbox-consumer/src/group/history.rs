@@ -80,7 +80,10 @@ async fn oldest_pending(inbox: &AnyInbox) -> Result<Vec<PendingMessage>> {
 /// Returns whether a consumer has ever tried to process this message. A postponed message can still have zero attempts,
 /// so we also check `error`, which holds the reason for postponing it.
 fn was_attempted(pending: &PendingMessage) -> bool {
-    pending.message.attempt > 0 || !pending.error.is_empty()
+    pending.message.attempt > 0
+        || !pending.error.is_empty()
+        || pending.read_notes().mark.is_some()
+        || pending.is_throttled()
 }
 
 async fn has_read_log(inbox: &AnyInbox, store: &dyn Checkpoints) -> Result<bool> {

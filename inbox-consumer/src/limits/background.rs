@@ -1,30 +1,26 @@
 //! The background tasks for rate limits:
 //!
 //! - `sync_loop` rereads the state that all processes share.
-//! - `refill_loop` wakes throttled messages that wait in the store, when their limit has capacity.
 //! - `sweep_loop` cleans up after limits that the application no longer configures.
-//! - `release_legacy_backlog` wakes, once, the throttled messages whose stored reason names no limit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use futures_util::future::{join_all, join4};
+use futures_util::future::{join, join_all};
 use inbox_core::Result;
 use inbox_core::for_consumers::meter;
-use inbox_core::for_consumers::state::{GroupState, LimitRow};
+use inbox_core::for_consumers::state::GroupState;
 use tokio::time::sleep;
 
 use super::RateLimits;
 use super::bucket::HEARTBEAT_INTERVAL;
 use super::limit::{ERROR_RETRY_DELAY, RateLimit};
-use crate::engine::backlog::Backlog;
 use crate::engine::extension::{Background, Extension};
 use crate::engine::options::TimeSource;
 use crate::engine::parts::{Parts, Shard};
 use crate::group::home::Home;
-use crate::stored_texts::{LEGACY_WAIT_REASON, limit_reason};
 
 /// How often to reread the rate limits' rows in the store. This determines how soon we notice that a pause from
 /// `Error::hold_back` was started or ended elsewhere.
@@ -34,14 +30,9 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(2);
 /// bug, such as a timestamp passed where a delay was expected.
 const LONG_HOLD_THRESHOLD: Duration = Duration::from_secs(10 * 60);
 
-const MIN_TICK: Duration = Duration::from_millis(10);
-
 /// Processes that use a rate limit rewrite its row regularly. If the row has not changed for this long, we conclude
 /// that no process has the limit configured any more.
 const HEARTBEAT_TIMEOUT: Duration = HEARTBEAT_INTERVAL.saturating_mul(3);
-
-/// When a rate limit is removed, we wake the messages that wait for it in the store, this many per request.
-const PAGE_SIZE: u32 = 500;
 
 /// The background tasks for rate limits. They run even in a consumer without limits, which may have to clean up after a
 /// limit that a deployment removed.
@@ -73,24 +64,10 @@ async fn run(parts: Arc<Parts>, home: Arc<Home>, limits: Option<Arc<RateLimits>>
     let is_working = |shard_index: usize| is_available(shard_index) && !parts.shards[shard_index].pause.is_on();
     let declared: Vec<&RateLimit> = limits.iter().flat_map(|limits| limits.all()).collect();
     let (home, is_working) = (&*home, &is_working);
-    let refilling: Vec<_> = declared
-        .iter()
-        .map(|limit| refill_loop(&parts.shards, limit, is_working))
-        .collect();
     let sweeping: Vec<_> = (0..home.shards.len())
         .map(|shard| sweep_loop(&parts.shards, shard, &declared, &is_available))
         .collect();
-    let releasing: Vec<_> = (parts.shards.iter())
-        .filter(|_| !declared.is_empty())
-        .map(release_legacy_backlog)
-        .collect();
-    join4(
-        sync_loop(home, &declared, is_working),
-        join_all(refilling),
-        join_all(sweeping),
-        join_all(releasing),
-    )
-    .await;
+    join(sync_loop(home, &declared, is_working), join_all(sweeping)).await;
 }
 
 /// Periodically rereads each rate limit's row in the store, in order to:
@@ -140,33 +117,7 @@ async fn sync_loop(home: &Home, limits: &[&RateLimit], is_working: &(impl Fn(usi
     }
 }
 
-/// Wakes throttled messages that wait in the store. Whenever the rate limit has spare capacity, this makes as many of
-/// them due as the process can run soon.
-async fn refill_loop(shards: &[Shard], limit: &RateLimit, is_working: &(impl Fn(usize) -> bool + Sync)) {
-    let mut backlogs = Vec::new();
-    for (shard_index, shard) in shards.iter().enumerate() {
-        backlogs.push((shard_index, Backlog::new(shard, &limit.reason)));
-        backlogs.extend(Backlog::marked(shard, &limit.reason).map(|backlog| (shard_index, backlog)));
-    }
-    loop {
-        sleep(MIN_TICK.max(limit.refill_window() / 2)).await;
-        let Some(capacity) = limit.spare_capacity().await else {
-            continue;
-        };
-        let mut remaining = capacity.messages;
-        for (shard_index, backlog) in &mut backlogs {
-            backlog.update_backoff(capacity.has_seen_backlog);
-            if remaining > 0 && is_working(*shard_index) {
-                remaining -= backlog.promote(remaining).await;
-            }
-        }
-        limit.set_has_backlog(remaining == 0).await;
-        // Rotate, so that one shard's backlog cannot starve the others.
-        backlogs.rotate_left(1);
-    }
-}
-
-/// Cleans up after rate limits that a deployment has removed: makes their waiting messages due, and deletes their rows.
+/// Deletes the rows of rate limits that a deployment has removed.
 /// A limit counts as removed once no process refreshes its row any more.
 ///
 /// Every consumer runs this loop, because there may be no consumer with a limit left. The loop also runs while the
@@ -200,44 +151,9 @@ async fn sweep_loop(
             let is_removed = earlier.get(id) == Some(state) && declared.iter().all(|limit| limit.bucket.id != *id);
             // If the row records a pause from `Error::hold_back` that has not ended, keep the row. The pause then still
             // applies if a later deployment restores the limit.
-            if is_removed && release_backlog(shards, state).await.is_ok() && state.hold(read.now()).is_none() {
+            if is_removed && state.hold(read.now()).is_none() {
                 let _ = GroupState::of(inbox).set_limit(&read, id, None).await;
             }
         }
     }
-}
-
-async fn release_backlog(shards: &[Shard], row: &LimitRow) -> Result<()> {
-    let reason = if row.scope.is_empty() {
-        LEGACY_WAIT_REASON.into()
-    } else {
-        limit_reason(&row.scope)
-    };
-    for shard in shards {
-        for mut backlog in [Backlog::new(shard, &reason)]
-            .into_iter()
-            .chain(Backlog::marked(shard, &reason))
-        {
-            release(&mut backlog).await?;
-        }
-    }
-    Ok(())
-}
-
-/// Makes the messages that wait with [`LEGACY_WAIT_REASON`] due, because [`refill_loop`] does not search for them. A
-/// message that is throttled again then gets its limit's own reason.
-///
-/// After a permanent error, the messages wait until their stored due time.
-async fn release_legacy_backlog(shard: &Shard) {
-    let mut backlog = Backlog::new(shard, LEGACY_WAIT_REASON);
-    while !shard.health.is_available() || release(&mut backlog).await.is_err_and(|error| error.is_retryable()) {
-        sleep(ERROR_RETRY_DELAY).await;
-    }
-}
-
-async fn release(backlog: &mut Backlog<'_>) -> Result<()> {
-    while backlog.search(PAGE_SIZE).await? == PAGE_SIZE {
-        sleep(MIN_TICK).await;
-    }
-    Ok(())
 }

@@ -4,8 +4,7 @@
 //! that gets no permit waits in one of two places:
 //!
 //! - For a short wait, the message stays in memory, and we *reserve* a start time for it.
-//! - For a long wait, the message goes to the *backlog*, the limit's queue in the store. A background task makes those
-//!   messages due again when the limit has capacity.
+//! - For a long wait, the message goes to its route's [backlog](crate::engine::parts::backlogs) in the store.
 
 use std::time::Duration;
 
@@ -17,7 +16,6 @@ use super::bucket::{AcquireResult, SharedBucket};
 use crate::engine::options::YEAR;
 use crate::engine::options::rate::Rate;
 use crate::engine::store::AnyInbox;
-use crate::stored_texts::limit_reason;
 
 /// Unused rate limit permits expire this long after they were acquired, so that a process cannot save them up for a
 /// burst.
@@ -26,18 +24,19 @@ use crate::stored_texts::limit_reason;
 /// two constants `MAX_SHARE_WINDOW` and `MAX_CREDIT` in `bucket.rs`.
 const GRANT_TTL: Duration = Duration::from_millis(150);
 
-/// Roughly how long a throttled message may wait in memory. For a longer wait, it goes to the store.
+/// A throttled message may wait in memory if the limit allows a run within this time, and the messages that already wait
+/// there take at most half as long. Those messages also delay one of a higher priority.
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// Roughly how many throttled messages may wait in memory. Further messages wait in the store.
 const MAX_WAITERS: u32 = 500;
 
 /// Multiplies the allowed in-memory wait for a throttled message that has already queued in the store. Sending that
 /// message back to the store would put it at the end of the queue again.
-const BACKLOG_WAIT_FACTOR: u32 = 3;
+const BACKLOG_WAIT_FACTOR: u32 = 4;
 
-/// Limits how far a pause from `Error::hold_back` pushes back the due time of a stored message. Even if a handler asks
-/// for an excessively long pause, the message becomes due after about this long and is checked against the limit again.
-pub(super) const MAX_HOLD_FALLBACK: Duration = Duration::from_secs(60 * 60);
+/// We dequeue as many messages as the limit allows in this time, once it allows a run within that time. This must exceed
+/// the main loop's tick, or the limit would not be fully used.
+const DEQUEUE_WINDOW: Duration = Duration::from_millis(200);
 
 /// Limits a pause from `Error::hold_back` if we failed to write the pause to the store. Operators can neither see nor
 /// end a pause that exists only in memory, so we cut it short. A handler can then request it again.
@@ -46,31 +45,18 @@ const MAX_LOCAL_HOLD: Duration = Duration::from_secs(60);
 /// After a store error, how long to wait before asking the store again whether the rate limit allows more runs.
 pub(super) const ERROR_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Where a message has already waited for its rate limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Waited {
-    /// The message has not waited yet.
-    NotYet,
-    /// The message has already waited, usually in memory for a start time that the rate limit assigned to it.
-    InProcess,
-    /// The message has waited in the store, in this limit's queue of throttled messages.
-    InBacklog,
-}
-
 /// Where and how long a throttled message must wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
     InProcess(Instant),
-    /// Wait in the store. Normally, a consumer makes the message due as soon as the rate limit has capacity. If no
-    /// consumer does, the message becomes due by itself after this delay.
-    InStore(Duration),
+    InStore,
 }
 
 pub(super) struct RateLimit {
     pub(super) bucket: SharedBucket,
-    /// The error text stored on messages that wait in the store for this limit. We search for this text to find the
-    /// limit's [backlog](crate::engine::backlog).
-    pub(super) reason: String,
+    /// When this process may next ask the store for permits. It is outside `state`, which stays locked during that
+    /// request, so that the main loop can read it.
+    next_acquire: parking_lot::Mutex<Instant>,
     state: Mutex<State>,
 }
 
@@ -81,48 +67,27 @@ struct State {
     remaining: u32,
     /// When the unused permits expire.
     valid_until: Instant,
-    next_acquire: Instant,
     /// The end of a pause from `Error::hold_back` that we failed to write to the store. That pause applies only to this
     /// process.
     local_hold_until: Instant,
     /// The latest start time assigned to a throttled message. The next throttled message is scheduled one interval
     /// after this time, so that waiting messages start at the limit's rate.
     last_reserved_run: Option<Instant>,
-    /// The due time of the last throttled message that this process sent to the store. The next such message is due at
-    /// least one interval later. If no consumer wakes these messages early, they then still return at the limit's rate.
-    last_fallback: Option<Instant>,
-    /// Whether we believe that messages are waiting for this limit in the store.
-    has_backlog: bool,
-    /// Set when this process sends a throttled message to the store or gets one back, which suggests that more are
-    /// waiting there. [`RateLimit::spare_capacity`] reads and clears this flag.
-    has_seen_backlog: bool,
     has_warned: bool,
-}
-
-/// The room that this process has for throttled messages that are waiting in the store.
-pub(super) struct SpareCapacity {
-    /// How many messages this process can accept now.
-    pub(super) messages: u32,
-    /// Whether this process has recently sent a throttled message to the store or got one back.
-    pub(super) has_seen_backlog: bool,
 }
 
 impl RateLimit {
     pub(super) fn new(scope: String, rate: Rate) -> Result<Self> {
         let (interval, now) = (rate.interval(&scope)?, Instant::now());
         Ok(Self {
-            reason: limit_reason(&scope),
+            next_acquire: parking_lot::Mutex::new(now),
             bucket: SharedBucket::new(scope, interval)?,
             state: Mutex::new(State {
                 granted: 1,
                 remaining: 1,
                 valid_until: now,
-                next_acquire: now,
                 local_hold_until: now,
                 last_reserved_run: None,
-                last_fallback: None,
-                has_backlog: false,
-                has_seen_backlog: false,
                 has_warned: false,
             }),
         })
@@ -130,34 +95,20 @@ impl RateLimit {
 
     /// Returns `None` if the message may run now, and counts that run against the limit. Otherwise, returns how the
     /// message must wait.
-    ///
-    /// While throttled messages are queued in the store, a new message joins that queue instead of overtaking them.
-    pub(super) async fn check(&self, home: Option<&AnyInbox>, waited: Waited) -> Option<Wait> {
+    pub(super) async fn check(&self, home: Option<&AnyInbox>, is_from_backlog: bool) -> Option<Wait> {
         let mut state = self.state.lock().await;
-        state.has_seen_backlog |= waited == Waited::InBacklog;
-        let is_behind_backlog = waited == Waited::NotYet && state.has_backlog;
-        if !is_behind_backlog && self.try_consume(&mut state, home).await {
+        if self.try_consume(&mut state, home).await {
             return None;
         }
         let now = Instant::now();
-        let (first, run_at) = (state.next_acquire.max(now), self.next_free_run(&state, now));
-        let wait_factor = if waited == Waited::InBacklog {
-            BACKLOG_WAIT_FACTOR
-        } else {
-            1
-        };
-        if !is_behind_backlog && first <= now + MAX_WAIT && run_at <= first + self.max_wait() * wait_factor {
+        let (first, run_at) = (self.next_acquire().max(now), self.next_free_run(&state, now));
+        let factor = if is_from_backlog { BACKLOG_WAIT_FACTOR } else { 1 };
+        let max_queue = (MAX_WAIT / 2).min(self.bucket.interval * MAX_WAITERS);
+        if first <= now + MAX_WAIT * factor && run_at <= first + max_queue * factor {
             state.last_reserved_run = Some(run_at);
             return Some(Wait::InProcess(run_at));
         }
-        let first_fallback = run_at.min(now + MAX_HOLD_FALLBACK);
-        let fallback = state
-            .last_fallback
-            .map_or(first_fallback, |last| first_fallback.max(last + self.bucket.interval));
-        let fallback = fallback.min(now + 10 * YEAR);
-        state.last_fallback = Some(fallback);
-        state.mark_backlog();
-        Some(Wait::InStore(fallback - now))
+        Some(Wait::InStore)
     }
 
     /// Like [`check`](Self::check), for a message that cannot wait in the store. Returns when it should try again.
@@ -179,8 +130,16 @@ impl RateLimit {
     }
 
     /// Returns whether the limit is known to allow no run within [`MAX_WAIT`].
-    pub(super) async fn has_long_wait(&self) -> bool {
-        Instant::now() + MAX_WAIT < self.state.lock().await.next_acquire
+    pub(super) fn has_long_wait(&self) -> bool {
+        Instant::now() + MAX_WAIT < self.next_acquire()
+    }
+
+    /// Returns how many runs the limit allows within [`DEQUEUE_WINDOW`].
+    pub(super) fn runs_soon(&self) -> usize {
+        if Instant::now() + DEQUEUE_WINDOW < self.next_acquire() {
+            return 0;
+        }
+        self.bucket.runs_in(DEQUEUE_WINDOW).min(2 * MAX_WAITERS) as usize
     }
 
     /// Returns an unused permit to this process's local supply.
@@ -195,8 +154,7 @@ impl RateLimit {
         let mut state = self.state.lock().await;
         let (now, delay) = (Instant::now(), delay.min(YEAR));
         state.valid_until = now;
-        state.next_acquire = state.next_acquire.max(now + delay);
-        state.mark_backlog();
+        self.set_next_acquire(self.next_acquire().max(now + delay));
         if let Err(error) = self.bucket.hold(home, delay, reason).await {
             state.local_hold_until = now + delay.min(MAX_LOCAL_HOLD);
             let (group, error) = (home.group(), format!("{error:#}"));
@@ -215,37 +173,17 @@ impl RateLimit {
     /// according to the row that all processes share.
     pub(super) async fn sync_next_acquire(&self, delay: Duration) {
         let next_acquire = Instant::now() + delay.min(YEAR);
-        let mut state = self.state.lock().await;
-        state.next_acquire = next_acquire.max(state.local_hold_until);
+        let state = self.state.lock().await;
+        self.set_next_acquire(next_acquire.max(state.local_hold_until));
     }
 
-    /// Returns how far ahead this process loads throttled messages from the store.
-    ///
-    /// For example, with a window of 500 ms at 100 runs per second, we load 50 messages at a time. We load the next 50
-    /// once the messages in memory are all scheduled to start within 500 ms.
-    pub(super) fn refill_window(&self) -> Duration {
-        self.max_wait() / 2
+    fn next_acquire(&self) -> Instant {
+        *self.next_acquire.lock()
     }
 
-    /// Returns how many throttled messages this process can load from the store now. Returns `None` if one more message
-    /// could not start soon, meaning within [`refill_window`](Self::refill_window).
-    pub(super) async fn spare_capacity(&self) -> Option<SpareCapacity> {
-        let mut state = self.state.lock().await;
-        let now = Instant::now();
-        (self.next_free_run(&state, now) <= now + self.refill_window()).then(|| SpareCapacity {
-            messages: self.bucket.runs_in(self.refill_window()),
-            has_seen_backlog: std::mem::take(&mut state.has_seen_backlog),
-        })
-    }
-
-    /// Records whether throttled messages are probably still waiting in the store. The caller assumes so if its last
-    /// search of the store found as many messages as it asked for.
-    pub(super) async fn set_has_backlog(&self, has_backlog: bool) {
-        let mut state = self.state.lock().await;
-        state.has_backlog = has_backlog;
-        if !has_backlog {
-            state.last_fallback = None;
-        }
+    /// Call this while `state` is locked.
+    fn set_next_acquire(&self, time: Instant) {
+        *self.next_acquire.lock() = time;
     }
 
     /// Consumes a permit, acquiring more from the store if needed. Returns `false` if none is available, including when
@@ -256,11 +194,11 @@ impl RateLimit {
             state.remaining -= 1;
             return true;
         }
-        if now < state.next_acquire {
+        if now < self.next_acquire() {
             return false;
         }
         let Some(home) = home else {
-            state.next_acquire = now + ERROR_RETRY_DELAY;
+            self.set_next_acquire(now + ERROR_RETRY_DELAY);
             return false;
         };
         // Ask for twice as many permits if we used up the last ones, and otherwise for only as many as we used. Unused
@@ -294,7 +232,7 @@ impl RateLimit {
             }
         };
         state.has_warned = result.as_ref().is_err_and(|error| !error.is_retryable());
-        state.next_acquire = now + delay.min(YEAR);
+        self.set_next_acquire(now + delay.min(YEAR));
         matches!(result, Ok(AcquireResult::Granted(_)))
     }
 
@@ -305,17 +243,6 @@ impl RateLimit {
             .last_reserved_run
             .filter(|last| now < *last)
             .map(|last| last + self.bucket.interval);
-        state.next_acquire.max(after_last.unwrap_or(now))
-    }
-
-    fn max_wait(&self) -> Duration {
-        MAX_WAIT.min(self.bucket.interval * MAX_WAITERS)
-    }
-}
-
-impl State {
-    const fn mark_backlog(&mut self) {
-        self.has_backlog = true;
-        self.has_seen_backlog = true;
+        self.next_acquire().max(after_last.unwrap_or(now))
     }
 }

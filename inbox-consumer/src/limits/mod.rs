@@ -2,7 +2,7 @@
 //!
 //! A message throttled by the consumer-wide limit waits in memory, which makes the consumer stop fetching. A message
 //! throttled by a route's limit must not block other routes, so it waits in memory only briefly, and otherwise in the
-//! store's [backlog](crate::engine::backlog).
+//! store's [backlog](crate::engine::parts::backlogs).
 
 mod background;
 mod bucket;
@@ -17,15 +17,15 @@ use inbox_core::{Error, ErrorKind, InboxStore, Result, Transactions};
 use tokio::time::Instant;
 
 pub(crate) use self::background::LimitTasks;
-use self::limit::{MAX_HOLD_FALLBACK, RateLimit, Wait, Waited};
+use self::limit::{RateLimit, Wait};
+use crate::engine::job::Job;
 use crate::engine::job::decision::{Decision, Requeue};
-use crate::engine::job::{Job, WaitLocation};
 use crate::engine::options::policy::Policy;
 use crate::engine::options::{Options, StepMode, TimeSource, Until};
-use crate::engine::parts::rate_limiter::RateLimiter;
+use crate::engine::parts::rate_limiter::{Limit, RateLimiter};
 use crate::engine::store::AnyInbox;
 use crate::group::home::Home;
-use crate::stored_texts::{CONSUMER_SCOPE, LEGACY_WAIT_REASON, WAITS_FOR_RESERVED_RUN};
+use crate::stored_texts::CONSUMER_SCOPE;
 
 pub(crate) struct RateLimits {
     home: Arc<Home>,
@@ -81,9 +81,11 @@ impl RateLimits {
         self.route_limits.iter().chain(&self.consumer_limit)
     }
 
-    /// Returns the wait reasons of the limits' [backlogs](crate::engine::backlog).
-    pub(crate) fn reasons(&self) -> impl Iterator<Item = &str> {
-        self.all().map(|limit| limit.reason.as_str())
+    fn get(&self, limit: Limit) -> Option<&RateLimit> {
+        match limit {
+            Limit::Consumer => self.consumer_limit.as_ref(),
+            Limit::Route(index) => self.route_limits.get(index),
+        }
     }
 
     fn route_limit(&self, policy: Option<&Policy>) -> Option<&RateLimit> {
@@ -94,15 +96,12 @@ impl RateLimits {
     /// the job should wait so that it does not block other routes.
     async fn check_route_limit(&self, limit: &RateLimit, job: &Job) -> Option<Decision> {
         let wait = match self.home.shards[0].store().pending() {
-            Some(_) => limit.check(self.inbox(), waited(limit, job)).await?,
+            Some(_) => limit.check(self.inbox(), job.ticket.is_from_backlog).await?,
             None => Wait::InProcess(limit.check_in_process(self.inbox()).await?),
         };
         Some(match wait {
-            Wait::InProcess(run_at) if job.effective_wait_location() == WaitLocation::Store => {
-                Decision::DelayInStore(WAITS_FOR_RESERVED_RUN.into(), time_until(run_at))
-            }
             Wait::InProcess(run_at) => Decision::Requeue(Requeue::RateLimited(run_at)),
-            Wait::InStore(fallback_delay) => Decision::Backlog(limit.reason.clone(), fallback_delay),
+            Wait::InStore => Decision::Backlog,
         })
     }
 
@@ -110,15 +109,9 @@ impl RateLimits {
     /// Otherwise, returns how the job should wait.
     ///
     /// The job normally waits in memory, since any other message that we could fetch would be throttled too. The
-    /// exception is a leased job on its last attempt. A crash while it waits in memory would use up that attempt, so it
-    /// waits in the store. So does a job whose long wait would keep a draining consumer from stopping.
+    /// exception is a job whose long wait would keep a draining consumer from stopping.
     async fn check_consumer_limit(&self, limit: &RateLimit, job: &Job) -> Option<Decision> {
-        let may_wait_in_store = match job.effective_wait_location() {
-            WaitLocation::Store => true,
-            WaitLocation::Any => self.until == Until::Drained && limit.has_long_wait().await,
-            WaitLocation::Process => false,
-        };
-        if may_wait_in_store {
+        if self.until == Until::Drained && job.prepared.is_none() && limit.has_long_wait() {
             return self.check_route_limit(limit, job).await;
         }
         let run_at = limit.check_in_process(self.inbox()).await?;
@@ -158,32 +151,24 @@ impl RateLimiter for RateLimits {
         }
     }
 
-    async fn hold(&self, policy: Option<&Policy>, delay: Duration, reason: &str) -> Option<(String, Duration)> {
-        let limit = self.route_limit(policy).or(self.consumer_limit.as_ref())?;
-        limit.hold(self.inbox()?, delay, reason).await;
-        Some((limit.reason.clone(), delay.min(MAX_HOLD_FALLBACK)))
+    async fn hold(&self, policy: Option<&Policy>, delay: Duration, reason: &str) -> bool {
+        let limit = self.route_limit(policy).or(self.consumer_limit.as_ref());
+        let Some((limit, inbox)) = limit.zip(self.inbox()) else {
+            return false;
+        };
+        limit.hold(inbox, delay, reason).await;
+        true
+    }
+
+    fn runs_soon(&self, limit: Limit) -> usize {
+        self.get(limit).map_or(usize::MAX, RateLimit::runs_soon)
+    }
+
+    fn has_long_wait(&self, limit: Limit) -> bool {
+        self.get(limit).is_some_and(RateLimit::has_long_wait)
     }
 }
 
 fn time_until(time: Instant) -> Duration {
     time.saturating_duration_since(Instant::now())
-}
-
-fn waited(limit: &RateLimit, job: &Job) -> Waited {
-    let error = job.stored_error();
-    let has_waited = match job.wait_location {
-        WaitLocation::Any => job.has_reserved_run(),
-        WaitLocation::Process => true,
-        // This message can wait only in the store, which remembers only the last limit that it waited for. If each
-        // limit treated a message coming from another limit's queue as a newcomer, the message would bounce between the
-        // queues. A wait for any limit therefore counts.
-        WaitLocation::Store => error.wait_reason().is_some(),
-    };
-    if error.waits_for(&limit.reason) || error.waits_for(LEGACY_WAIT_REASON) {
-        Waited::InBacklog
-    } else if has_waited {
-        Waited::InProcess
-    } else {
-        Waited::NotYet
-    }
 }

@@ -129,7 +129,7 @@ impl Sender {
         let mut finished = FinishedBatch::new(reservation, started.elapsed());
         finished.unsettled = state.unsettled;
         let mut output = WorkerOutput {
-            postponed: Vec::new(),
+            moved: Vec::new(),
             finished,
             due_times: state.outcomes.settle(&self.parts, &self.destinations).await?,
             follow_up: None,

@@ -42,7 +42,7 @@ impl<P: Publisher, S: Transactions> Relay<P, S> {
             .concurrency(2)
             .prefetch_bytes(16 << 20);
         consumer.options.group = GroupKind::Outbox(follow_ups);
-        // A consumer counts a crash as a failed attempt of the messages that it held, in case their handler caused the
+        // A consumer watches the messages that a crashed process held, in case their handler caused the
         // crash. A relay runs no handlers, so turn that off.
         consumer.options.counts_crashes = false;
         Self { publisher, consumer }

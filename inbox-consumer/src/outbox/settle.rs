@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Error, Lease, Result, for_consumers};
+use inbox_core::{AfterUpdate, Error, Lease, Result, Update, for_consumers};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -18,10 +18,6 @@ use crate::engine::worker::{DueTimes, ResultCollector};
 /// relays, which may be able to reach the broker, time to poll for the postponed messages.
 const QUIET_PERIOD: Duration = Duration::from_millis(750);
 
-/// The maximum number of distinct postponement reasons per batch, since each costs a store request. Messages with
-/// further reasons share a generic one.
-const MAX_REASONS: usize = 4;
-
 #[derive(Default)]
 pub(super) struct Outcomes {
     pub(super) confirmed: Vec<Job>,
@@ -29,25 +25,15 @@ pub(super) struct Outcomes {
     /// Messages that were not published because an earlier message with their key is unconfirmed, their lease has
     /// expired, or the relay is stopping.
     pub(super) unsent: Vec<Job>,
-    /// Messages to retry later, grouped by reason. Either their publish call failed, or their destination is backing
-    /// off.
-    postponed: Vec<(Arc<str>, Vec<Job>)>,
+    /// Messages to retry later, with the reason. Either their publish call failed, or their destination is backing off.
+    postponed: Vec<(Job, Arc<str>)>,
     /// The most recent transient publish error.
     pub(super) outage: Option<Error>,
 }
 
 impl Outcomes {
     pub(super) fn postpone(&mut self, job: Job, reason: &Arc<str>) {
-        if let Some((_, jobs)) = self.postponed.iter_mut().find(|(known, _)| known == reason) {
-            jobs.push(job);
-        } else if let Some((_, jobs)) = self.postponed.get_mut(MAX_REASONS) {
-            jobs.push(job);
-        } else if self.postponed.len() == MAX_REASONS {
-            self.postponed
-                .push(("the broker has not stored the message".into(), vec![job]));
-        } else {
-            self.postponed.push((Arc::clone(reason), vec![job]));
-        }
+        self.postponed.push((job, Arc::clone(reason)));
     }
 
     /// Writes the batch's results to the store:
@@ -82,18 +68,17 @@ impl Outcomes {
         for (job, error) in self.rejected {
             results.apply(job, Decision::Dead(error)).await?;
         }
-        for (reason, jobs) in self.postponed {
-            let (leases, delay) = (leases(&jobs), destinations.lock().delay(jobs.len(), Instant::now()));
-            let postpone = || for_consumers::postpone(&shard.inbox, &leases, &reason, delay);
-            shard.health.retry(postpone).await?;
-            for lease in leases {
-                shard.leases.forget(lease);
-            }
+        let mut updates: Vec<Update> = leases(&self.unsent).into_iter().map(Update::release).collect();
+        if !self.postponed.is_empty() {
+            let delay = destinations.lock().delay(self.postponed.len(), Instant::now());
             due_times.due.push(delay);
+            for (job, reason) in &self.postponed {
+                let lane = job.pending.read_lane().without_tenant();
+                let update = Update::new(job.message().lease(), AfterUpdate::Due(delay)).lane(lane.to_string());
+                updates.push(update.error(&**reason).notes(job.pending.read_notes().to_json()));
+            }
         }
-        if !self.unsent.is_empty() {
-            store::release(shard, leases(&self.unsent)).await?;
-        }
+        store::give_back(shard, &updates).await?;
         Ok(due_times)
     }
 }

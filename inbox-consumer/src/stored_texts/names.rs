@@ -1,4 +1,4 @@
-//! The stored names of routes and rate limits, and the wait reasons derived from them.
+//! The stored names of routes and rate limits.
 
 /// The name that identifies the consumer-wide rate limit in the store. Such a name is called the limit's *scope*.
 pub const CONSUMER_SCOPE: &str = "the consumer";
@@ -34,21 +34,11 @@ impl RouteName {
     pub(crate) fn scope(&self) -> String {
         format!("the route {}", self.0)
     }
-
-    /// Returns the wait reason stored on messages that are throttled by the route's concurrency limit.
-    pub(crate) fn concurrency_reason(&self) -> String {
-        format!("it waits until fewer messages of the route {} are running", self.0)
-    }
 }
 
 /// Returns the name under which the store identifies a rate limit that several routes share.
 pub(crate) fn shared_scope(name: &str) -> String {
     format!("the routes that share {name:?}")
-}
-
-/// Returns the wait reason stored on messages that are throttled by a rate limit.
-pub(crate) fn limit_reason(scope: &str) -> String {
-    format!("it waits for the rate limit of {scope}")
 }
 
 #[cfg(test)]
@@ -75,14 +65,6 @@ mod tests {
                 r#"the route for the CloudEvent "mail""#,
             ),
             (&shared_scope("carrier"), r#"the routes that share "carrier""#),
-            (
-                &limit_reason(CONSUMER_SCOPE),
-                "it waits for the rate limit of the consumer",
-            ),
-            (
-                &mails.concurrency_reason(),
-                r#"it waits until fewer messages of the route "mails.*" are running"#,
-            ),
         ] {
             assert_eq!(text, released);
         }

@@ -267,7 +267,11 @@ impl<S: Transactions, H: Handler<S::Tx>> TestKit<S, H> {
             broker.publish_message(&message);
         }
         let mut consumer = (self.configure)(Consumer::new(broker.clone(), self.inbox.clone()));
-        consumer = consumer.batch(1).concurrency(1).backoff(Duration::ZERO, Duration::ZERO);
+        consumer = consumer
+            .adopt_all_sources()
+            .batch(1)
+            .concurrency(1)
+            .backoff(Duration::ZERO, Duration::ZERO);
         consumer.options.max_retry_delay = Duration::ZERO;
         (consumer.options.wait_mode, consumer.options.time) = (WaitMode::Immediate, TimeSource::Manual);
         let (status, observed) = (consumer.status(), Arc::clone(runs));

@@ -8,7 +8,7 @@ use futures_util::{StreamExt, stream};
 use inbox_core::for_consumers::meter;
 use inbox_core::for_consumers::timers::{Content, Slot};
 use inbox_core::store::internal::fitting;
-use inbox_core::{Error, PendingMessage, Result, RetryPolicy, Take};
+use inbox_core::{AfterUpdate, Error, PendingMessage, Result, RetryPolicy, Take, Update};
 
 use super::firing::Firing;
 use super::requests::RunRequest;
@@ -59,8 +59,10 @@ pub(super) enum ScheduleLocation {
 impl Slots<'_> {
     pub(super) async fn fire_due(&self, location: ScheduleLocation) -> Result<FiredBatch> {
         let slots = u32::try_from(fitting(self.inbox.store(), BATCH_SIZE as usize)).unwrap_or(BATCH_SIZE);
-        let take = Take::new(slots, LEASE).bytes(4 << 20).isolates_interrupted(false);
-        let taken = with_store_timeout(self.inbox, self.store.take_batch(&self.group, take)).await?;
+        let take = Take::new(slots, LEASE).bytes(4 << 20);
+        let taken = with_store_timeout(self.inbox, self.store.take_batch(&self.group, &take))
+            .await?
+            .messages;
         let mut batch = FiredBatch {
             taken: taken.len(),
             ..FiredBatch::default()
@@ -133,17 +135,14 @@ impl Slots<'_> {
     }
 
     async fn postpone_uncounted(&self, row: &PendingMessage) -> Result<()> {
-        let (lease, reason) = ([row.message.lease()], "it waits until all shards answer");
-        let postpone = self
-            .store
-            .postpone_batch(&self.group, &lease, reason, RELEASE_DELAY.pause_after(1));
-        with_store_timeout(self.inbox, postpone).await.map(drop)
+        let update = Update::new(row.message.lease(), AfterUpdate::Due(RELEASE_DELAY.pause_after(1)));
+        self.update(update.error("it waits until all shards answer")).await
     }
 
     /// Cleans up a schedule's row that was left behind when the schedules moved to another shard. Puts the row back in
     /// the queue the first few times, and then deletes it. Otherwise, operators would see it as overdue forever.
     async fn release_moved(&self, row: &PendingMessage) -> Result<()> {
-        if row.message.attempt <= MAX_MOVED_RELEASES {
+        if row.message.attempt < MAX_MOVED_RELEASES {
             let reason = "another shard keeps the schedules";
             return self.release(row, reason, RELEASE_DELAY.pause_after(1)).await;
         }
@@ -161,7 +160,7 @@ impl Slots<'_> {
     }
 
     async fn release_undeclared(&self, row: &PendingMessage) -> Result<()> {
-        if row.message.attempt <= MAX_UNDECLARED_RELEASES {
+        if row.message.attempt < MAX_UNDECLARED_RELEASES {
             let reason = "it waits for a consumer that declares it, and is removed after an hour without one";
             return self.release(row, reason, RELEASE_DELAY.pause_after(1)).await;
         }
@@ -198,14 +197,17 @@ impl Slots<'_> {
         self.release(row, &error.details(), PERMANENT_ERROR_DELAY).await
     }
 
+    /// Puts a row back, and counts that in its attempts.
     async fn release(&self, row: &PendingMessage, reason: &str, delay: Duration) -> Result<()> {
-        let key = row.key();
-        with_store_timeout(
-            self.inbox,
-            self.store.fail(&key, row.message.token, reason, Some(delay)),
-        )
-        .await
-        .map(drop)
+        let update = Update::new(row.message.lease(), AfterUpdate::Due(delay));
+        self.update(update.attempts(row.message.attempt.saturating_add(1)).error(reason))
+            .await
+    }
+
+    async fn update(&self, update: Update) -> Result<()> {
+        with_store_timeout(self.inbox, self.store.update_batch(&self.group, &[update]))
+            .await
+            .map(drop)
     }
 }
 

@@ -3,8 +3,6 @@
 use inbox_core::reading::outline_of_headers;
 use inbox_core::{Error, ErrorKind, Headers, Result};
 
-use crate::stored_texts::StoredError;
-
 /// Why an id source could not derive an id for a message.
 pub(super) enum IdError {
     /// The message has no id where this source looks for it, so a fallback source may be tried.
@@ -30,7 +28,7 @@ impl IdError {
             )),
             Self::Malformed(error) => error,
         };
-        let warning = StoredError::missing_id_advice();
+        let warning = "nothing links this message to a copy, so retry it only if no copy has run or will run";
         match std::error::Error::source(&error) {
             None => Error::new(error.kind(), format!("{error}; {warning}")),
             Some(_) => Error::new(error.kind(), warning).with_source(error),

@@ -254,6 +254,7 @@ impl IdSource {
         let mut fetched = Fetched::new(message, receipt);
         let message = &mut fetched.message;
         let extracted = self.read(message).unwrap_or_else(|error| {
+            fetched.lacks_id = true;
             fetched.invalid = Some(error.into_dead_letter_error(&message.headers));
             with_uuid_text(position(message)).into()
         });

@@ -102,15 +102,8 @@ pub(crate) enum Decision {
     /// Run the message again after this delay, usually because its handler asked for that. Does not count as an
     /// attempt.
     Postpone(Error, Duration),
-    /// Leave the message in the store until a rate limit or concurrency limit has room for it. Does not count as an
-    /// attempt.
-    ///
-    /// - The string is stored as the message's error text, and names the limit.
-    /// - The duration is a fallback: the message becomes due after this long even if no consumer has woken it.
-    Backlog(String, Duration),
-    /// Leave the message in the store for this duration, until the start time that a rate limit reserved for it. The
-    /// string says so, and is stored as the message's error text. Does not count as an attempt.
-    DelayInStore(String, Duration),
+    /// Leave the message in the store until its limits have room for it. Does not count as an attempt.
+    Backlog,
     /// The store is out of space, so try again after `delay`. Does not count as an attempt. `elapsed` is how long the
     /// failed transaction took.
     AwaitSpace {
@@ -314,9 +307,7 @@ mod tests {
             Decision::Requeue(Requeue::After(_) | Requeue::RateLimited(_) | Requeue::OutOfSpace(_)) => "later".into(),
             Decision::Requeue(Requeue::AfterRejection(_, batch_size)) => format!("later-{batch_size}"),
             Decision::Retry(..) => "retry".into(),
-            Decision::Postpone(..) | Decision::Backlog(..) | Decision::DelayInStore(..) | Decision::QueueBehindKey => {
-                "postpone".into()
-            }
+            Decision::Postpone(..) | Decision::Backlog | Decision::QueueBehindKey => "postpone".into(),
             Decision::AwaitSpace { .. } => "space".into(),
             Decision::Dead(_) => "dead".into(),
             Decision::HandleFailure(_) => "handle-failure".into(),

@@ -10,7 +10,7 @@ use std::ptr;
 use inbox_core::{Error, ErrorKind};
 
 use crate::engine::job::conflicts::Conflicts;
-use crate::engine::job::late_id::id_marker_to_keep;
+use crate::engine::job::late_id::{is_accepted_duplicate, lacks_id};
 use crate::engine::job::{BatchLimit, JobState, Stepped, Task};
 
 /// How a message's last attempt ended. The routes receive this in place of a step's result.
@@ -34,7 +34,8 @@ impl JobState {
         matches!(self.task, Task::Handle)
             && self.policy.as_ref().is_some_and(|policy| policy.has_failure_handler)
             // A message that arrived without an id may be a duplicate of one that succeeded.
-            && id_marker_to_keep(&self.pending).is_none()
+            && !lacks_id(&self.pending)
+            && !is_accepted_duplicate(&self.pending)
             // The handler has probably succeeded before the database lost the commit.
             && !self.message().is_reread()
     }

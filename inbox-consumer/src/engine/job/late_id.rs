@@ -9,13 +9,27 @@
 //! although no handler ran. A likely duplicate therefore stays a dead letter, and runs only if an operator retries it
 //! once more.
 
+use std::fmt;
+
+use inbox_core::for_consumers::queue::IdNote;
 use inbox_core::store::internal::cut_text;
 use inbox_core::{Delivery, Error, Message, PendingMessage};
 
 use crate::broker::Fetched;
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::options::Comparison;
-use crate::stored_texts::{IdMarker, StoredError};
+
+/// The cause of [`LateId::likely_duplicate_error`], with its advice.
+#[derive(Debug)]
+pub(crate) struct LikelyDuplicate(String);
+
+impl fmt::Display for LikelyDuplicate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "it may be a copy of a message that has a record. {}", self.0)
+    }
+}
+
+impl std::error::Error for LikelyDuplicate {}
 
 pub(crate) struct LateId {
     /// The ids to record as processed. There is normally one. While the group migrates from unordered ids to ordered
@@ -50,25 +64,26 @@ impl LateId {
              letters are that event, retry only one",
             cut_text(&self.text)
         );
-        Error::poison(StoredError::marked(IdMarker::LikelyDuplicate, &advice))
+        Error::poison(LikelyDuplicate(advice))
     }
 }
 
 /// Returns whether a broker message was stored because it had no id.
 ///
-/// Such a message gets a generated hash as its id, and a marker in its error text. We require the marker because valid
+/// Such a message gets a generated hash as its id, and a note. We require the note because valid
 /// ids can be hashes too, such as ids derived from a log position.
 ///
 /// Mistaking a valid id for a missing one is harmful. The message may come from another stream whose ids are extracted
 /// differently. We would then derive a wrong id and record it, and later skip the message that really has that id.
 pub(crate) fn lacks_id(pending: &PendingMessage) -> bool {
-    StoredError::new(&pending.error).id_marker().is_some() && has_hashed_id(&pending.message)
+    matches!(pending.read_notes().id, Some(IdNote::Missing | IdNote::LikelyDuplicate))
+        && has_hashed_id(&pending.message)
 }
 
 /// Returns whether the stored error suggests that the message arrived with a blank id. This is a heuristic, so use it
 /// only for warnings.
 pub(crate) fn may_have_had_blank_id(pending: &PendingMessage) -> bool {
-    StoredError::new(&pending.error).suggests_blank_id() && has_hashed_id(&pending.message)
+    pending.read_notes().id == Some(IdNote::MaybeBlank) && has_hashed_id(&pending.message)
 }
 
 /// Returns whether a broker message's id looks generated: the id is a hash (UUIDv5), and `original_id` holds just that
@@ -81,27 +96,5 @@ fn has_hashed_id(message: &Message) -> bool {
 
 /// Returns whether the message was dead-lettered as a likely duplicate, and an operator retried it anyway.
 pub(crate) fn is_accepted_duplicate(pending: &PendingMessage) -> bool {
-    StoredError::new(&pending.error).id_marker() == Some(IdMarker::LikelyDuplicate)
-}
-
-/// Returns the marker to copy into the message's next error text, if any.
-///
-/// A marker is a phrase in the stored error that says that the message arrived without an id, or is a likely duplicate.
-/// Later retries rely on the marker, so overwriting the error must not remove it.
-pub(crate) fn id_marker_to_keep(pending: &PendingMessage) -> Option<IdMarker> {
-    if is_accepted_duplicate(pending) {
-        Some(IdMarker::LikelyDuplicate)
-    } else {
-        lacks_id(pending).then_some(IdMarker::Missing)
-    }
-}
-
-/// Returns the text to store for `error`. If the previous error text marked the message as lacking an id or as a likely
-/// duplicate, the new text is marked too.
-pub(crate) fn error_to_store(pending: &PendingMessage, error: &Error) -> String {
-    let text = error.stored_text();
-    match (id_marker_to_keep(pending), StoredError::new(&text).id_marker()) {
-        (None, _) | (Some(IdMarker::Missing), Some(IdMarker::LikelyDuplicate)) => text,
-        (Some(marker), _) => StoredError::marked(marker, &text),
-    }
+    pending.read_notes().id == Some(IdNote::LikelyDuplicate)
 }

@@ -11,6 +11,7 @@ use std::any::Any;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use inbox_core::for_consumers::queue::{IdNote, Notes, StartMark};
 use inbox_core::for_consumers::{AgeHint, HandlerProgress};
 use inbox_core::{Delivery, Error, Fingerprint, Message, MessageId, PendingMessage, Processed, RetryPolicy};
 use tokio::time::Instant;
@@ -18,11 +19,10 @@ use tracing::Span;
 
 use crate::broker::aliases::Aliases;
 use crate::engine::job::conflicts::Conflicts;
-use crate::engine::job::late_id::LateId;
+use crate::engine::job::late_id::{LateId, LikelyDuplicate};
 use crate::engine::options::policy::Policy;
 use crate::engine::options::{Comparison, StepMode};
 use crate::engine::outage::Outage;
-use crate::stored_texts::{StoredError, WAITS_FOR_RESERVED_RUN};
 
 /// A message that the consumer works on.
 ///
@@ -53,9 +53,9 @@ pub(crate) struct JobState {
     pub(crate) waiting_for: Option<WaitingFor>,
     /// Whether the job counts toward the prefetch limit while it waits for free space in the store.
     pub(crate) prefetch: Prefetch,
-    /// Whether the job waits in memory or in the store when it hits a concurrency limit or rate limit. See
-    /// `effective_wait_location` for an exception.
-    pub(crate) wait_location: WaitLocation,
+    pub(crate) ticket: Ticket,
+    /// Set until the job's start has been recorded in the store, if it has to be.
+    pub(crate) start_mark: Option<StartMark>,
     /// Whether the job is waiting in memory because its route is at its concurrency limit. If the route is still at the
     /// limit after a short time, the job normally continues its wait in the store.
     pub(crate) waits_for_permit: bool,
@@ -119,18 +119,17 @@ pub(crate) enum Prefetch {
     Exempt,
 }
 
-/// Where a message may wait for a concurrency limit or rate limit.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum WaitLocation {
-    /// In memory for a short time, and in the store for longer waits.
-    Any,
-    /// Only in memory, because the job has state that the store would not keep. That state is either the result of the
-    /// route's pre-transaction hook, or the fact that a crash interrupted an earlier attempt.
-    Process,
-    /// Only in the store. Dequeuing the message has already counted its last attempt, and a consumer that runs its
-    /// steps under a lease grants no extra attempt after a crash. If the process crashed while the message waited in
-    /// memory, the message would become a dead letter without that attempt having run.
-    Store,
+/// Counts a dequeued job toward the limits that apply to it. Each reference is one of the counters of
+/// [`Backlogs`](crate::engine::parts::backlogs::Backlogs).
+#[derive(Default)]
+pub(crate) struct Ticket {
+    #[allow(dead_code, reason = "it counts until it is dropped")]
+    pub(crate) unfinished: Option<Arc<()>>,
+    /// Held until the job has passed the rate limits, like `consumer_rate`.
+    pub(crate) route_rate: Option<Arc<()>>,
+    pub(crate) consumer_rate: Option<Arc<()>>,
+    /// Whether the job was dequeued from a lane of its route's limits.
+    pub(crate) is_from_backlog: bool,
 }
 
 /// Where a message is from.
@@ -160,12 +159,8 @@ pub(crate) enum Task {
     HandleFailure(Error),
     /// Fail the attempt without running the handler.
     Fail(Error),
-    /// This consumer has no route for the message's type. Postpone the message, so that a consumer that has one can run
-    /// it.
-    HandOff(Error),
-    /// The message's route is at its concurrency limit, so leave the message in the store until the route has room. The
-    /// string names the limit, and is stored as the message's error text.
-    JoinBacklog(String),
+    /// Leave the message in the store until its route's limits have room.
+    JoinBacklog,
     /// Store the message as a pending row, so that the delivery can be acked.
     Park(ParkReason),
 }
@@ -177,11 +172,13 @@ pub(crate) enum ParkReason {
     Retry(Duration),
     /// The message was postponed by this delay. The attempt does not count.
     Postponed(Duration),
+    /// The message waits until its route's limits have room.
+    Throttled,
     Dead,
     /// The message may have run before, so it becomes a dead letter for an operator to [decide on](reread).
     InDoubt,
-    /// The message is suspected of crashing the process. Running it from the store limits the crashes, because the
-    /// store counts each attempt before the attempt starts.
+    /// The message is suspected of crashing the process. Running it from the store limits the crashes, because we
+    /// then record each attempt before it starts.
     Suspect,
     /// The message has not run yet, and must run from the store. For example, an earlier message with its ordering key
     /// is still in the store, or the consumer is configured to run messages only under a lease from the store.
@@ -292,7 +289,8 @@ impl JobState {
             not_before: None,
             waiting_for: None,
             prefetch: Prefetch::Counted,
-            wait_location: WaitLocation::Any,
+            ticket: Ticket::default(),
+            start_mark: None,
             waits_for_permit: false,
             policy: None,
             prepared: None,
@@ -317,8 +315,35 @@ impl JobState {
         self.trust == Trust::Suspect
     }
 
-    pub(crate) fn stored_error(&self) -> StoredError<'_> {
-        StoredError::new(&self.pending.error)
+    pub(crate) fn set_attempt(&mut self, attempt: u32) {
+        self.pending.message.attempt = attempt;
+        self.span = self.message().span(&self.pending.group);
+    }
+
+    /// Changes the notes that the message's next write stores.
+    pub(crate) fn edit_notes(&mut self, edit: impl FnOnce(&mut Notes)) {
+        let mut notes = self.pending.read_notes();
+        edit(&mut notes);
+        if notes != Notes::default() || !self.pending.notes.is_empty() {
+            self.pending.notes = notes.to_json();
+        }
+    }
+
+    /// Sets the error and the notes that the message's next write stores.
+    pub(crate) fn set_error(&mut self, error: &Error) {
+        let mut notes = self.pending.read_notes();
+        self.pending.error = notes.record_error(error);
+        if error.downcast_ref::<LikelyDuplicate>().is_some() {
+            notes.id = Some(IdNote::LikelyDuplicate);
+        }
+        self.pending.notes = notes.to_json();
+    }
+
+    /// Like [`set_error`](Self::set_error), but also adds the current attempt to the history.
+    pub(crate) fn set_failure(&mut self, error: &Error) {
+        self.set_error(error);
+        let attempt = self.message().attempt;
+        self.edit_notes(|notes| notes.add_failure(attempt, &error.details()));
     }
 
     pub(crate) fn key(&self) -> Option<&str> {
@@ -354,21 +379,6 @@ impl JobState {
     /// if the step produced no result and must never run twice.
     pub(crate) const fn can_rerun(&self) -> bool {
         self.prepared.is_some() || self.may_start_step
-    }
-
-    /// Returns where the job may wait for a concurrency limit or rate limit. A job that is past its pre-transaction
-    /// phase waits in memory, because the store would not keep any result of that phase.
-    pub(crate) const fn effective_wait_location(&self) -> WaitLocation {
-        if self.prepared.is_some() {
-            WaitLocation::Process
-        } else {
-            self.wait_location
-        }
-    }
-
-    /// Returns whether the job has been waiting for a start time that a rate limit reserved for it.
-    pub(crate) fn has_reserved_run(&self) -> bool {
-        self.waiting_for == Some(WaitingFor::RateLimit) || self.stored_error().waits_for(WAITS_FOR_RESERVED_RUN)
     }
 
     /// Returns whether the job keeps failing on conflicts or lack of space. After such a job fails, the scheduler
@@ -408,6 +418,11 @@ impl JobState {
             .as_ref()?
             .concurrency_limit
             .filter(|_| matches!(self.task, Task::Handle))
+    }
+
+    /// Returns the job's route as an index into `Policies::limited_routes`, if the route has limits.
+    pub(crate) fn limited_route(&self) -> Option<usize> {
+        self.policy.as_ref()?.limited_route
     }
 
     pub(crate) fn delivery(&self, comparison: Comparison) -> Delivery {

@@ -30,7 +30,7 @@ impl JobState {
             return;
         }
         let error = Error::new(ErrorKind::Store, format!("the message is in doubt: {reason}"));
-        self.pending.error = error.with_possible_effects().stored_text();
+        self.set_error(&error.with_possible_effects());
         self.task = Task::Park(ParkReason::InDoubt);
     }
 

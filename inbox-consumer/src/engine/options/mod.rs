@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::ordered::IdOrder;
+use inbox_core::for_consumers::queue::Lane;
 use inbox_core::{Message, RetryPolicy};
 
 pub use self::checkpointing::Checkpointing;
@@ -21,7 +22,7 @@ pub(crate) use self::durations::YEAR;
 pub(crate) use self::selector::Selector;
 use crate::broker::KeyScope;
 use crate::engine::options::own_key::OwnKey;
-use crate::engine::options::policy::{ConcurrencyLimit, Policy};
+use crate::engine::options::policy::{ConcurrencyLimit, LimitedRoute, Policy};
 use crate::engine::options::rate::Rate;
 use crate::engine::options::tombstones::TombstoneKeys;
 
@@ -30,19 +31,19 @@ use crate::engine::options::tombstones::TombstoneKeys;
 pub(crate) struct Policies {
     /// Finds the policy for a message. `None` if no route has settings of its own.
     pub(crate) selector: Option<Selector<Option<Arc<Policy>>>>,
-    /// The policy of each route that is not ignored, or `None` for a route without settings of its own.
-    pub(crate) routes: Vec<Option<Arc<Policy>>>,
+    /// The stored names of all routes.
+    pub(crate) route_names: Vec<String>,
+    pub(crate) limited_routes: Vec<LimitedRoute>,
     /// The routes' rate limits. Each string is the name under which the store tracks that limit.
     pub(crate) rate_limits: Vec<(String, Rate)>,
-    pub(crate) concurrency_limits: Vec<ConcurrencyLimit>,
+    pub(crate) concurrency_limits: Vec<Arc<ConcurrencyLimit>>,
     pub(crate) max_timeout: Option<Duration>,
-    /// Whether any route allows only one attempt.
-    pub(crate) has_single_attempt_route: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct Options {
     pub(crate) sources: Sources,
+    pub(crate) adopted: Adopted,
     pub(crate) group: GroupKind,
     pub(crate) batch: usize,
     pub(crate) handler_input: HandlerInput,
@@ -54,8 +55,8 @@ pub(crate) struct Options {
     /// The upper bound on the delay before a retry, including delays requested by a handler.
     pub(crate) max_retry_delay: Duration,
     pub(crate) wait_mode: WaitMode,
-    /// Whether we suspect a message of crashing the process if its lease expires during an attempt. That attempt then
-    /// counts toward the message's limit. `false` for an outbox relay, which only publishes and runs no handler.
+    /// Whether we suspect a message of crashing the process if its lease expires during an attempt. `false`
+    /// for an outbox relay, which only publishes and runs no handler.
     pub(crate) counts_crashes: bool,
     /// Whether a dead letter blocks later messages with its ordering key.
     pub(crate) blocks_keys: bool,
@@ -116,6 +117,22 @@ pub(crate) enum Sources {
     Store,
 }
 
+/// The broker sources whose stored messages the consumer runs, in addition to its own.
+#[derive(Debug)]
+pub(crate) enum Adopted {
+    Sources(Vec<String>),
+    All,
+}
+
+impl Adopted {
+    pub(crate) fn includes(&self, source: &str) -> bool {
+        match self {
+            Self::Sources(sources) => sources.iter().any(|adopted| adopted == source),
+            Self::All => true,
+        }
+    }
+}
+
 /// What one call of the handler gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum HandlerInput {
@@ -162,6 +179,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             sources: Sources::BrokerAndStore,
+            adopted: Adopted::Sources(Vec::new()),
             group: GroupKind::Handlers,
             batch: 1,
             handler_input: HandlerInput::Message,
@@ -252,12 +270,18 @@ impl Options {
         matches!(self.step, StepMode::Leased)
     }
 
-    /// Returns whether some messages run only under a lease from the store, and get just one attempt.
-    ///
-    /// Dequeuing counts as that attempt. If the process then crashes, the message becomes a dead letter even if it
-    /// never ran.
-    pub(crate) const fn has_single_attempt_leases(&self) -> bool {
-        self.is_leased() && (self.retry.attempts() == 1 || self.policies.has_single_attempt_route)
+    /// Returns the [signature](Lane::signature) of a consumer with these options, whose broker has this `source`.
+    pub(crate) fn signature(&self, source: Option<&str>) -> String {
+        let kind = match self.sources {
+            Sources::BrokerAndStore => "broker",
+            Sources::Store => "store",
+        };
+        let adopted = match &self.adopted {
+            Adopted::Sources(sources) => sources.join("\n"),
+            Adopted::All => "*".into(),
+        };
+        let routes = self.policies.route_names.iter().map(String::as_str);
+        Lane::signature([kind, source.unwrap_or_default(), &adopted].into_iter().chain(routes))
     }
 
     /// Returns whether a route's step (its hook before the transaction) must never start twice for one message. An
@@ -327,8 +351,8 @@ impl Options {
         if self.counts_crashes {
             self.batch.max(self.concurrency)
         } else {
-            // This is an outbox relay. Unlike in a consumer, a crash does not use up an attempt of every dequeued
-            // message, so large dequeues are safe. Dequeue a batch for every worker at once, which is cheaper than
+            // This is an outbox relay. Unlike a consumer, it runs its messages as usual after a crash, so large
+            // dequeues do no harm. Dequeue a batch for every worker at once, which is cheaper than
             // several requests that must skip each other's rows.
             self.batch.saturating_mul(self.concurrency)
         }

@@ -2,15 +2,13 @@
 //!
 //! An empty dequeue is the usual sign. It may never come if messages keep failing, because one can be due again by the
 //! time another has failed. We therefore also watch for a *cycle*: a message returns to the store twice, and none has
-//! finished in between. Messages are dequeued in the order of their due times, so all others have then had their turn.
+//! finished in between. A lane is dequeued in the order of due times, so the lane's other messages have then had their
+//! turn, and we stop dequeuing from it.
 
-use std::time::Duration;
-
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use inbox_core::{Error, ErrorKind, MessageId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
 
 #[derive(Default)]
 pub(crate) struct Drain(Mutex<State>);
@@ -22,10 +20,8 @@ struct State {
     finished: u64,
     /// The messages that failed or were postponed, each with the `epoch` in which that last happened.
     returned: HashMap<MessageId, u64>,
-    /// The latest `epoch` that had a cycle.
-    cycle: Option<u64>,
-    /// The latest start time that a rate limit has reserved for a message that waits in the store.
-    reserved_until: Option<Instant>,
+    /// The lanes that have had a cycle in this `epoch`.
+    cycles: HashSet<String>,
     waiter: Option<oneshot::Sender<()>>,
     /// Whether we have asked for a dequeue on behalf of the `waiter`. An earlier dequeue proves nothing.
     has_polled: bool,
@@ -34,14 +30,18 @@ struct State {
 }
 
 /// What has become of a message.
-#[derive(Clone, Copy)]
 pub(crate) enum Turn {
     /// It is processed or a dead letter.
     Finished,
-    /// It failed or was postponed, and will be due again.
-    Returned(MessageId),
-    /// It waits in the store for this long, until the start time that a rate limit has reserved for it.
-    Reserved(Duration),
+    /// It failed or was postponed, and will be due again. Has the name of the lane that it came from.
+    Returned(MessageId, String),
+}
+
+impl State {
+    fn next_epoch(&mut self) {
+        self.epoch += 1;
+        self.cycles.clear();
+    }
 }
 
 impl Drain {
@@ -50,14 +50,13 @@ impl Drain {
         match turn {
             Turn::Finished => {
                 state.finished += 1;
-                state.epoch += 1;
+                state.next_epoch();
             }
-            Turn::Returned(id) => {
+            Turn::Returned(id, lane) => {
                 if state.returned.insert(id, state.epoch) == Some(state.epoch) {
-                    state.cycle = Some(state.epoch);
+                    state.cycles.insert(lane);
                 }
             }
-            Turn::Reserved(delay) => state.reserved_until = state.reserved_until.max(Some(Instant::now() + delay)),
         }
     }
 
@@ -91,22 +90,21 @@ impl Drain {
 
     /// Returns whether the main loop must ask for a dequeue now. A dequeue skips unavailable shards, so we need another
     /// one after an outage.
-    pub(crate) fn needs_poll(&self, is_available: bool, now: Instant) -> bool {
+    pub(crate) fn needs_poll(&self, is_available: bool) -> bool {
         let state = &mut *self.0.lock();
-        if !is_available || state.reserved_until.is_some_and(|time| now < time) {
+        if !is_available {
             state.has_polled = false;
         } else if state.waiter.is_some() && !state.has_polled {
             state.has_polled = true;
-            state.epoch += 1;
+            state.next_epoch();
             return true;
         }
         false
     }
 
-    /// Returns whether only messages that have had their turn are due. The main loop then stops dequeuing.
-    pub(crate) fn has_cycle(&self) -> bool {
-        let state = self.0.lock();
-        state.cycle == Some(state.epoch)
+    /// Returns whether all due messages of a lane have had their turn.
+    pub(crate) fn has_cycle(&self, lane: &str) -> bool {
+        self.0.lock().cycles.contains(lane)
     }
 
     /// Ends the [`wait`](Self::wait), unless it still needs a dequeue. Call this while no message is in progress.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashMap;
-use inbox_core::{Lease, MessageId, Result, Transactions, for_consumers};
+use inbox_core::{Lease, MessageId, Result, Transactions, Update, for_consumers};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -26,6 +26,14 @@ struct HeldLease {
     lease: Lease,
     expires_at: Instant,
     is_spent: bool,
+    /// Replaces the plain release, if there is more to write when the message goes back to the store unstarted.
+    release: Option<Box<Update>>,
+}
+
+impl HeldLease {
+    fn release(&self) -> Update {
+        (self.release.as_deref()).map_or_else(|| Update::release(self.lease), Update::clone)
+    }
 }
 
 impl Leases {
@@ -46,6 +54,7 @@ impl Leases {
                 lease,
                 expires_at,
                 is_spent: false,
+                release: None,
             };
             if held.insert(lease.id, new).is_some() {
                 self.changed.notify_waiters();
@@ -53,9 +62,23 @@ impl Leases {
         }
     }
 
+    /// Sets what to write if a message goes back to the store unstarted, also at shutdown.
+    pub(crate) fn set_release(&self, release: Update) {
+        if let Some(held) = self.held.lock().get_mut(&release.id) {
+            held.release = Some(Box::new(release));
+        }
+    }
+
+    /// Returns the update that gives a message back to the store unstarted.
+    pub(crate) fn release_of(&self, lease: Lease) -> Update {
+        let held = self.held.lock();
+        let held = held.get(&lease.id).filter(|held| held.lease.token == lease.token);
+        held.map_or_else(|| Update::release(lease), HeldLease::release)
+    }
+
     /// Keeps shutdown from releasing this lease. Call this before starting application code that must run at most once.
     ///
-    /// Releasing a lease tells the store not to count the attempt, so that code could run again. We let the lease
+    /// Releasing a lease undoes the record of the start, so that code could run again. We let the lease
     /// expire instead.
     pub(crate) fn mark_spent(&self, lease: Lease) {
         if let Some(held) = self.held.lock().get_mut(&lease.id) {
@@ -66,7 +89,7 @@ impl Leases {
     /// Stops renewing a lease.
     pub(crate) fn forget(&self, lease: Lease) {
         match self.held.lock().entry(lease.id) {
-            Entry::Occupied(held) if held.get().lease == lease => drop(held.remove()),
+            Entry::Occupied(held) if held.get().lease.token == lease.token => drop(held.remove()),
             _ => {}
         }
     }
@@ -75,7 +98,7 @@ impl Leases {
     pub(crate) fn expires_at(&self, lease: Lease, now: Instant) -> Option<Instant> {
         let held = self.held.lock();
         let held = held.get(&lease.id)?;
-        (held.lease == lease && now < held.expires_at).then_some(held.expires_at)
+        (held.lease.token == lease.token && now < held.expires_at).then_some(held.expires_at)
     }
 
     /// Waits until the lease is lost, after which another consumer may have the message.
@@ -104,13 +127,13 @@ impl Leases {
             }
         })
         .await;
-        let leases: Vec<Lease> = mem::take(&mut *self.held.lock())
+        let releases: Vec<Update> = mem::take(&mut *self.held.lock())
             .values()
             .filter(|held| !held.is_spent)
-            .map(|held| held.lease)
+            .map(HeldLease::release)
             .collect();
-        if !leases.is_empty() {
-            if let Err(error) = for_consumers::release(&self.inbox, &leases).await {
+        if !releases.is_empty() {
+            if let Err(error) = for_consumers::update(&self.inbox, &releases).await {
                 tracing::debug!(%error, "cannot release leases; they will expire");
             }
         }
@@ -119,7 +142,7 @@ impl Leases {
     /// Renews all leases if any has expired, as happens after an outage. Call this before each dequeue.
     ///
     /// The store hands out a message again once its lease has expired. Without the renewal, we would dequeue messages
-    /// that we still hold, and each would lose an attempt.
+    /// that we still hold, and take them for interrupted ones.
     pub(crate) async fn renew_if_expired(&self) -> Result<()> {
         let now = Instant::now();
         let has_expired = self.held.lock().values().any(|held| held.expires_at <= now);

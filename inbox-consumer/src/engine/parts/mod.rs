@@ -1,8 +1,10 @@
 //! [`Parts`]: the state that the sources and workers of a running consumer share.
 
+pub(crate) mod backlogs;
 pub(crate) mod commits;
 pub(crate) mod drain;
 pub(crate) mod gap_check;
+pub(crate) mod known_lanes;
 mod leases;
 mod lock_timeouts;
 mod lookup_batcher;
@@ -14,13 +16,16 @@ pub(crate) mod throttle;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use inbox_core::for_consumers::queue::Lane;
 use inbox_core::store::internal::{AnyUpkeep, OfferSlot, fitting};
-use inbox_core::{Error, ErrorKind, Inbox, InboxStore, PendingMessage, Result, Scanned, Transactions};
-use tokio::sync::{Mutex, Notify, watch};
+use inbox_core::{Error, ErrorKind, Inbox, InboxStore, PendingMessage, Result, Scanned, Transactions, Update};
+use tokio::sync::{Mutex, Notify};
 use tokio_util::sync::CancellationToken;
 
+use self::backlogs::{BacklogId, Backlogs, Evidence};
 use self::drain::Drain;
 use self::gap_check::GapCheckStatus;
+use self::known_lanes::{KnownLanes, add_lane};
 use self::lock_timeouts::LockTimeouts;
 use self::lookup_batcher::LookupBatcher;
 use self::reused_ids::ReusedIds;
@@ -29,11 +34,11 @@ use self::throttle::Throttle;
 use crate::broker::erased::AnyBroker;
 use crate::engine::acks::Acknowledger;
 use crate::engine::counts::LiveCounts;
+use crate::engine::job::{Job, Origin};
 use crate::engine::options::{Checkpointing, Options, Until};
 use crate::engine::outage::{BrokerHealth, StoreHealth};
 use crate::engine::parts::commits::Commits;
 use crate::engine::parts::leases::Leases;
-use crate::engine::parts::rate_limiter::RateLimiter;
 use crate::engine::status::LiveStatus;
 use crate::engine::store::AnyInbox;
 
@@ -49,8 +54,9 @@ pub(crate) struct Parts {
     /// Receives any shard's offer of a message that this process enqueued.
     pub(crate) offers: Arc<OfferSlot>,
     pub(crate) broker_health: Arc<BrokerHealth>,
-    /// `None` if no rate limit is configured.
-    pub(crate) rate_limiter: Option<Arc<dyn RateLimiter>>,
+    pub(crate) backlogs: Backlogs,
+    /// The [signature](Lane::signature) that we add to the lanes of messages that we cannot run.
+    pub(crate) signature: String,
     /// Validates each dequeued message. An error means that the message is not meant for this consumer, and stops the
     /// consumer.
     pub(crate) check_taken: fn(&PendingMessage) -> Result<()>,
@@ -72,9 +78,7 @@ pub(crate) struct Shard {
     /// Signaled when a dequeue shows that the store has no message with an expired lease to hand out. If such a message
     /// exists anyway, its row may be locked, and `waits::expired_leases` checks for that.
     pub(crate) no_expired_lease: Notify,
-    /// Signaled when this process stores a message that has no id and must wait for a rate or concurrency limit. Such
-    /// messages are rare and need a separate query, which we seldom run without this signal.
-    pub(crate) marked_backlog_changed: watch::Sender<()>,
+    pub(crate) lanes: parking_lot::Mutex<KnownLanes>,
     pub(crate) health: Arc<StoreHealth>,
     pub(crate) pause: Arc<Pause>,
     pub(crate) gap_check: Arc<GapCheckStatus>,
@@ -162,7 +166,7 @@ impl Parts {
             leases: Arc::new(Leases::new(inbox.clone(), options.lease)),
             take_limit: TakeLimit::new(&options),
             no_expired_lease: Notify::new(),
-            marked_backlog_changed: watch::channel(()).0,
+            lanes: parking_lot::Mutex::default(),
             health: Arc::new(StoreHealth::new(group.clone(), shutdown.clone())),
             pause: Arc::default(),
             gap_check: Arc::new(GapCheckStatus::new(has_log && inbox.store().checkpoints().is_some())),
@@ -176,7 +180,8 @@ impl Parts {
             upkeep,
         };
         Ok(Self {
-            rate_limiter: None,
+            backlogs: Backlogs::new(&options),
+            signature: options.signature(broker.source().as_deref()),
             check_taken: |_| Ok(()),
             drain: (options.until == Until::Drained).then(Arc::default),
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),
@@ -195,6 +200,48 @@ impl Parts {
 
     pub(crate) fn inboxes(&self) -> Vec<AnyInbox> {
         self.shards.iter().map(|shard| shard.inbox.clone()).collect()
+    }
+
+    pub(crate) fn are_shards_available(&self) -> bool {
+        self.shards.iter().all(|shard| shard.health.is_available())
+    }
+
+    /// Returns whether a lane holds messages that this consumer cannot run.
+    pub(crate) fn has_skipped(&self, lane: &str) -> bool {
+        Lane::parse(lane).is_some_and(|lane| lane.is_skipped_by(&self.signature))
+    }
+
+    /// Returns the update that sends an unstarted job to the lane of its route's limits, and of its tenant.
+    pub(crate) fn move_to_own_lane(&self, job: &Job) -> Update {
+        let mut lane = self.backlogs.lane_for(job);
+        // A drain ends when a job comes around in its lane, which would say nothing about other tenants.
+        if self.drain.is_none() {
+            lane.tenant = job.pending.read_notes().tenant.unwrap_or_default();
+        }
+        let release = self.shards[job.shard].leases.release_of(job.message().lease());
+        release.lane(lane.to_string())
+    }
+
+    /// Records that we have put a due job into a lane, so that the next dequeue need not discover the lane.
+    pub(crate) fn record_due_job(&self, shard: usize, name: &str) {
+        if name.is_empty() {
+            return;
+        }
+        let lane = add_lane(&mut self.shards[shard].lanes.lock().families, name)
+            .lane
+            .clone();
+        if let Some(route) = self.backlogs.route_of(&lane).filter(|_| !self.has_skipped(name)) {
+            let priority = lane.priority;
+            (self.backlogs).record(BacklogId { route, priority, shard }, Some(Evidence::Seen));
+        }
+    }
+
+    /// Notes which broker source a delivery came from, before the delivery is stored.
+    pub(crate) fn note_source(&self, job: &mut Job) {
+        if job.origin != Origin::Store {
+            let source = self.broker.source_of(job.message());
+            job.edit_notes(|notes| notes.source = source);
+        }
     }
 
     pub(crate) fn supports_pending(&self) -> bool {

@@ -8,6 +8,14 @@ use crate::engine::job::Job;
 use crate::engine::job::decision::Decision;
 use crate::engine::options::policy::Policy;
 
+/// One of a consumer's rate limits.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Limit {
+    Consumer,
+    /// An index into `Policies::rate_limits`.
+    Route(usize),
+}
+
 #[async_trait]
 pub(crate) trait RateLimiter: Send + Sync {
     /// Returns `None` if the rate limits let the message run now, and counts the run against them. Otherwise, returns
@@ -21,11 +29,12 @@ pub(crate) trait RateLimiter: Send + Sync {
     async fn refund(&self, policy: Option<&Policy>);
 
     /// Stops all messages under a rate limit for `delay`, at a handler's request. Uses the route's limit from `policy`,
-    /// or else the consumer's limit. Returns `None` if there is neither.
-    ///
-    /// The handler's own message must then wait in the store. The result says what to store with it:
-    ///
-    /// - A text that names the limit, by which we find the message when the limit resumes.
-    /// - A fallback delay, in case no consumer resumes the message.
-    async fn hold(&self, policy: Option<&Policy>, delay: Duration, reason: &str) -> Option<(String, Duration)>;
+    /// or else the consumer's limit. Returns `false` if there is neither.
+    async fn hold(&self, policy: Option<&Policy>, delay: Duration, reason: &str) -> bool;
+
+    /// Returns how many runs a limit allows in the next moments. That many jobs are worth having in memory.
+    fn runs_soon(&self, limit: Limit) -> usize;
+
+    /// Returns whether a limit is known to allow no run in the next second.
+    fn has_long_wait(&self, limit: Limit) -> bool;
 }

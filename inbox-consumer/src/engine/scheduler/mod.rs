@@ -33,7 +33,7 @@ use std::time::Duration;
 use inbox_core::MessageId;
 use tokio::time::Instant;
 
-pub(crate) use self::concurrency::{ConcurrencyLimiter, Permit, SpareCapacity};
+pub(crate) use self::concurrency::{ConcurrencyLimiter, Permit};
 use self::duplicates::DuplicateGuard;
 use self::key_queue::KeyQueue;
 use self::load::BySource;
@@ -41,7 +41,7 @@ pub(crate) use self::load::{Load, Source};
 use self::ready::{Entry, Key, Ready};
 use self::running::Running;
 use self::suspects::Suspects;
-use crate::engine::job::{BatchLimit, Job, Prefetch, Task, WaitLocation, WaitingFor};
+use crate::engine::job::{BatchLimit, Job, Prefetch, Task, WaitingFor};
 use crate::engine::options::Options;
 
 /// How many delayed jobs we may hold in addition to the prefetch limit. Without this allowance, delayed jobs could fill
@@ -52,7 +52,7 @@ const DELAYED_ALLOWANCE: Load = Load {
 };
 
 /// How many delayed jobs from the store we may hold in addition to the prefetch limit. This is lower than for broker
-/// deliveries, because if we crash, every message that we have dequeued loses one of its attempts.
+/// deliveries, because other consumers cannot run a message that we have dequeued.
 const MAX_DELAYED_FROM_STORE: usize = 1_000;
 
 /// Queues jobs and groups them into batches.
@@ -313,7 +313,6 @@ impl Scheduler {
     pub(crate) fn add(&mut self, mut job: Job) {
         self.arrivals += 1;
         job.arrival = self.arrivals;
-        self.limiter.record_arrival(&job);
         if self.suspects.wants(&job) {
             self.held[Source::Broker] += Load::of(&job);
             self.suspects.push(job);
@@ -459,9 +458,9 @@ impl Scheduler {
     }
 
     /// Removes and returns dequeued jobs that are still waiting for their first worker, so that the caller can give
-    /// them back to the store. Keeps jobs that must stay in this process.
+    /// them back to the store.
     pub(crate) fn remove_unstarted(&mut self) -> Vec<Job> {
-        let can_release = |job: &Job| !job.has_started && job.wait_location != WaitLocation::Process;
+        let can_release = |job: &Job| !job.has_started;
         let mut removed = Vec::new();
         for mut ready in mem::take(&mut self.ready[Source::Store]).into_values() {
             while let Some(entry) = ready.pop() {

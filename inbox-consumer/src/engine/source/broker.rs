@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use inbox_core::for_consumers::queue::IdNote;
 use inbox_core::store::internal::cut_text;
 use inbox_core::{Error, PendingMessage, PendingState, Result};
 use tokio::time::{Instant, sleep_until};
@@ -27,7 +28,6 @@ use crate::engine::parts::Parts;
 use crate::engine::scheduler::{Scheduler, Source};
 use crate::engine::source::sharding::{check_switch, shard_of};
 use crate::panics::{Callback, catch_panic};
-use crate::stored_texts::StoredError;
 
 /// A message that was delivered more often than this is suspected of crashing the process.
 const MAX_TRUSTED_DELIVERIES: u32 = 2;
@@ -338,8 +338,7 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     let shard = shard_of(options.shard.as_ref(), parts.shards.len(), &message);
     let invalid = match (key.as_ref().err().or(shard.as_ref().err()), fetched.invalid) {
         // The key or shard function failed, and the message is also invalid, for example because it has no id. Keep
-        // both errors. A retry of the dead letter checks for duplicates only if the stored error mentions the missing
-        // id.
+        // both errors, because the operator has to fix both.
         (Some(error), Some(invalid)) => Some(Error::new(error.kind(), error.details()).with_source(invalid)),
         (error, invalid) => error.cloned().or(invalid),
     };
@@ -355,6 +354,9 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     let mut job = JobState::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
     job.shard = shard;
     job.aliases = fetched.aliases;
+    if fetched.lacks_id {
+        job.edit_notes(|notes| notes.id = Some(IdNote::Missing));
+    }
     job.policy = options.policy_for(job.message());
     job.delivery_step = options.step_for(job.policy.as_deref());
 
@@ -364,12 +366,10 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     }
     match invalid {
         Some(error) => job.task = Task::Fail(Error::poison(error)),
-        None if job.is_suspect() => {
-            job.task = Task::Park(ParkReason::Suspect);
-            job.pending.error = StoredError::suspect();
-        }
+        None if job.is_suspect() => job.task = Task::Park(ParkReason::Suspect),
         None if is_suspect => job.isolate(),
         None if options.is_leased() => job.task = Task::Park(ParkReason::Unattempted),
+        None if parts.backlogs.is_ahead_of(&job) => job.task = Task::JoinBacklog,
         None => {}
     }
     if fetched.is_out_of_order {

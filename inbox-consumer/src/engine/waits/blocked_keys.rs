@@ -2,7 +2,7 @@
 //! that keeps failing or being postponed.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use inbox_core::for_consumers::meter;
 use inbox_core::{Key, PendingState, Result, Transactions};
@@ -10,7 +10,6 @@ use tokio::time::{Instant, sleep};
 
 use crate::engine::parts::Parts;
 use crate::engine::store::with_store_timeout;
-use crate::stored_texts::waits_for_a_limit;
 
 const MIN_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
@@ -54,10 +53,11 @@ async fn measure(parts: &Parts) -> Result<Ages> {
             let Some(first) = with_store_timeout(inbox, store.find_pending(&key)).await? else {
                 continue;
             };
+            let is_due = first.available_at <= Some(SystemTime::now());
             let oldest = match first.state {
                 PendingState::Dead => &mut ages.dead,
                 // The message waits by design: for a worker, for its delay or for a limit.
-                _ if first.error.is_empty() || waits_for_a_limit(&first.error) => continue,
+                _ if first.error.is_empty() || is_due && first.is_throttled() => continue,
                 _ => &mut ages.waiting,
             };
             *oldest = first.created_at.elapsed().unwrap_or_default().max(*oldest);

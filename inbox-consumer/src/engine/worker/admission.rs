@@ -1,10 +1,9 @@
 //! [`admit`]: removes the jobs from a batch that must wait for a rate limit, a concurrency limit or their ordering key.
 
 use std::collections::HashSet;
-use std::time::Duration;
 
 use inbox_core::for_consumers::{self};
-use inbox_core::{InboxStore, Result, Transactions};
+use inbox_core::{AfterUpdate, Result, Transactions, Update};
 use tokio::time::Instant;
 
 use super::duplicates;
@@ -13,18 +12,6 @@ use crate::engine::job::{Job, Origin, Task};
 use crate::engine::parts::Shard;
 use crate::engine::parts::rate_limiter::RateLimiter;
 use crate::engine::store::{AnyInbox, begin_own, with_store_timeout};
-
-/// How long we postpone a message whose route is at its concurrency limit. Normally, a consumer makes the message due
-/// much sooner, once the route has capacity. This delay matters only if no consumer does, for example because a
-/// deployment removed the limit.
-const FALLBACK_DELAY: Duration = Duration::from_secs(10 * 60);
-
-/// Replaces [`FALLBACK_DELAY`] for a message that is past its first attempt. Some stores cannot make such a message due
-/// early (the default `Pending::bring_forward` skips it), so it may have to wait out the whole delay.
-const RETRY_FALLBACK_DELAY: Duration = Duration::from_secs(60);
-/// Replaces [`FALLBACK_DELAY`] if the store does not implement `Checkpoints`. The default `Pending::bring_forward`
-/// needs that trait to make a message due early, so every message may have to wait out the whole delay.
-const NO_CHECKPOINTS_FALLBACK_DELAY: Duration = Duration::from_secs(5);
 
 /// Removes the jobs that must wait from `jobs`, and returns each with the decision on how it waits.
 pub(super) async fn admit(
@@ -35,12 +22,10 @@ pub(super) async fn admit(
     let keys = keys_to_check(jobs);
     let blocked = blocked_keys(&shard.inbox, &keys).await.unwrap_or(keys);
     let (mut waiting, mut waiting_keys) = (Vec::new(), HashSet::new());
-    for job in std::mem::take(jobs) {
+    for mut job in std::mem::take(jobs) {
         let decision = match (&job.task, limiter) {
             _ if job.key().is_some_and(|key| waiting_keys.contains(key)) => Some(Decision::Requeue(Requeue::Unchanged)),
-            (Task::JoinBacklog(reason), _) => {
-                Some(Decision::Backlog(reason.clone(), fallback_delay(&shard.inbox, &job)))
-            }
+            (Task::JoinBacklog, _) => Some(Decision::Backlog),
             (Task::Handle, _) if blocked.iter().any(|key| job.key() == Some(key)) => Some(Decision::QueueBehindKey),
             (Task::Handle, Some(_)) if lost_lease_before_step(shard, &job) => Some(Decision::Abandon),
             (Task::Handle, Some(limiter)) => limiter.decide(&job).await,
@@ -51,6 +36,7 @@ pub(super) async fn admit(
             waiting_keys.extend(job.key().map(str::to_owned));
             waiting.push((job, decision));
         } else {
+            (job.ticket.route_rate, job.ticket.consumer_rate) = (None, None);
             jobs.push(job);
         }
     }
@@ -69,14 +55,15 @@ fn lost_lease_before_step(shard: &Shard, job: &Job) -> bool {
         && shard.leases.expires_at(job.message().lease(), Instant::now()).is_none()
 }
 
-fn fallback_delay(shard: &AnyInbox, job: &Job) -> Duration {
-    if shard.store().checkpoints().is_none() {
-        NO_CHECKPOINTS_FALLBACK_DELAY
-    } else if job.message().attempt > 1 {
-        RETRY_FALLBACK_DELAY
-    } else {
-        FALLBACK_DELAY
-    }
+/// Commits the start mark and the attempt of a job that needs one, so that both survive a crash. Call
+/// this last before the job runs. Returns `false` if the lease is lost.
+pub(super) async fn record_start(shard: &Shard, job: &mut Job) -> Result<bool> {
+    let mut notes = job.pending.read_notes();
+    notes.mark = job.start_mark.take();
+    let update = Update::new(job.message().lease(), AfterUpdate::KeepLease);
+    let updates = [update.attempts(job.message().attempt).notes(notes.to_json())];
+    let record = || for_consumers::update(&shard.inbox, &updates);
+    Ok(shard.health.retry(record).await? == 1)
 }
 
 /// Returns the ordering keys to look up in the store before the batch runs, to see whether an earlier message blocks

@@ -4,8 +4,8 @@ use std::mem;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use inbox_core::for_consumers::{self};
-use inbox_core::{Delay, Error, Lease, Result, Transactions};
+use inbox_core::for_consumers::queue::Lane;
+use inbox_core::{AfterUpdate, Delay, Error, Result, Transactions, Update, for_consumers};
 use tokio::time::Instant;
 
 use super::{early_end, rescue};
@@ -13,41 +13,26 @@ use crate::engine::acks::Reply;
 use crate::engine::job::conflicts::Conflicts;
 use crate::engine::job::decision::{Decision, Done, Requeue};
 use crate::engine::job::failure::FinalFailure;
-use crate::engine::job::late_id::{error_to_store, id_marker_to_keep};
 use crate::engine::job::log::{self, LogContext};
 use crate::engine::job::{BatchLimit, DeliveryNumber, Job, Origin, ParkReason, Prefetch, Progress, Task, WaitingFor};
 use crate::engine::options::{TimeSource, YEAR};
 use crate::engine::parts::drain::Turn;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::scheduler::{FinishedBatch, KeyPosition, Reservation};
-use crate::engine::store::with_store_timeout;
 use crate::engine::waits::own_transactions;
-use crate::stored_texts::StoredError;
+
+/// Limits how long the broker keeps a message for a hold, because an operator cannot shorten that wait.
+const MAX_HOLD_NACK: Duration = Duration::from_secs(60 * 60);
 
 /// What a worker returns to the consumer's loop.
 pub(crate) struct WorkerOutput {
     pub(crate) finished: FinishedBatch,
     pub(crate) due_times: DueTimes,
-    pub(crate) postponed: Vec<Postponed>,
+    /// Unstarted messages that the main loop returns to the store, many per request.
+    pub(crate) moved: Vec<Update>,
     /// Finishes the messages of the batch that are still in progress, such as a relay's slow publishes. The main loop
     /// polls this future, so that the worker is free for the next batch.
     pub(crate) follow_up: Option<BoxFuture<'static, Result<DueTimes>>>,
-}
-
-/// A leased message that has not run and will be returned to the store in a batch. Its lease is renewed until then.
-pub(crate) struct Postponed {
-    pub(crate) lease: Lease,
-    pub(crate) reason: String,
-    /// The minimum delay. All messages that are postponed together get the longest of their delays.
-    pub(crate) delay: Duration,
-    pub(crate) next_consumer: NextConsumer,
-}
-
-/// Which consumer should take a postponed message next.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum NextConsumer {
-    Any,
-    Another,
 }
 
 /// Tells the main loop when to poll the store next, based on the messages that a worker has just stored or postponed.
@@ -79,7 +64,7 @@ pub(crate) struct ResultCollector<'p> {
     unsettled: Vec<KeyPosition>,
     yield_until: Option<Instant>,
     due_times: DueTimes,
-    postponed: Vec<Postponed>,
+    moved: Vec<Update>,
 }
 
 impl<'p> ResultCollector<'p> {
@@ -93,7 +78,7 @@ impl<'p> ResultCollector<'p> {
             unsettled: Vec::new(),
             yield_until: None,
             due_times: DueTimes::default(),
-            postponed: Vec::new(),
+            moved: Vec::new(),
         }
     }
 
@@ -112,18 +97,19 @@ impl<'p> ResultCollector<'p> {
         WorkerOutput {
             finished,
             due_times: self.due_times,
-            postponed: self.postponed,
+            moved: self.moved,
             follow_up: None,
         }
     }
 
     pub(crate) async fn apply(&mut self, job: Job, decision: Decision) -> Result<()> {
-        let turn = match decision {
+        let turn = self.parts.drain.as_ref().and_then(|_| match decision {
             Decision::Done(_) | Decision::Dead(_) => Some(Turn::Finished),
-            Decision::Retry(..) | Decision::Postpone(..) => Some(Turn::Returned(job.message().id)),
-            Decision::DelayInStore(_, delay) => Some(Turn::Reserved(delay)),
+            Decision::Retry(..) | Decision::Postpone(..) => {
+                Some(Turn::Returned(job.message().id, job.pending.lane.clone()))
+            }
             _ => None,
-        };
+        });
         // Box the rare cases to keep this future small, since every message goes through it.
         match decision {
             Decision::Done(done @ Done::Parked(ParkReason::Dead | ParkReason::InDoubt)) => {
@@ -137,14 +123,11 @@ impl<'p> ResultCollector<'p> {
                 Box::pin(self.fail(job, &error, Some(delay))).await?;
             }
             Decision::Postpone(error, delay) => Box::pin(self.postpone(job, &error, delay.min(YEAR))).await?,
-            Decision::Backlog(reason, delay) if job.origin == Origin::Store => {
-                let reason = self.wait_reason(&job, reason);
-                self.postpone_in_batch(&job, reason, delay, NextConsumer::Any);
+            Decision::Backlog if job.origin == Origin::Store => {
+                self.unsettled.extend(KeyPosition::of(&job));
+                self.moved.push(self.parts.move_to_own_lane(&job));
             }
-            Decision::Backlog(reason, delay) | Decision::DelayInStore(reason, delay) => {
-                let reason = self.wait_reason(&job, reason);
-                Box::pin(self.defer(job, reason, delay)).await?;
-            }
+            Decision::Backlog => self.park(job, ParkReason::Throttled),
             Decision::AwaitSpace { error, delay, elapsed } => {
                 Box::pin(self.await_space(job, &error, delay, elapsed)).await?;
             }
@@ -199,6 +182,10 @@ impl<'p> ResultCollector<'p> {
             // The checkpointer has logged the incident.
             Done::Parked(ParkReason::InDoubt) => self.parts.counts.count_dead(&job),
             Done::Parked(ParkReason::Retry(delay) | ParkReason::Postponed(delay)) => self.due_times.due.push(delay),
+            Done::Parked(ParkReason::Throttled) => {
+                let lane = self.parts.backlogs.lane_for(&job);
+                self.parts.record_due_job(job.shard, &lane.to_string());
+            }
             Done::Parked(ParkReason::Suspect | ParkReason::Unattempted) => self.due_times.due.push(Duration::ZERO),
         }
         self.finish_job(job, Reply::Ack);
@@ -294,54 +281,65 @@ impl<'p> ResultCollector<'p> {
 
     /// Ends a failed attempt. Without `retry_after`, the message becomes a dead letter.
     async fn fail(&mut self, mut job: Job, error: &Error, retry_after: Option<Duration>) -> Result<()> {
-        let inbox = &self.shard.inbox;
-        job.pending.error = error_to_store(&job.pending, self.report_failure(&job, error));
-        match (inbox.store().pending(), job.origin) {
+        let error = self.report_failure(&job, error).clone();
+        job.set_failure(&error);
+        match (self.shard.inbox.store().pending(), job.origin) {
             (None, _) => {
                 let backoff = || job.retry(self.parts.options.retry).pause_after(job.message().attempt);
                 let backoff = retry_after.unwrap_or_else(backoff);
                 self.finish_job(job, Reply::Nack(backoff));
             }
             (Some(_), Origin::Broker(_)) => self.park(job, retry_after.map_or(ParkReason::Dead, ParkReason::Retry)),
-            (Some(store), Origin::Store) => {
-                let (key, token, error) = (job.pending.key(), job.message().token, &job.pending.error);
-                let fail = || {
-                    let request = if retry_after.is_none() && job.pending.blocks_key {
-                        store.block(&key, token, error)
-                    } else {
-                        store.fail(&key, token, error, retry_after)
-                    };
-                    with_store_timeout(inbox, request)
+            (Some(_), Origin::Store) => {
+                let then = match retry_after {
+                    Some(delay) => AfterUpdate::Due(delay),
+                    None if job.pending.blocks_key => AfterUpdate::Block,
+                    None => AfterUpdate::Dead,
                 };
-                match (self.shard.health.retry(fail).await?, retry_after) {
-                    (true, Some(delay)) => self.due_times.due.push(delay),
-                    (true, None) => self.parts.counts.dead(&job),
-                    (false, _) => self.parts.counts.lost_lease(&job),
-                }
-                self.finish_job(job, Reply::None);
+                let attempts = job.message().attempt;
+                self.end_lease(job, attempts, then).await?;
             }
         }
         Ok(())
     }
 
+    /// Writes a dequeued job's error and notes to the store, and ends its lease.
+    async fn end_lease(&mut self, job: Job, attempts: u32, then: AfterUpdate) -> Result<()> {
+        let lane = match then {
+            AfterUpdate::Due(_) => self.parts.backlogs.lane_for(&job),
+            // An operator may retry the dead letter after any deployment, so every consumer must try it afresh.
+            _ => Lane::of(job.pending.priority()),
+        };
+        let update = Update::new(job.message().lease(), then)
+            .attempts(attempts)
+            .lane(lane.to_string());
+        let updates = [update.error(&job.pending.error).notes(&job.pending.notes)];
+        let write = || for_consumers::update(&self.shard.inbox, &updates);
+        match (self.shard.health.retry(write).await?, then) {
+            (0, _) => self.parts.counts.lost_lease(&job),
+            (_, AfterUpdate::Due(delay)) => self.due_times.due.push(delay),
+            _ => self.parts.counts.dead(&job),
+        }
+        self.finish_job(job, Reply::None);
+        Ok(())
+    }
+
     /// Postpones a message by `delay` without counting the run as an attempt.
     async fn postpone(&mut self, mut job: Job, reason: &Error, delay: Duration) -> Result<()> {
-        job.pending.error = error_to_store(&job.pending, reason);
+        job.set_error(reason);
         self.parts.counts.postponed(&job, delay);
-        if matches!(job.task, Task::HandOff(_)) {
-            self.postpone_in_batch(&job, job.pending.error.clone(), delay, NextConsumer::Another);
-            return Ok(());
-        }
         if let Some(Delay::HoldBack(_)) = reason.delay() {
-            if let Some(limiter) = &self.parts.rate_limiter {
-                // The handler asked to suspend its whole rate limit, for example after an HTTP 429. Store this message
-                // in the same way as the others that wait for that limit. If an operator lifts the suspension early,
-                // they then all resume together.
-                if let Some((reason, fallback_delay)) =
-                    limiter.hold(job.policy.as_deref(), delay, &job.pending.error).await
-                {
-                    let reason = self.wait_reason(&job, reason);
-                    return self.defer(job, reason, fallback_delay).await;
+            // The handler asked to suspend its whole rate limit, for example after an HTTP 429. The message then waits
+            // for the limit like all others, so that it resumes with them if an operator ends the hold early.
+            if let Some(limiter) = &self.parts.backlogs.rates {
+                if limiter.hold(job.policy.as_deref(), delay, &job.pending.error).await {
+                    let has_store = self.parts.supports_pending();
+                    let delay = if has_store {
+                        Duration::ZERO
+                    } else {
+                        delay.min(MAX_HOLD_NACK)
+                    };
+                    return self.defer(job, delay).await;
                 }
             }
             if self.parts.options.time == TimeSource::Store {
@@ -356,33 +354,7 @@ impl<'p> ResultCollector<'p> {
                 );
             }
         }
-        let reason = job.pending.error.clone();
-        self.defer(job, reason, delay).await
-    }
-
-    /// Returns the text to store in the error field of a message that waits for a rate or concurrency limit.
-    ///
-    /// The text overwrites the previous error. That error may start with a marker, which records that the message
-    /// arrived without an id or is a likely duplicate. We still need the marker, so we put it in front of `reason`.
-    fn wait_reason(&self, job: &Job, reason: String) -> String {
-        let Some(marker) = id_marker_to_keep(&job.pending) else {
-            return reason;
-        };
-        // Waiting messages with a marker are rare, so we seldom search the store for them. Signal that there is one
-        // now.
-        self.shard.marked_backlog_changed.send_replace(());
-        StoredError::marked(marker, &reason)
-    }
-
-    /// Hands a leased message to the main loop, which postpones many messages with one request.
-    fn postpone_in_batch(&mut self, job: &Job, reason: String, delay: Duration, next_consumer: NextConsumer) {
-        self.unsettled.extend(KeyPosition::of(job));
-        self.postponed.push(Postponed {
-            lease: job.message().lease(),
-            reason,
-            delay,
-            next_consumer,
-        });
+        self.defer(job, delay).await
     }
 
     /// Delays a message until the store may have free space.
@@ -394,8 +366,8 @@ impl<'p> ResultCollector<'p> {
         self.shard.health.space.warn(&job.pending, &job.span, error);
         let can_be_stored = self.parts.supports_pending() && !matches!(job.progress, Progress::Parked(_));
         if can_be_stored && !job.has_step_result() {
-            let reason = error_to_store(&job.pending, error);
-            return self.defer(job, reason, delay).await;
+            job.set_error(error);
+            return self.defer(job, delay).await;
         }
         if job.prefetch == Prefetch::Counted && self.shard.health.space.try_admit_probe(job.message().id) {
             job.prefetch = Prefetch::Exempt;
@@ -409,20 +381,13 @@ impl<'p> ResultCollector<'p> {
 
     /// Makes a message wait in the store for `delay`, without counting an attempt. If the store cannot keep messages,
     /// nacks the message instead.
-    async fn defer(&mut self, mut job: Job, reason: String, delay: Duration) -> Result<()> {
-        let inbox = &self.shard.inbox;
-        job.pending.error = reason;
-        match (inbox.store().pending(), job.origin) {
+    async fn defer(&mut self, job: Job, delay: Duration) -> Result<()> {
+        match (self.shard.inbox.store().pending(), job.origin) {
             (None, _) => self.finish_job(job, Reply::Nack(delay)),
             (Some(_), Origin::Broker(_)) => self.park(job, ParkReason::Postponed(delay)),
             (Some(_), Origin::Store) => {
-                let lease = [job.message().lease()];
-                let postpone = || for_consumers::postpone(inbox, &lease, &job.pending.error, delay);
-                match self.shard.health.retry(postpone).await? {
-                    0 => self.parts.counts.lost_lease(&job),
-                    _ => self.due_times.due.push(delay),
-                }
-                self.finish_job(job, Reply::None);
+                let attempts = job.message().attempt.saturating_sub(1);
+                self.end_lease(job, attempts, AfterUpdate::Due(delay)).await?;
             }
         }
         Ok(())
@@ -457,13 +422,16 @@ impl<'p> ResultCollector<'p> {
             _ if job.can_nack() => return self.finish_job(job, Reply::Nack(max_backoff)),
             Task::Park(ParkReason::Retry(delay)) => {
                 job.task = Task::Handle;
-                job.pending.message.attempt += 1;
-                job.span = job.message().span(&job.pending.group);
+                job.set_attempt(job.message().attempt + 1);
                 delay
             }
             Task::Park(ParkReason::Postponed(delay)) => {
                 job.task = Task::Handle;
                 delay
+            }
+            Task::Park(ParkReason::Throttled) => {
+                job.task = Task::Handle;
+                max_backoff
             }
             _ => max_backoff,
         };
@@ -474,6 +442,7 @@ impl<'p> ResultCollector<'p> {
         let Some(store) = self.shard.inbox.store().pending() else {
             return self.fail(job, &error, None).await;
         };
+        self.parts.note_source(&mut job);
         let park_reason = rescue::rescue(self.shard, store, &self.parts.counts, &mut job, error).await?;
         self.done(job, Done::Parked(park_reason));
         Ok(())

@@ -113,7 +113,7 @@ pub(super) async fn fail_before_steps(shard: &Shard, jobs: &mut [Job]) {
 /// We only know that the job is a duplicate because the original message has a record. That record could be purged
 /// while the job waits, and the job would then run.
 pub(super) async fn fail_before_waiting(shard: &Shard, job: &Job, decision: Decision) -> Decision {
-    let (Some(late_id), Decision::Backlog(..) | Decision::DelayInStore(..)) = (&job.late_id, &decision) else {
+    let (Some(late_id), Decision::Backlog) = (&job.late_id, &decision) else {
         return decision;
     };
     if !is_accepted_duplicate(&job.pending) && matches!(probe(shard, late_id).await, Ok(LateIdStatus::Recorded)) {

@@ -18,7 +18,7 @@ mod transaction;
 
 use inbox_core::Result;
 
-pub(crate) use self::apply::{DueTimes, NextConsumer, Postponed, ResultCollector, WorkerOutput};
+pub(crate) use self::apply::{DueTimes, ResultCollector, WorkerOutput};
 use self::calls::{Application, run_handlers};
 use self::phases::Worker;
 use crate::engine::parts::Parts;

@@ -55,11 +55,18 @@ impl<'p> Worker<'p> {
             if parts.options.step != StepMode::None && jobs.iter().any(|job| job.late_id.is_some()) {
                 Box::pin(duplicates::fail_before_steps(shard, &mut jobs)).await;
             }
-            let waiting = if parts.rate_limiter.is_some() || !parts.options.policies.concurrency_limits.is_empty() {
-                Box::pin(admission::admit(parts.rate_limiter.as_deref(), shard, &mut jobs)).await
+            let rates = parts.backlogs.rates.as_deref();
+            let mut waiting = if rates.is_some() || !parts.options.policies.limited_routes.is_empty() {
+                Box::pin(admission::admit(rates, shard, &mut jobs)).await
             } else {
                 Vec::new()
             };
+            // A job with a start mark has a batch of its own.
+            if let Some(job) = jobs.first_mut().filter(|job| job.start_mark.is_some()) {
+                if !Box::pin(admission::record_start(shard, job)).await? {
+                    waiting.extend(jobs.pop().map(|job| (job, Decision::Abandon)));
+                }
+            }
             let mut worker = Self {
                 parts,
                 shard,
@@ -84,7 +91,7 @@ impl<'p> Worker<'p> {
             job.exceeded_timeout = None;
             job.progress = match (&job.task, job.origin) {
                 (_, Origin::Broker(delivery)) if !self.parts.acks.is_current(delivery) => Progress::Revoked,
-                (Task::Fail(error) | Task::HandOff(error), _) => Progress::Failed(error.clone()),
+                (Task::Fail(error), _) => Progress::Failed(error.clone()),
                 _ => Progress::Untouched,
             };
         }
@@ -135,7 +142,11 @@ impl<'p> Worker<'p> {
             let mut tx =
                 transaction::begin_and_claim(self.shard, inbox, options, &commits.next, &mut self.jobs).await?;
             let lacks_step = |job: &Job| job.needs_preview() && matches!(job.progress, Progress::Claimed);
-            match transaction::park(inbox, &mut tx, &mut self.jobs).await {
+            let written = async {
+                transaction::park(self.parts, inbox, &mut tx, &mut self.jobs).await?;
+                transaction::write_outcomes(options, inbox, &mut tx, &self.jobs).await
+            };
+            match written.await {
                 // We skipped a step, but the key has been unblocked or the other claim rolled back since the preview.
                 Ok(()) if self.jobs.iter().any(lacks_step) => {
                     Err(transaction::roll_back(inbox, tx, Abort::Messages).await)
@@ -250,7 +261,7 @@ impl<'p> Worker<'p> {
         let mut applied = Ok(());
         for job in jobs {
             let decision = decide(&job, &context);
-            if let Some(limiter) = parts.rate_limiter.as_ref().filter(|_| has_not_run(&job)) {
+            if let Some(limiter) = parts.backlogs.rates.as_ref().filter(|_| has_not_run(&job)) {
                 limiter.refund(job.policy.as_deref()).await;
             }
             // Keep going after an error. A handler's own `COMMIT` may have recorded later messages without running

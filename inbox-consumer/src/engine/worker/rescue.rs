@@ -7,6 +7,7 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use inbox_core::for_consumers::queue::Lane;
 use inbox_core::{
     Claim, Delivery, Error, ErrorKind, Pending, PendingChange, PendingMessage, PendingState, Result, Revision,
     for_consumers,
@@ -14,7 +15,6 @@ use inbox_core::{
 
 use super::early_end::mark_aliases_processed;
 use crate::engine::counts::{LiveCounts, Reordering};
-use crate::engine::job::late_id::error_to_store;
 use crate::engine::job::{Job, Origin, ParkReason};
 use crate::engine::parts::Shard;
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
@@ -74,7 +74,8 @@ async fn park(shard: &Shard, store: &dyn Pending<Tx = AnyTx>, job: &mut Job, cau
     // write. A `Waiting` message could be processed by another consumer in between, and our second write would make it
     // run again.
     job.pending.state = PendingState::Dead;
-    job.pending.error = error_to_store(&job.pending, cause);
+    job.pending.lane = Lane::of(job.pending.priority()).to_string();
+    job.set_error(cause);
     // Whether an operator may already be able to see the message, and therefore to retry it.
     let may_be_visible = AtomicBool::new(cause.has_traces());
     let park = || async {

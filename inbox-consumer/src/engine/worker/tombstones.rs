@@ -34,7 +34,7 @@ pub(super) async fn check(options: &Options, shard: &Shard, jobs: &mut [Job]) ->
         job.origin != Origin::Store
             && matches!(
                 job.task,
-                Task::Handle | Task::Park(ParkReason::Suspect | ParkReason::Unattempted)
+                Task::Handle | Task::JoinBacklog | Task::Park(ParkReason::Suspect | ParkReason::Unattempted)
             )
             && is_tombstone(job.message())
             && (assumed(job).is_some() || own(job).is_some())

@@ -6,8 +6,9 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
+use inbox_core::for_consumers::queue::StartMark;
 use inbox_core::for_consumers::{self, is_early_end};
-use inbox_core::{Claim, Delivery, Error, ErrorKind, PendingMessage, PendingState, Result, Transactions};
+use inbox_core::{Claim, Delivery, Error, ErrorKind, PendingMessage, PendingState, Resolution, Result, Transactions};
 
 use super::duplicates;
 use super::guard::classify;
@@ -15,11 +16,10 @@ use super::id_collision::{resolve_mismatches, restore_collision_ids, restore_for
 use crate::broker::aliases;
 use crate::engine::job::conflicts::is_contention;
 use crate::engine::job::decision::TxOutcome;
-use crate::engine::job::late_id::error_to_store;
 use crate::engine::job::{Job, Origin, ParkReason, PayloadMatch, Progress, Task};
 use crate::engine::options::{Comparison, Options};
-use crate::engine::parts::Shard;
 use crate::engine::parts::commits::NextTransactions;
+use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::{AnyInbox, AnyTx, with_store_timeout};
 
 /// Why a transaction was not committed.
@@ -101,7 +101,8 @@ pub(super) async fn begin_and_claim(
             // During an earlier delivery, a handler ran its own `COMMIT` and left this message unfinished. Some of its
             // effects may be stored, so make it a dead letter instead of running it again.
             Err(error) if error.may_have_effects() => {
-                (job.task, job.pending.error) = (Task::Park(ParkReason::Dead), error_to_store(&job.pending, &error));
+                job.task = Task::Park(ParkReason::Dead);
+                job.set_error(&error);
                 Progress::Claimed
             }
             Err(error) if error.kind() == ErrorKind::PayloadMismatch => {
@@ -190,7 +191,7 @@ fn max_handler_timeout(options: &Options, jobs: &[Job]) -> Duration {
 ///
 /// - Jobs with [`Task::Park`], such as a message whose handler failed earlier.
 /// - Messages from the broker that must wait behind a stored message with the same ordering key.
-pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> Result<(), Abort> {
+pub(super) async fn park(parts: &Parts, inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> Result<(), Abort> {
     let Some(store) = inbox.store().pending() else {
         return Ok(());
     };
@@ -205,7 +206,7 @@ pub(super) async fn park(inbox: &AnyInbox, tx: &mut AnyTx, jobs: &mut [Job]) -> 
             _ => continue,
         };
         job.progress = Progress::Parked(reason);
-        rows.push(row(&job.pending, reason));
+        rows.push(row(parts, job, reason));
         parked.push(job);
     }
     if rows.is_empty() {
@@ -249,20 +250,59 @@ fn keys_to_check(jobs: &[Job]) -> Vec<String> {
 }
 
 /// Returns the pending row to store for a message, and the delay until it is due.
-fn row(message: &PendingMessage, reason: ParkReason) -> (PendingMessage, Duration) {
-    let attempts = message.message.attempt;
+fn row(parts: &Parts, job: &mut Job, reason: ParkReason) -> (PendingMessage, Duration) {
+    let attempts = job.message().attempt;
     let (state, attempts, delay) = match reason {
         ParkReason::Retry(delay) => (PendingState::Waiting, attempts, delay),
         ParkReason::Postponed(delay) => (PendingState::Waiting, attempts.saturating_sub(1), delay),
+        ParkReason::Throttled => (PendingState::Waiting, attempts.saturating_sub(1), Duration::ZERO),
         ParkReason::Dead => (PendingState::Dead, attempts, Duration::ZERO),
         ParkReason::InDoubt => (PendingState::Dead, 0, Duration::ZERO),
-        ParkReason::Suspect => (PendingState::Running, 0, Duration::ZERO),
-        ParkReason::Unattempted => (PendingState::Waiting, 0, Duration::ZERO),
+        ParkReason::Suspect | ParkReason::Unattempted => (PendingState::Waiting, 0, Duration::ZERO),
     };
-    let mut row = message.clone();
+    parts.note_source(job);
+    if reason == ParkReason::Suspect {
+        job.edit_notes(|notes| notes.mark = Some(StartMark::Started));
+    }
+    let mut row = job.pending.clone();
     row.state = state;
     row.message.attempt = attempts;
+    if matches!(
+        reason,
+        ParkReason::Retry(_) | ParkReason::Postponed(_) | ParkReason::Throttled
+    ) {
+        row.lane = parts.backlogs.lane_for(job).to_string();
+    }
     (row, delay)
+}
+
+/// Notes in a message's record that a failure handler finishes it, or that a stored message is ignored. Success writes
+/// nothing. Neither does an ignored delivery, because a consumer may ignore most of a stream.
+pub(super) async fn write_outcomes(
+    options: &Options,
+    inbox: &AnyInbox,
+    tx: &mut AnyTx,
+    jobs: &[Job],
+) -> Result<(), Abort> {
+    for job in jobs.iter().filter(|job| matches!(job.progress, Progress::Claimed)) {
+        let resolution = match &job.task {
+            Task::HandleFailure(error) => {
+                let mut notes = job.pending.read_notes();
+                notes.add_failure(job.message().attempt, &error.details());
+                Resolution::FailureHandled(notes.failures)
+            }
+            Task::Handle if job.origin == Origin::Store && options.ignores(job.message()) => Resolution::Ignored,
+            _ => continue,
+        };
+        Box::pin(for_consumers::record_resolution(
+            inbox,
+            tx,
+            job.message().id,
+            &resolution,
+        ))
+        .await?;
+    }
+    Ok(())
 }
 
 pub(super) fn claimed(jobs: &mut [Job]) -> Vec<&mut Job> {

@@ -497,7 +497,7 @@ impl<Tx: Send + 'static, State: Send + Sync + 'static> Handler<Tx> for Routes<Tx
         if let Some(problem) = self.config_error() {
             return Err(Error::new(ErrorKind::InvalidInput, problem));
         }
-        let policies = policies::of(self.table.iter().map(|(route, endpoint)| (route, endpoint.is_none())));
+        let policies = policies::of(self.table.iter().map(|(route, _)| route));
         let routes = self.table.iter();
         let keys = Keys {
             routes: routes

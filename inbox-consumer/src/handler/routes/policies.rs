@@ -1,27 +1,24 @@
 //! Turns the settings of routes into the [`Policies`] of their consumer.
 
-use std::num::NonZeroU32;
 use std::sync::Arc;
 
 use inbox_core::Message;
+use inbox_core::for_consumers::queue::Owner;
 
 use super::candidate::Candidate;
 use super::route::Route;
-use crate::engine::options::policy::{ConcurrencyLimit, Overrides, Policy};
+use crate::engine::options::policy::{ConcurrencyLimit, LimitedRoute, Overrides, Policy};
 use crate::engine::options::rate::Rate;
 use crate::engine::options::{Policies, Selector};
 use crate::stored_texts::shared_scope;
 
-/// Collects the routes' policies. Each route comes with whether it is ignored. Fails if two routes share a rate limit
-/// but specify different rates.
-pub(super) fn of<'r>(routes: impl Iterator<Item = (&'r Route, bool)>) -> Result<Policies, String> {
+/// Collects the routes' policies. Fails if two routes share a rate limit but specify different rates.
+pub(super) fn of<'r>(routes: impl Iterator<Item = &'r Route>) -> Result<Policies, String> {
     let mut policies = Policies::default();
     let mut table = Vec::new();
-    for (route, is_ignored) in routes {
+    for route in routes {
         let policy = add(&mut policies, route)?;
-        if !is_ignored {
-            policies.routes.push(policy.clone());
-        }
+        policies.route_names.push(route.name().as_str().into());
         table.push((route.clone(), policy));
     }
     if table.iter().any(|(_, policy)| policy.is_some()) {
@@ -39,15 +36,14 @@ fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, St
         overrides: route.overrides,
         concurrency_limit: None,
         rate_limit: None,
+        limited_route: None,
         has_step: route.has_step,
         has_failure_handler: route.has_failure_handler,
     };
-    if let Some(max_running) = route.concurrency {
+    let concurrency = route.concurrency.map(|max| Arc::new(ConcurrencyLimit::new(max)));
+    if let Some(limit) = &concurrency {
         policy.concurrency_limit = Some(policies.concurrency_limits.len());
-        policies.concurrency_limits.push(ConcurrencyLimit {
-            max_running,
-            reason: route.name().concurrency_reason(),
-        });
+        policies.concurrency_limits.push(Arc::clone(limit));
     }
     if let Some(rate) = route.rate {
         let scope = match &route.limit_name {
@@ -56,11 +52,17 @@ fn add(policies: &mut Policies, route: &Route) -> Result<Option<Arc<Policy>>, St
         };
         policy.rate_limit = Some(add_limit(&mut policies.rate_limits, scope, rate)?);
     }
+    if concurrency.is_some() || policy.rate_limit.is_some() {
+        policy.limited_route = Some(policies.limited_routes.len());
+        policies.limited_routes.push(LimitedRoute {
+            owner: Owner::route(route.name().as_str()),
+            concurrency,
+            rate_limit: policy.rate_limit,
+        });
+    }
     policies.max_timeout = policies.max_timeout.max(route.overrides.handler_timeout);
-    policies.has_single_attempt_route |= route.overrides.attempts == Some(NonZeroU32::MIN);
     let is_default = policy.overrides == Overrides::default()
-        && policy.concurrency_limit.is_none()
-        && policy.rate_limit.is_none()
+        && policy.limited_route.is_none()
         && !policy.has_step
         && !policy.has_failure_handler;
     Ok((!is_default).then(|| Arc::new(policy)))

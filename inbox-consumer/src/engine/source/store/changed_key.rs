@@ -6,7 +6,7 @@
 use inbox_core::store::internal::cut_text;
 use inbox_core::stored_ordering_key;
 
-use super::unknown_type::is_enqueued;
+use super::skips::is_enqueued;
 use crate::engine::job::{BatchLimit, Job, Task};
 use crate::engine::options::Options;
 use crate::panics::{Callback, catch_panic};

@@ -1,76 +1,117 @@
-//! [`Intake`]: turns a message dequeued from the store into a job.
+//! [`Intake`]: turns a message dequeued from the store into a job, or into a move to another lane.
 
 use std::time::Duration;
 
+use inbox_core::for_consumers::queue::{Notes, StartMark};
 use inbox_core::for_consumers::timers::Slot;
 use inbox_core::store::internal::cut_text;
 use inbox_core::uuid::Uuid;
-use inbox_core::{Error, ErrorKind, PendingMessage, PendingState};
+use inbox_core::{Error, ErrorKind, PendingMessage, PendingState, Update};
 
-use super::crashes::{Verdict, crash_verdict, was_already_dead};
-use super::unknown_type::UnknownTypes;
+use super::crashes::{Verdict, verdict};
+use super::skips::{Skip, Skips};
 use crate::engine::job::failure::FinalFailure;
 use crate::engine::job::log::WarningBudget;
-use crate::engine::job::{Job, JobState, Origin, Task, WaitLocation};
-use crate::engine::options::Sources;
+use crate::engine::job::{BatchLimit, Job, JobState, Origin, Task};
+use crate::engine::options::{Sources, StepMode};
 use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
 use crate::engine::source::sharding::shard_of;
-use crate::engine::worker::{NextConsumer, Postponed, duplicates};
+use crate::engine::worker::duplicates;
 
 /// The minimum interval between log lines about takeovers. One crash can leave thousands of messages behind.
 const TAKEOVER_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(super) struct Intake<'p> {
     parts: &'p Parts,
-    pub(super) unknown_types: UnknownTypes,
+    skips: Skips,
     late_id_warnings: WarningBudget,
     takeover_logs: LogThrottle,
 }
 
 pub(super) enum IntakeResult {
-    Job(Job),
-    /// The message's last attempt was interrupted, probably by a crash. It goes straight back to the store, with a note
-    /// about the interruption in its error.
-    ///
-    /// A dequeue returns such a message by itself, so we hold no later message with its key that could overtake it.
-    Interrupted(Postponed),
+    Run(Job),
+    /// The job belongs in another lane. It goes straight back to the store with this update, and needs no worker.
+    Move(Job, Update),
 }
 
 impl<'p> Intake<'p> {
     pub(super) fn new(parts: &'p Parts) -> Self {
         Self {
             parts,
-            unknown_types: UnknownTypes::default(),
+            skips: Skips::default(),
             late_id_warnings: WarningBudget::new(),
             takeover_logs: LogThrottle::default(),
         }
     }
 
-    pub(super) fn receive(&mut self, shard: usize, mut pending: PendingMessage) -> IntakeResult {
-        let options = &self.parts.options;
+    /// `is_full` is whether the dequeue returned as many messages as requested.
+    pub(super) fn receive(&mut self, shard: usize, mut pending: PendingMessage, is_full: bool) -> IntakeResult {
+        let (parts, options) = (self.parts, &self.parts.options);
+        let (attempts, mut notes) = (pending.message.attempt, pending.read_notes());
         pending.blocks_key = options.blocks_keys && pending.ordering_key.is_some() && !is_recurring_run(&pending);
+        pending.message.attempt = attempts.saturating_add(1);
         let mut job = JobState::new(pending, Origin::Store, options.store_batch());
         job.shard = shard;
-        self.log_takeover(&job);
-        duplicates::find_late_id(self.parts, &mut job, &mut self.late_id_warnings);
+        if job.pending.state == PendingState::Running {
+            self.log_takeover(&job);
+            notes.mark = notes.mark.or(options.counts_crashes.then_some(StartMark::Watched));
+        }
+        if notes.mark.is_some() {
+            self.keep_on_release(&job, attempts, &notes);
+        }
+
+        match self.skips.check(parts, &job, &notes) {
+            Some(Skip::Move(update)) => return IntakeResult::Move(job, update),
+            Some(Skip::Expired(error)) => job.task = Task::Fail(error),
+            None => {}
+        }
+        duplicates::find_late_id(parts, &mut job, &mut self.late_id_warnings);
         job.policy = options.policy_for(job.message());
         if let Err(error) = self.check_shard(&job) {
             job.task = Task::Fail(error);
-        } else if let Some(task) = self.unknown_types.task(options, &job) {
-            job.task = task;
-        } else if options.counts_crashes {
-            return self.apply_crash_verdict(job);
         }
-        IntakeResult::Job(job)
+        if !matches!(job.task, Task::Handle) {
+            return IntakeResult::Run(job);
+        }
+        let is_leased_step = options.step_for(job.policy.as_deref()) == StepMode::Leased;
+        let verdict = verdict(
+            notes.mark,
+            attempts,
+            job.retry(options.retry).attempts(),
+            is_leased_step,
+        );
+        if let Verdict::Run(..) = verdict {
+            parts.backlogs.receive(&mut job);
+            // A retry or a delayed job waits outside its tenant's lane. If the dequeue was full, there may be a flood
+            // of them.
+            let needs_tenant = is_full && notes.tenant.is_some() && job.pending.read_lane().tenant.is_empty();
+            // Moving would hide a likely duplicate, so a worker has to check that first.
+            let may_move = job.late_id.is_none();
+            if may_move && (needs_tenant && parts.drain.is_none() || parts.backlogs.is_ahead_of(&job)) {
+                let update = parts.move_to_own_lane(&job);
+                return IntakeResult::Move(job, update);
+            }
+        }
+        if verdict != Verdict::Run(job.message().attempt, None) {
+            self.keep_on_release(&job, attempts, &notes);
+            self.apply_verdict(&mut job, verdict, attempts);
+        }
+        IntakeResult::Run(job)
+    }
+
+    /// Makes sure that the job gets these values if it goes back to the store unstarted. That undoes a recorded start,
+    /// and keeps the knowledge that the job's previous lease had expired.
+    fn keep_on_release(&self, job: &Job, attempts: u32, notes: &Notes) {
+        let release = Update::release(job.message().lease());
+        let leases = &self.parts.shards[job.shard].leases;
+        leases.set_release(release.attempts(attempts).notes(notes.to_json()));
     }
 
     /// Logs that we dequeued a message whose lease had expired. That does not prove a crash, because the previous
     /// holder may only have stalled or lost its connection.
     fn log_takeover(&self, job: &Job) {
-        // A message that is suspected of causing crashes is stored as `Running` before anyone has leased it.
-        let had_lease = job.pending.state == PendingState::Running && job.message().attempt > 1;
-        if had_lease && self.takeover_logs.allows(TAKEOVER_LOG_INTERVAL) {
+        if self.takeover_logs.allows(TAKEOVER_LOG_INTERVAL) {
             tracing::info!(
                 group = %job.pending.group,
                 message_id = &*cut_text(&job.message().original_id),
@@ -82,54 +123,37 @@ impl<'p> Intake<'p> {
         }
     }
 
-    fn apply_crash_verdict(&self, mut job: Job) -> IntakeResult {
-        let options = &self.parts.options;
-        let attempts = job.retry(options.retry).attempts();
-        let is_last_lease = options.is_leased() && job.message().attempt == attempts;
-        match crash_verdict(&job.pending, attempts, options.is_leased()) {
-            Verdict::Run | Verdict::RunAgain if is_last_lease => job.wait_location = WaitLocation::Store,
-            Verdict::Run => {}
-            Verdict::RunAgain => job.wait_location = WaitLocation::Process,
-            Verdict::RunAlone => {
-                job.wait_location = WaitLocation::Process;
-                job.isolate();
+    fn apply_verdict(&self, job: &mut Job, verdict: Verdict, attempts: u32) {
+        job.set_attempt(if let Verdict::Run(attempt, _) = verdict {
+            attempt
+        } else {
+            attempts
+        });
+        if let Verdict::Run(_, mark) = verdict {
+            job.start_mark = mark;
+        } else {
+            let text = format!(
+                "the last attempt did not finish; the process may have crashed. {}",
+                job.pending.error
+            );
+            let error = Error::new(ErrorKind::Handler, text);
+            if verdict == Verdict::Dead || !job.may_handle_failure() {
+                job.task = Task::Fail(error);
+                return;
             }
-            Verdict::MarkInterrupted => {
-                // With leased steps (pre-transaction hooks), the attempt limit is strict. The same crash may have left
-                // another message with only its last attempt. That message must run alone, and a second crash while it
-                // waits would use up the attempt. Delay this message so that the other runs first. After one renewal
-                // interval, all leases of the crashed process have expired.
-                let delay = if options.is_leased() {
-                    self.parts.shards[job.shard].leases.renewal_interval()
-                } else {
-                    Duration::ZERO
-                };
-                return IntakeResult::Interrupted(Postponed {
-                    lease: job.message().lease(),
-                    reason: job.stored_error().with_interruption(),
-                    delay,
-                    next_consumer: NextConsumer::Any,
-                });
-            }
-            Verdict::Dead => {
-                let previous_error = job.stored_error().without_interruption();
-                let text = format!("the last attempt did not finish; the process may have crashed. {previous_error}");
-                let error = Error::new(ErrorKind::Handler, text);
-                if job.may_handle_failure() && !was_already_dead(&job.pending, attempts, options.is_leased()) {
-                    self.parts.counts.failed(&job, &error);
-                    job.switch_to_failure_handler(FinalFailure {
-                        error,
-                        was_interrupted: true,
-                    });
-                    // The failure handler decodes the same payload, so it may crash the process too.
-                    job.wait_location = WaitLocation::Process;
-                    job.isolate();
-                } else {
-                    job.task = Task::Fail(error);
-                }
-            }
+            self.parts.counts.failed(job, &error);
+            job.switch_to_failure_handler(FinalFailure {
+                error,
+                was_interrupted: true,
+            });
+            job.start_mark = Some(StartMark::Final);
         }
-        IntakeResult::Job(job)
+        // In a batch, a crash in an earlier handler would count against this job, which never started.
+        job.batch_limit = BatchLimit::AtMost(1);
+        // A failure handler decodes the same payload, so it may crash the process too.
+        if matches!(job.start_mark, Some(StartMark::Alone | StartMark::Final)) {
+            job.isolate();
+        }
     }
 
     /// Fails if the message is stored in a different shard than the shard function now selects.

@@ -5,18 +5,16 @@ mod changed_key;
 mod crashes;
 mod intake;
 mod key_fairness;
+mod lanes;
 mod notification_backoff;
 mod offers;
 mod polling;
-mod postpone_batcher;
-mod read_ahead;
-mod refill;
 mod requests;
+mod returns;
+mod skips;
 mod take_size;
-mod unknown_type;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
+use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -24,37 +22,29 @@ use futures_util::stream::{self, BoxStream, FuturesUnordered, SelectAll};
 use futures_util::{StreamExt, TryFutureExt};
 use inbox_core::for_consumers::{self, Wakeup};
 use inbox_core::store::internal::Offer;
-use inbox_core::{Lease, PendingState, Result, Take};
+use inbox_core::{PendingState, Result, Take, Update};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use self::intake::{Intake, IntakeResult};
 use self::key_fairness::KeyFairness;
-use self::notification_backoff::{MAX_BACKOFF, WorkerState};
+use self::notification_backoff::WorkerState;
 use self::offers::Offers;
 use self::polling::{Polling, TakeResult, TakeTrigger};
-use self::postpone_batcher::PostponeBatcher;
-use self::read_ahead::ReadAhead;
-use self::refill::Refill;
-use self::requests::Taken;
-pub(crate) use self::requests::{listen_loop, release};
+use self::requests::Dequeued;
+pub(crate) use self::requests::{give_back, listen_loop};
+use self::returns::Returns;
 use self::take_size::TakeSize;
-use crate::engine::job::{BatchLimit, Job};
+use crate::engine::job::Job;
 use crate::engine::options::StepMode;
 use crate::engine::parts::Parts;
-use crate::engine::scheduler::{
-    Batch, ConcurrencyLimiter, DrainingKeys, FinishedBatch, KeyPosition, Load, Scheduler, Source,
-};
-use crate::engine::worker::{DueTimes, NextConsumer, WorkerOutput};
-
-/// The prefetch byte limit is split among this many dequeues. If one dequeue could use up the whole limit, the next
-/// could not run while the workers process those messages.
-const TAKES_PER_BYTE_LIMIT: usize = 4;
+use crate::engine::scheduler::{Batch, DrainingKeys, FinishedBatch, KeyPosition, Load, Scheduler, Source};
+use crate::engine::worker::{DueTimes, WorkerOutput};
 
 /// How long surplus messages may wait for a worker before we return them to the store.
 ///
-/// To skip past many throttled messages, we dequeue more than the workers can handle, expecting to postpone most of
-/// them. If the messages turn out to be runnable and slow, they would sit here while other consumers could run them.
+/// To get past a flood, we dequeue more than the workers can handle, expecting to move most of the messages to other
+/// lanes. If the messages turn out to be runnable and slow, they would sit here while other consumers could run them.
 const OVERSIZED_TAKE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A store may end a dequeue early once it has picked a payload larger than this. A short result with such a payload
@@ -67,22 +57,14 @@ pub(crate) struct StoreSource<'p> {
     pub(crate) offers: Offers,
     take_size: TakeSize,
     intake: Intake<'p>,
-    postponements: PostponeBatcher,
-    read_ahead: ReadAhead<'p>,
+    /// By shard index.
+    returns: Vec<Returns>,
     /// When to release the unstarted messages of a dequeue that exceeded the scheduler's capacity.
     oversized_take_deadline: Option<Instant>,
     key_fairness: KeyFairness,
-    /// The number of messages that are being released, for each shard.
-    releasing: Vec<usize>,
-    /// The shard and lease of the latest message that had to run alone because it may cause crashes.
-    suspect: Option<(usize, Lease)>,
-    requests: FuturesUnordered<BoxFuture<'p, Result<Event<'p>>>>,
-    /// One [`Refill`] per concurrency limit, which wakes the messages that wait in the store for that limit. A `Refill`
-    /// leaves this list while its request is in flight.
-    refills: Vec<Refill<'p>>,
+    requests: FuturesUnordered<BoxFuture<'p, Result<Event>>>,
     wakeups: SelectAll<BoxStream<'static, Wakeup>>,
-    /// Whether a dequeue is in flight. We send one at a time, because a dequeue may return a message that is suspected
-    /// of crashing the process. We must then stop dequeuing until that message is done.
+    /// Whether a dequeue is in flight. We send one at a time, because each result determines the next quotas.
     is_taking: bool,
     /// The shard that the next dequeue tries first.
     next_shard: usize,
@@ -90,27 +72,19 @@ pub(crate) struct StoreSource<'p> {
     stalled: BTreeSet<usize>,
 }
 
-pub(crate) enum Event<'p> {
-    Taken(Take, TakeTrigger, Taken, DrainingKeys),
+pub(crate) enum Event {
+    Taken(Take, TakeTrigger, Dequeued, DrainingKeys),
     /// A shard whose dequeue had failed has responded again.
-    Recovered(Taken),
-    /// Messages are back in the store.
-    Returned(DueTimes),
-    /// A request to postpone messages has finished. Holds the shard's index, when the messages become due again, and
-    /// their delay if they are meant for another instance.
-    Postponed(usize, DueTimes, Option<Duration>),
-    Released {
-        shard: usize,
-        messages: usize,
-    },
+    Recovered(Dequeued),
+    /// A worker's follow-up has finished.
+    FollowedUp(DueTimes),
+    /// Unstarted messages are back in the shard with this index.
+    Returned(usize, Vec<Update>),
     /// This process has enqueued a message.
     LocalWakeup(Wakeup),
     /// The store sent a notification about a new message.
     Notified,
     Offered(Offer),
-    /// A request to wake messages that wait in the store for a concurrency limit has finished. The number is how many
-    /// messages were requested but not found.
-    Refilled(Refill<'p>, usize),
 }
 
 impl<'p> StoreSource<'p> {
@@ -127,14 +101,10 @@ impl<'p> StoreSource<'p> {
             offers: Offers::default(),
             take_size: TakeSize::new(&parts.options),
             intake: Intake::new(parts),
-            postponements: PostponeBatcher::new(parts.shards.len()),
-            read_ahead: ReadAhead::new(parts),
+            returns: parts.shards.iter().map(|_| Returns::default()).collect(),
             oversized_take_deadline: None,
             key_fairness: KeyFairness::default(),
-            releasing: vec![0; parts.shards.len()],
-            suspect: None,
             requests: FuturesUnordered::new(),
-            refills: Refill::all(parts),
             wakeups: wakeups.map(|shard| stream::unfold(shard, next).boxed()).collect(),
             is_taking: false,
             next_shard: 0,
@@ -144,7 +114,7 @@ impl<'p> StoreSource<'p> {
 
     /// Returns whether the store had no due message, and none is known to have become due since.
     pub(crate) fn is_drained(&self, now: Instant) -> bool {
-        !self.has_requests() && self.polling.is_idle(now)
+        !self.has_requests() && self.polling.is_idle(now) && !self.parts.backlogs.has_work_soon()
     }
 
     pub(crate) fn has_requests(&self) -> bool {
@@ -162,7 +132,7 @@ impl<'p> StoreSource<'p> {
             return None;
         }
         if self.oversized_take_deadline.take_if(|end| *end <= now).is_some() && self.capacity(scheduler).messages == 0 {
-            self.release_unstarted(scheduler);
+            self.release_all(scheduler.remove_unstarted());
         }
         let draining = scheduler.draining();
         let workers = match scheduler.idle_workers() {
@@ -170,13 +140,17 @@ impl<'p> StoreSource<'p> {
             _ if scheduler.limiter.is_any_full() => WorkerState::AtConcurrencyLimit,
             _ => WorkerState::SomeIdle,
         };
-        // If this process enqueues many jobs that only other instances can run, offers would make us dequeue every such
-        // job first, and we hand only a few per second back promptly.
-        let may_lack_route = self.intake.unknown_types.are_frequent(now);
-        let can_start = is_active && workers == WorkerState::SomeIdle && !self.polling.is_quiet(now) && !may_lack_route;
-        let for_offer = self.offers.needs_take(can_start).then_some((now, TakeTrigger::Hint));
-        let next = (!self.has_suspect(now)).then(|| for_offer.unwrap_or_else(|| self.polling.next_take(workers, now)));
-        match self.limit(scheduler).filter(|_| is_active).zip(next) {
+        let can_start = is_active && workers == WorkerState::SomeIdle && !self.polling.is_quiet(now);
+        let backlogs = &self.parts.backlogs;
+        backlogs.retain_shards(|shard| self.is_usable(shard));
+        let next = if self.offers.needs_take(can_start) || backlogs.can_dequeue() {
+            (now, TakeTrigger::Hint)
+        } else {
+            self.polling.next_take(workers, now)
+        };
+        let capacity = self.capacity(scheduler);
+        let take = (self.take_size).next(&self.parts.options, scheduler, capacity, backlogs.consumer_room());
+        match take.filter(|_| is_active).map(|take| (take, next)) {
             Some((take, (time, trigger))) if time <= now => {
                 self.polling.record_take_start(now);
                 self.offers.record_take_start();
@@ -190,25 +164,8 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    /// Wakes messages that wait in the store because their route was at its concurrency limit. For each limit that has
-    /// spare capacity again, starts a request that makes some of those messages due now.
-    pub(crate) fn refill(&mut self, limiter: &mut ConcurrencyLimiter, now: Instant) {
-        for mut refill in mem::take(&mut self.refills) {
-            let capacity = limiter.spare_capacity(refill.limit_index, now);
-            if !refill.is_wanted(&capacity, now) {
-                self.refills.push(refill);
-                continue;
-            }
-            limiter.record_refill_start(refill.limit_index, capacity.messages, now);
-            self.requests.push(Box::pin(async move {
-                let (refill, shortfall) = refill.run(capacity.messages).await;
-                Ok(Event::Refilled(refill, shortfall))
-            }));
-        }
-    }
-
     /// Waits for the next event. During shutdown, only waits for requests that are already in flight. Cancel safe.
-    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event<'p>>> {
+    pub(crate) async fn next(&mut self, is_running: bool) -> Option<Result<Event>> {
         tokio::select! {
             biased;
             Some(event) = self.requests.next() => Some(event),
@@ -220,57 +177,50 @@ impl<'p> StoreSource<'p> {
     }
 
     /// Handles an event from [`next`](Self::next). Dequeued messages go to the scheduler as jobs.
-    pub(crate) fn receive(&mut self, event: Event<'p>, scheduler: &mut Scheduler) {
+    pub(crate) fn receive(&mut self, event: Event, scheduler: &mut Scheduler) {
         let (parts, now) = (self.parts, Instant::now());
         match event {
             Event::Taken(take, trigger, mut taken, draining) => {
                 self.is_taking = false;
                 for shard in taken.failed.drain(..).filter(|shard| self.stalled.insert(*shard)) {
-                    let request = requests::take_after_outage(parts, shard, take);
+                    let request = requests::take_after_outage(parts, shard, take.clone());
                     self.requests.push(Box::pin(request.map_ok(Event::Recovered)));
                 }
-                let are_shards_up =
-                    self.stalled.is_empty() && parts.shards.iter().all(|shard| shard.health.is_available());
-                let was_offered = self.offers.record_take_result(&taken.messages, are_shards_up);
-                let result = self.classify_take(take, &taken, scheduler);
+                let has_seen_all = !taken.has_named_lanes && self.stalled.is_empty() && parts.are_shards_available();
+                let was_offered = self.offers.record_take_result(&taken.messages, has_seen_all);
+                let result = self.classify_take(&take, &taken, scheduler);
                 self.polling.set_latest_enqueue(requests::latest_enqueue(parts));
                 self.polling.record_take_result(trigger, result, was_offered, now);
-                self.next_shard = taken.shard + 1;
-                if taken.messages.is_empty() {
-                    self.postponements.reset_take_size();
+                if taken.needs_another {
+                    self.poll_now(now);
                 }
-                let is_full = taken.messages.len() == take.limit as usize;
-                self.add(taken, is_full, scheduler);
+                self.next_shard = taken.shard + 1;
+                self.add(taken, take.limit as usize, scheduler);
                 scheduler.resume(draining);
             }
             Event::Recovered(taken) => {
                 self.stalled.remove(&taken.shard);
-                self.polling.add_due_times(DueTimes::now(), now);
-                self.add(taken, false, scheduler);
+                self.poll_now(now);
+                self.add(taken, usize::MAX, scheduler);
             }
-            Event::Returned(due_times) => self.polling.add_due_times(due_times, now),
-            Event::Postponed(shard, due_times, handover_delay) => {
-                // Instances that lose a race for a message poll again after `MAX_BACKOFF` anyway.
-                if let Some(delay) = handover_delay.filter(|delay| *delay < MAX_BACKOFF) {
-                    self.hand_over(delay);
+            Event::FollowedUp(due_times) => self.polling.add_due_times(due_times, now),
+            Event::Returned(shard, updates) => {
+                let lanes: BTreeSet<&str> = updates.iter().filter_map(|update| update.lane.as_deref()).collect();
+                for lane in &lanes {
+                    parts.record_due_job(shard, lane);
                 }
-                self.polling.add_due_times(due_times, now);
-                self.postponements.record_response(shard);
-                self.postpone_next_batch(shard);
-            }
-            Event::Released { shard, messages } => {
-                self.releasing[shard] -= messages;
-                self.polling.add_due_times(DueTimes::now(), now);
+                if lanes.iter().any(|lane| parts.has_skipped(lane)) {
+                    self.hand_over(now);
+                }
+                self.poll_now(now);
+                self.returns[shard].record_response();
+                self.send_returns();
             }
             Event::LocalWakeup(wakeup) => self.polling.wake(wakeup, now),
             Event::Notified => self.polling.notify(now),
             Event::Offered(offer) => {
                 self.polling.record_offer(now);
                 self.offers.receive(offer);
-            }
-            Event::Refilled(refill, shortfall) => {
-                scheduler.limiter.record_refill_end(refill.limit_index, shortfall);
-                self.refills.push(refill);
             }
         }
     }
@@ -281,43 +231,37 @@ impl<'p> StoreSource<'p> {
         let WorkerOutput {
             finished,
             mut due_times,
-            postponed,
+            moved,
             follow_up,
         } = output;
-        self.read_ahead.record_requeued(&finished.requeued);
         if finished.reservation.source == Source::Store {
             // Dequeue again right away if more messages may be due. Finishing a message unblocks the next one with the
             // same ordering key. Also, unless the last dequeue showed that notifications work, new messages may have
             // arrived unnoticed.
-            if finished.reservation.has_keys() || !postponed.is_empty() || !self.polling.has_won_race() {
+            if finished.reservation.has_keys() || !self.polling.has_won_race() {
                 due_times.due.push(Duration::ZERO);
             }
             // The slower the batches, the fewer messages we dequeue at once. A batch that had a transaction conflict
             // looks slow only because of its backoff, so ignore its duration. Otherwise, we would send more, smaller
             // dequeues to a store that is already contended.
-            if postponed.is_empty() && !finished.requeued.iter().any(|job| job.conflicts.has_any()) {
+            if moved.is_empty() && !finished.requeued.iter().any(|job| job.conflicts.has_any()) {
                 self.take_size.record_batch_duration(finished.elapsed);
-                self.postponements.record_run();
             }
         }
-        for message in postponed {
-            if message.next_consumer == NextConsumer::Another {
-                self.polling.jitter_next_poll(Instant::now());
-            }
-            self.postponements.add(finished.reservation.shard, message);
+        for update in moved {
+            self.returns[finished.reservation.shard].push(update);
         }
-        self.postpone_next_batch(finished.reservation.shard);
         if due_times.quiet.is_some_and(|quiet| !quiet.is_zero()) {
-            self.hand_over(Duration::ZERO);
+            self.hand_over(Instant::now());
         }
         self.polling.add_due_times(due_times, Instant::now());
         if let Some(follow_up) = follow_up {
-            self.requests.push(Box::pin(follow_up.map_ok(Event::Returned)));
+            self.requests.push(Box::pin(follow_up.map_ok(Event::FollowedUp)));
         }
         self.release_all(scheduler.finish(finished));
     }
 
-    /// Returns a batch's messages to the store without running them or counting an attempt. Later messages with the
+    /// Returns a batch's messages to the store without running them. Later messages with the
     /// same ordering keys go back too, so that they do not run out of order.
     pub(crate) fn release_batch(&mut self, Batch { jobs, reservation }: Batch, scheduler: &mut Scheduler) {
         let mut finished = FinishedBatch::new(reservation, Duration::ZERO);
@@ -326,78 +270,42 @@ impl<'p> StoreSource<'p> {
         self.release_all(jobs.into_iter().chain(followers));
     }
 
-    /// Notifies the other instances after `delay`, when messages that we cannot process are due again.
-    fn hand_over(&mut self, delay: Duration) {
-        let Some(notify_all) = self.offers.handover() else {
-            return;
-        };
-        self.polling.expect_handover(Instant::now() + delay);
-        self.requests.push(Box::pin(async move {
-            sleep(delay).await;
+    /// Notifies the other instances of messages that we cannot process.
+    fn hand_over(&mut self, now: Instant) {
+        if let Some(notify_all) = self.offers.handover() {
+            self.polling.expect_handover(now);
             notify_all();
-            Ok(Event::Returned(DueTimes::default()))
-        }));
-    }
-
-    fn release_unstarted(&mut self, scheduler: &mut Scheduler) {
-        let unstarted = scheduler.remove_unstarted();
-        if !unstarted.is_empty() {
-            self.postponements.reset_take_size();
-            self.release_all(unstarted);
         }
     }
 
+    /// Returns unstarted jobs to their lanes.
     fn release_all(&mut self, jobs: impl IntoIterator<Item = Job>) {
-        let mut by_shard: BTreeMap<usize, Vec<Lease>> = BTreeMap::new();
         for job in jobs {
-            by_shard.entry(job.shard).or_default().push(job.message().lease());
+            let update = self.parts.shards[job.shard].leases.release_of(job.message().lease());
+            self.returns[job.shard].push(update);
         }
-        for (shard, leases) in by_shard {
-            let messages = leases.len();
-            self.releasing[shard] += messages;
-            let released = release(&self.parts.shards[shard], leases);
-            self.requests
-                .push(Box::pin(released.map_ok(move |()| Event::Released { shard, messages })));
+        self.send_returns();
+    }
+
+    fn send_returns(&mut self) {
+        for ((shard_index, returns), shard) in self.returns.iter_mut().enumerate().zip(&self.parts.shards) {
+            if let Some(updates) = returns.next() {
+                self.requests.push(Box::pin(async move {
+                    give_back(shard, &updates).await?;
+                    Ok(Event::Returned(shard_index, updates))
+                }));
+            }
         }
     }
 
     fn capacity(&self, scheduler: &Scheduler) -> Load {
-        let mut capacity = scheduler.remaining_capacity(Source::Store, 2 * self.take_size.extra());
-        capacity.messages = capacity.messages.saturating_sub(self.returning_count());
-        capacity
+        let shards = self.returns.iter().zip(&self.parts.shards);
+        let available = shards.filter(|(_, shard)| shard.health.is_available());
+        (self.take_size).capacity(scheduler, available.map(|(returns, _)| returns.count()).sum())
     }
 
-    /// Returns the parameters of the next dequeue, or `None` if there is too little capacity to justify the round
-    /// trips.
-    fn limit(&self, scheduler: &Scheduler) -> Option<Take> {
-        let options = &self.parts.options;
-        let capacity = self.capacity(scheduler);
-        let size = options.take_size().saturating_add(self.take_size.extra());
-        let min_take = if scheduler.has_ready_jobs_from(Source::Store) {
-            size.div_ceil(2)
-        } else {
-            1
-        };
-        let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
-        // Request enough messages for all idle workers at once. Only one dequeue is in flight at a time, so with a
-        // separate dequeue for each worker, most workers would sit waiting.
-        let for_idle_workers = scheduler.idle_workers().saturating_mul(options.store_batch());
-        let to_run = capacity.messages.min(size.max(for_idle_workers));
-        let take = Take::new(count(to_run.max(self.skip_size())), options.lease)
-            .per_key(count(options.store_batch()))
-            .bytes(capacity.bytes.min(options.prefetch_bytes / TAKES_PER_BYTE_LIMIT))
-            .isolates_interrupted(options.counts_crashes);
-        (capacity.messages >= min_take && capacity.bytes > 0).then_some(take)
-    }
-
-    /// Returns how many messages to dequeue in order to skip past those that cannot run yet.
-    fn skip_size(&self) -> usize {
-        if self.parts.options.has_single_attempt_leases() {
-            // A crash would dead-letter every message that we have dequeued.
-            0
-        } else {
-            self.postponements.take_size().max(self.read_ahead.take_size())
-        }
+    fn is_usable(&self, shard: usize) -> bool {
+        self.parts.shards[shard].health.is_available() && !self.stalled.contains(&shard)
     }
 
     fn send_take(&mut self, take: Take, trigger: TakeTrigger, draining: DrainingKeys) {
@@ -405,26 +313,28 @@ impl<'p> StoreSource<'p> {
         self.is_taking = true;
         let count = parts.shards.len();
         let shards = (0..count).map(|offset| (self.next_shard + offset) % count);
-        let is_usable = |shard: &usize| parts.shards[*shard].health.is_available() && !self.stalled.contains(shard);
-        let request = requests::take(parts, shards.filter(is_usable).collect(), take);
-        self.requests.push(Box::pin(
-            request.map_ok(move |taken| Event::Taken(take, trigger, taken, draining)),
-        ));
+        let shards = shards.filter(|shard| self.is_usable(*shard)).collect();
+        self.requests.push(Box::pin(async move {
+            let taken = requests::take(parts, shards, &take).await?;
+            Ok(Event::Taken(take, trigger, taken, draining))
+        }));
     }
 
-    fn classify_take(&self, take: Take, taken: &Taken, scheduler: &Scheduler) -> TakeResult {
+    fn classify_take(&self, take: &Take, taken: &Dequeued, scheduler: &Scheduler) -> TakeResult {
         let pending = match &taken.messages[..] {
-            [] if scheduler.has_keys() => return TakeResult::EmptyWhileHoldingKeys,
+            [] if scheduler.has_keys() || taken.needs_another => return TakeResult::EmptyButInconclusive,
             [] => return TakeResult::Empty,
             [pending] => pending,
             _ => return TakeResult::SeveralMessages,
         };
         let has_capacity = self.parts.shards[taken.shard].take_limit.limit(take.limit) > 1;
         let is_small = pending.message.payload.len() < take.bytes.min(SMALL_PAYLOAD);
-        // Getting a single message does not prove that nothing else is due in two more cases:
-        // - The message's previous lease expired. The store returns such a message by itself.
+        // Getting a single message does not prove that nothing else is due in three more cases:
+        // - The message's previous lease expired. The store may return only such messages.
         // - There are several shards. A dequeue stops at the first shard that has messages.
-        let has_seen_all = pending.state == PendingState::Waiting && self.parts.shards.len() == 1;
+        // - There are other lanes, which the dequeue may not have asked for.
+        let has_seen_all =
+            pending.state == PendingState::Waiting && self.parts.shards.len() == 1 && !taken.has_named_lanes;
         if has_capacity && is_small && has_seen_all {
             TakeResult::OnlyDueMessage
         } else {
@@ -432,65 +342,37 @@ impl<'p> StoreSource<'p> {
         }
     }
 
-    /// Turns dequeued messages into jobs and schedules them. `is_full` is whether the dequeue returned as many messages
-    /// as requested.
-    fn add(&mut self, Taken { shard, messages, .. }: Taken, is_full: bool, scheduler: &mut Scheduler) {
-        if self.skip_size() > 0 && messages.len() > self.capacity(scheduler).messages {
+    /// Schedules dequeued messages, or returns them to the store. `limit` is how many messages the dequeue requested.
+    fn add(&mut self, Dequeued { shard, messages, .. }: Dequeued, limit: usize, scheduler: &mut Scheduler) {
+        let (count, capacity) = (messages.len(), self.capacity(scheduler).messages);
+        let was_oversized = self.take_size.is_oversized();
+        let has_tenants = messages.iter().any(|pending| !pending.read_lane().tenant.is_empty());
+        let checks_fairness = count == limit && self.parts.options.step != StepMode::None;
+        let (mut moved, mut released, mut returned_keys) = (0, Vec::new(), HashSet::new());
+        for pending in messages {
+            match self.intake.receive(shard, pending, count == limit) {
+                IntakeResult::Move(job, update) => {
+                    moved += 1;
+                    self.returns[shard].push(update);
+                    returned_keys.extend(job.pending.ordering_key);
+                }
+                IntakeResult::Run(job) => {
+                    let may_yield = checks_fairness && job.pending.state == PendingState::Waiting;
+                    let would_overtake = job.key().is_some_and(|key| returned_keys.contains(key));
+                    if would_overtake || may_yield && self.key_fairness.should_yield(job.key()) {
+                        released.push(job);
+                    } else {
+                        changed_key::warn_if_changed(&self.parts.options, &job);
+                        scheduler.add(job);
+                    }
+                }
+            }
+        }
+        if was_oversized && count - moved > capacity {
             self.oversized_take_deadline = Some(Instant::now() + OVERSIZED_TAKE_TIMEOUT);
         }
-        let checks_fairness = is_full && self.parts.options.step != StepMode::None;
-        let mut jobs = Vec::with_capacity(messages.len());
-        for pending in messages {
-            let job = match self.intake.receive(shard, pending) {
-                IntakeResult::Job(job) => job,
-                IntakeResult::Interrupted(postponed) => {
-                    self.postponements.add(shard, postponed);
-                    continue;
-                }
-            };
-            if checks_fairness
-                && job.pending.state == PendingState::Waiting
-                && self.key_fairness.should_yield(job.key())
-            {
-                self.release_all([job]);
-                continue;
-            }
-            if job.batch_limit == BatchLimit::Alone {
-                self.suspect = Some((shard, job.message().lease()));
-            }
-            changed_key::warn_if_changed(&self.parts.options, &job);
-            jobs.push(job);
-        }
-        self.read_ahead.record_take(&jobs, is_full, scheduler, Instant::now());
-        for job in jobs {
-            scheduler.add(job);
-        }
-        self.postpone_next_batch(shard);
+        self.take_size.record_take(limit, moved, has_tenants);
+        self.release_all(released);
         scheduler.resume_refilled();
-    }
-
-    fn postpone_next_batch(&mut self, shard: usize) {
-        if let Some((reason, batch)) = self.postponements.next(shard) {
-            let handover_delay = (batch.next_consumer == NextConsumer::Another).then_some(batch.delay);
-            let request = requests::postpone(&self.parts.shards[shard], reason, batch);
-            let request = request.map_ok(move |due_times| Event::Postponed(shard, due_times, handover_delay));
-            self.requests.push(Box::pin(request));
-        }
-    }
-
-    /// Returns the number of messages that are being released or postponed, not counting unavailable shards.
-    fn returning_count(&self) -> usize {
-        let shards = self.parts.shards.iter().enumerate();
-        let available = shards.filter(|(_, shard)| shard.health.is_available());
-        available
-            .map(|(shard_index, _)| self.releasing[shard_index] + self.postponements.held(shard_index))
-            .sum()
-    }
-
-    /// Returns whether we still lease a message that is suspected of crashing the process. We do not dequeue while we
-    /// do. If the process crashed again, every other leased message would lose one of its attempts too.
-    fn has_suspect(&self, now: Instant) -> bool {
-        self.suspect
-            .is_some_and(|(shard, lease)| self.parts.shards[shard].leases.expires_at(lease, now).is_some())
     }
 }

@@ -61,8 +61,8 @@ impl Offers {
         }
     }
 
-    /// Returns whether the dequeue found the offered message. `are_shards_up` is whether every shard is responding.
-    pub(super) fn record_take_result(&mut self, messages: &[PendingMessage], are_shards_up: bool) -> bool {
+    /// Returns whether the dequeue found the offered message. `has_seen_all` is whether it covered every shard and lane.
+    pub(super) fn record_take_result(&mut self, messages: &[PendingMessage], has_seen_all: bool) -> bool {
         for pending in messages {
             push_bounded(&mut self.taken, pending.message.id, MAX_RECENT);
         }
@@ -74,7 +74,7 @@ impl Offers {
             return true;
         }
         let missed = self.open.take_if(|(_, stage)| *stage == Stage::Taking);
-        if let Some((offer, _)) = missed.filter(|_| messages.is_empty() && are_shards_up) {
+        if let Some((offer, _)) = missed.filter(|_| messages.is_empty() && has_seen_all) {
             // Another instance was faster, or the transaction rolled back. A notification would only cause more
             // dequeues, which would in turn beat more offers. If the message comes back, our early polls find it.
             offer.accept();
@@ -87,8 +87,8 @@ impl Offers {
         for job in jobs.iter().filter(|job| job.origin == Origin::Store) {
             let id = job.message().id;
             let offer = self.open.take_if(|(offer, _)| offer.id() == id);
-            // With these tasks, the worker only returns the message to the store.
-            if matches!(job.task, Task::HandOff(_) | Task::JoinBacklog(_)) {
+            // With this task, the worker only returns the message to the store.
+            if matches!(job.task, Task::JoinBacklog) {
                 continue;
             }
             push_bounded(&mut self.started, id, MAX_RECENT);
@@ -101,8 +101,8 @@ impl Offers {
     /// Returns a function for a *handover*: a notification about messages that we returned to the store because we
     /// cannot process them. The other instances may never have heard of those messages.
     ///
-    /// Each offer allows one handover. Without that limit, instances would keep notifying each other about a message
-    /// that none of them can process.
+    /// Each offer allows one handover. Without that limit, relays would keep notifying each other about a message that
+    /// none of them can publish.
     pub(super) fn handover(&mut self) -> Option<NotifyAll> {
         self.handovers.pop_back()
     }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use inbox_core::RetryPolicy;
 use inbox_core::for_consumers::Wakeup;
 use tokio::time::Instant;
 
@@ -43,9 +42,9 @@ pub(crate) enum TakeTrigger {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TakeResult {
     Empty,
-    /// No messages, while this consumer has messages with ordering keys in progress. A new message may simply be
-    /// blocked behind one of those, so we do not conclude that another instance got it first.
-    EmptyWhileHoldingKeys,
+    /// No messages, but we do not conclude that another instance got a new message first. The message may be blocked
+    /// behind one of ours with its ordering key, or be in a lane that we did not know.
+    EmptyButInconclusive,
     /// One message, and we know that no other was due, because the store would have returned it too.
     OnlyDueMessage,
     OneMessage,
@@ -73,8 +72,6 @@ pub(super) struct Polling {
     next: NextTake,
     due: BTreeSet<Instant>,
     quiet_until: Option<Instant>,
-    /// A random time for the next poll.
-    jittered_poll: Option<Instant>,
     /// When this process committed a message, if no dequeue has started since.
     committed_at: Option<Instant>,
     /// When to poll for the first time for a message that this process enqueued.
@@ -100,7 +97,6 @@ impl Polling {
             next: NextTake::Now,
             due: BTreeSet::new(),
             quiet_until: None,
-            jittered_poll: None,
             committed_at: None,
             first_poll: None,
             first_poll_delay: MIN_POLL_DELAY,
@@ -194,19 +190,15 @@ impl Polling {
         was_offered: bool,
         now: Instant,
     ) {
-        let is_empty = matches!(result, TakeResult::Empty | TakeResult::EmptyWhileHoldingKeys);
+        let is_empty = matches!(result, TakeResult::Empty | TakeResult::EmptyButInconclusive);
         if trigger == TakeTrigger::Poll && !is_empty {
             self.last_hit = Some((now, self.last_hit.map_or(YEAR, |(last, _)| now - last)));
         }
         if is_empty && self.backoff.is_racing() {
             self.last_lost_race = Some(now);
-            self.jittered_poll = None;
         }
-        self.jittered_poll.take_if(|time| *time <= now);
         self.next = match (result, self.next) {
-            (TakeResult::Empty | TakeResult::EmptyWhileHoldingKeys, _) => {
-                NextTake::Poll(self.jittered_poll.unwrap_or(now + self.poll_delay(now)))
-            }
+            (TakeResult::Empty | TakeResult::EmptyButInconclusive, _) => NextTake::Poll(now + self.poll_delay(now)),
             (TakeResult::OnlyDueMessage, _) if was_offered || self.backoff.is_racing() => {
                 NextTake::AfterWonRace(now + self.poll_delay(now).min(MAX_BACKOFF))
             }
@@ -217,7 +209,7 @@ impl Polling {
         };
         match result {
             TakeResult::Empty => self.backoff.record_empty_take(),
-            TakeResult::EmptyWhileHoldingKeys => {}
+            TakeResult::EmptyButInconclusive => {}
             TakeResult::OnlyDueMessage | TakeResult::OneMessage | TakeResult::SeveralMessages => {
                 self.backoff.record_hit();
             }
@@ -230,20 +222,10 @@ impl Polling {
         matches!(self.next, NextTake::AfterWonRace(_))
     }
 
-    /// Randomizes the time of the next poll. Called when we return a message to the store for another instance to
-    /// process. With fixed intervals, we might always poll just before that instance, and get the message back every
-    /// time.
-    pub(super) fn jitter_next_poll(&mut self, now: Instant) {
-        let half = self.interval / 2;
-        self.jittered_poll = Some(now + RetryPolicy::never().with_pauses(half, half).pause_after(1));
-        self.last_hit = None;
-        self.backoff.yield_to_peers(now);
-    }
-
-    /// Records that we will notify all instances at `time` of a message that we cannot process. That notification also
+    /// Records that we are notifying all instances of a message that we cannot process. That notification also
     /// reaches us, and we must not be the first to respond.
-    pub(super) fn expect_handover(&mut self, time: Instant) {
-        self.backoff.wait_until(time + HANDOVER_HEAD_START);
+    pub(super) fn expect_handover(&mut self, now: Instant) {
+        self.backoff.wait_until(now + HANDOVER_HEAD_START);
     }
 
     pub(super) fn add_due_times(&mut self, due_times: DueTimes, now: Instant) {
@@ -272,7 +254,6 @@ impl Polling {
             }
             Wakeup::Committed => self.committed_at = self.committed_at.or(Some(now)),
         }
-        self.jittered_poll = None;
         // The application may commit directly through its database driver, in which case no `Wakeup::Committed`
         // follows. We then learn of the commit only from the store's notification, so be ready to react to it.
         self.backoff.expect_own_commit(now + self.interval);

@@ -4,13 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_core::for_consumers::local_enqueues;
-use inbox_core::{Lease, PendingMessage, PendingState, Result, Take, Transactions, for_consumers};
+use inbox_core::{PendingMessage, PendingState, Result, Take, Transactions, Update, for_consumers};
 use tokio::time::{Instant, sleep};
 
-use super::postpone_batcher::PostponeBatch;
+use super::lanes::{self, LaneResult};
+use super::returns::MAX_UPDATES;
 use crate::engine::parts::{Parts, Shard};
 use crate::engine::store::with_store_timeout;
-use crate::engine::worker::{DueTimes, NextConsumer};
 
 /// Bounds of the backoff before reconnecting the notification listener.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
@@ -18,80 +18,85 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Due messages of one shard.
 #[derive(Default)]
-pub(crate) struct Taken {
+pub(crate) struct Dequeued {
     pub(super) shard: usize,
     pub(super) messages: Vec<PendingMessage>,
     /// The shards whose dequeue failed. The caller is responsible for retrying them.
     pub(super) failed: Vec<usize>,
+    /// Whether any of the shards that we asked has lanes other than the default one.
+    pub(super) has_named_lanes: bool,
+    /// Whether a shard returned nothing, but may have due messages in a lane that we did not ask for.
+    pub(super) needs_another: bool,
 }
 
 /// Dequeues from each shard in turn, until one returns messages.
-pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: Take) -> Result<Taken> {
-    let mut taken = Taken::default();
+pub(super) async fn take(parts: &Parts, shards: Vec<usize>, take: &Take) -> Result<Dequeued> {
+    let mut dequeued = Dequeued::default();
     for shard in shards {
-        match request(&parts.shards[shard], take).await {
-            Ok(messages) if messages.is_empty() => {}
-            Ok(messages) => {
-                (taken.shard, taken.messages) = (shard, hold_leases(parts, shard, messages)?);
-                break;
-            }
-            Err(_) => taken.failed.push(shard),
+        let Ok(LaneResult { taken, needs_another }) = request(parts, shard, take).await else {
+            dequeued.failed.push(shard);
+            continue;
+        };
+        dequeued.has_named_lanes |= taken.has_named_lanes;
+        dequeued.needs_another |= needs_another;
+        if !taken.messages.is_empty() {
+            (dequeued.shard, dequeued.messages) = (shard, hold_leases(parts, shard, taken.messages)?);
+            break;
         }
     }
-    Ok(taken)
+    Ok(dequeued)
 }
 
 /// Retries a dequeue on one shard until the shard responds.
-pub(super) async fn take_after_outage(parts: &Parts, shard: usize, take: Take) -> Result<Taken> {
+pub(super) async fn take_after_outage(parts: &Parts, shard: usize, take: Take) -> Result<Dequeued> {
     let store = &parts.shards[shard];
     // An operator may pause the group during the outage, so check before each retry.
-    let request = || async move {
+    let request = || async {
         if store.pause.is_on() {
-            Ok(Vec::new())
+            Ok(LaneResult::default())
         } else {
-            request(store, take).await
+            request(parts, shard, &take).await
         }
     };
-    let messages = store.health.retry(request).await?;
-    Ok(Taken {
+    let messages = store.health.retry(request).await?.taken.messages;
+    Ok(Dequeued {
         shard,
         messages: hold_leases(parts, shard, messages)?,
-        failed: Vec::new(),
+        ..Dequeued::default()
     })
 }
 
-async fn request(shard: &Shard, mut take: Take) -> Result<Vec<PendingMessage>> {
-    let inbox = &shard.inbox;
-    let Some(store) = inbox.store().pending() else {
-        return Ok(Vec::new());
+async fn request(parts: &Parts, shard_index: usize, take: &Take) -> Result<LaneResult> {
+    let shard = &parts.shards[shard_index];
+    let Some(store) = shard.inbox.store().pending() else {
+        return Ok(LaneResult::default());
     };
-    take.limit = shard.take_limit.limit(take.limit);
+    let limit = shard.take_limit.limit(take.limit);
     let request = async {
         shard.leases.renew_if_expired().await?;
-        store.take_batch(inbox.group(), take).await
+        let mut take = take.clone();
+        take.limit = limit;
+        lanes::take(parts, shard_index, store, take).await
     };
     let started_at = Instant::now();
-    let result = with_store_timeout(inbox, request).await;
+    let result = with_store_timeout(&shard.inbox, request).await;
     match &result {
-        Ok(messages) => shard.take_limit.record_success(messages.len(), started_at.elapsed()),
-        Err(_) => shard.take_limit.record_failure(take.limit, started_at.elapsed()),
-    }
-    if result
-        .as_ref()
-        .is_ok_and(|messages| finds_no_expired_lease(take, messages))
-    {
-        shard.no_expired_lease.notify_waiters();
+        Ok(LaneResult { taken, .. }) => {
+            shard
+                .take_limit
+                .record_success(taken.messages.len(), started_at.elapsed());
+            // The store returns messages with expired leases before any others.
+            if taken
+                .messages
+                .iter()
+                .all(|pending| pending.state == PendingState::Waiting)
+            {
+                shard.no_expired_lease.notify_waiters();
+            }
+        }
+        Err(_) => shard.take_limit.record_failure(limit, started_at.elapsed()),
     }
     result
-}
-
-/// Returns whether a dequeue's result proves that the store had no message with an expired lease to hand out.
-///
-/// An empty result proves it. With `isolates_interrupted`, the store returns a message with an expired lease before any
-/// other, so a result that starts with an ordinary waiting message proves it too.
-fn finds_no_expired_lease(take: Take, messages: &[PendingMessage]) -> bool {
-    let first = messages.first();
-    first.is_none_or(|first| take.isolates_interrupted && first.state == PendingState::Waiting)
 }
 
 /// Starts renewing the leases of dequeued messages, and ends the search for those that this process enqueued.
@@ -112,32 +117,16 @@ pub(super) fn latest_enqueue(parts: &Parts) -> Option<Instant> {
     times.flatten().max()
 }
 
-/// Returns messages to the store without counting their attempts.
-pub(crate) async fn release(shard: &Shard, leases: Vec<Lease>) -> Result<()> {
-    shard
-        .health
-        .retry(|| for_consumers::release(&shard.inbox, &leases))
-        .await?;
-    for lease in leases {
-        shard.leases.forget(lease);
+/// Ends leases, and stops renewing them.
+pub(crate) async fn give_back(shard: &Shard, updates: &[Update]) -> Result<()> {
+    for updates in updates.chunks(MAX_UPDATES) {
+        let request = || for_consumers::update(&shard.inbox, updates);
+        shard.health.retry(request).await?;
+        for update in updates {
+            shard.leases.forget(update.lease());
+        }
     }
     Ok(())
-}
-
-/// Like [`release`], but delays the messages and stores `reason` as their error.
-pub(super) async fn postpone(shard: &Shard, reason: String, batch: PostponeBatch) -> Result<DueTimes> {
-    let request = || for_consumers::postpone(&shard.inbox, &batch.leases, &reason, batch.delay);
-    shard.health.retry(request).await?;
-    for lease in batch.leases {
-        shard.leases.forget(lease);
-    }
-    let mut due_times = DueTimes::default();
-    // Schedule a poll for when the messages become due, unless we want another instance to get them. If we polled at
-    // exactly that moment, we would always get them back ourselves.
-    if batch.next_consumer == NextConsumer::Any {
-        due_times.due.push(batch.delay);
-    }
-    Ok(due_times)
 }
 
 /// Forwards a shard's store notifications and offers to the main loop, reconnecting after errors. Returns if the store

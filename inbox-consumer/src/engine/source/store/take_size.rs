@@ -1,27 +1,40 @@
-//! [`TakeSize`]: adapts the dequeue size to the workers' speed.
+//! [`TakeSize`]: the rule that sizes a dequeue.
 //!
 //! A dequeue costs almost the same whatever its size, so fast workers get large ones. Slow workers get small ones,
-//! because messages that wait in one consumer are unavailable to the others.
+//! because messages that wait in one consumer are unavailable to the others. A job that only moves to another lane
+//! needs no worker, so dequeues also grow while most of their jobs move.
 
 use std::time::Duration;
 
+use inbox_core::Take;
+
+use super::returns::MAX_UPDATES;
 use crate::engine::options::{Options, StepMode};
+use crate::engine::scheduler::{Load, Scheduler, Source};
 
 /// One dequeue should keep the handlers busy for about this long.
 const TARGET_DURATION: Duration = Duration::from_millis(40);
 
 /// However fast the handlers are, we do not grow a dequeue beyond this size. If the process crashes, every message that
-/// it has leased loses one of its attempts. Other settings, such as a large batch size, can still lead to a larger
+/// it has leased has to run in a transaction of its own. Other settings, such as a large batch size, can still lead to a larger
 /// dequeue.
 const MAX_TAKE_SIZE: usize = 128;
 
 /// An outbox relay's dequeues may grow to this multiple of their base size, even beyond [`MAX_TAKE_SIZE`]. A relay can
-/// afford to lease more messages, because a crash does not count against their attempt limit.
+/// afford to lease more messages, because it runs them as usual after a crash.
 const RELAY_GROWTH_FACTOR: usize = 3;
 
 /// One dequeue should keep an outbox relay busy for about this long. [`TARGET_DURATION`] would be too short, because
 /// publishing a single large batch can take that long, even to a nearby broker.
 const RELAY_TARGET_DURATION: Duration = Duration::from_millis(200);
+
+/// While tenants take turns, a dequeue exceeds its usual size by at most this much. A new tenant's job cannot overtake
+/// the jobs that we have already dequeued.
+const MAX_EXTRA_WITH_TENANTS: usize = 24;
+
+/// The prefetch byte limit is split among this many dequeues. If one dequeue could use up the whole limit, the next
+/// could not run while the workers process those messages.
+const TAKES_PER_BYTE_LIMIT: usize = 4;
 
 pub(super) struct TakeSize {
     /// How many messages the workers can process at once.
@@ -32,6 +45,9 @@ pub(super) struct TakeSize {
     target_duration: Duration,
     /// A moving average of the time per batch, or zero if unknown.
     batch_duration: Duration,
+    /// The size that gets us past a flood of jobs that only move, or zero.
+    for_moves: usize,
+    has_tenants: bool,
 }
 
 impl TakeSize {
@@ -56,6 +72,8 @@ impl TakeSize {
             },
             target_duration,
             batch_duration: Duration::ZERO,
+            for_moves: 0,
+            has_tenants: false,
         }
     }
 
@@ -67,8 +85,57 @@ impl TakeSize {
         };
     }
 
+    /// Records a dequeue that asked for `limit` messages, of which `moved` went straight to another lane.
+    pub(super) fn record_take(&mut self, limit: usize, moved: usize, has_tenants: bool) {
+        self.for_moves = if 2 * moved > limit {
+            MAX_UPDATES.min(2 * limit)
+        } else {
+            0
+        };
+        self.has_tenants = has_tenants;
+    }
+
+    /// Returns whether dequeues ignore the workers' capacity.
+    pub(super) const fn is_oversized(&self) -> bool {
+        self.for_moves > 0
+    }
+
+    /// Returns how many more messages and bytes we may hold. `returning` messages are on their way back to the store.
+    pub(super) fn capacity(&self, scheduler: &Scheduler, returning: usize) -> Load {
+        let mut capacity = scheduler.remaining_capacity(Source::Store, 2 * self.extra());
+        capacity.messages = capacity.messages.saturating_sub(returning);
+        capacity
+    }
+
+    /// Returns the next dequeue, or `None` if there is too little [`capacity`](Self::capacity) to justify the round
+    /// trips. `rate_room` is the number of messages that the consumer-wide rate limit has room for.
+    pub(super) fn next(
+        &self,
+        options: &Options,
+        scheduler: &Scheduler,
+        capacity: Load,
+        rate_room: usize,
+    ) -> Option<Take> {
+        let size = self.min_size.saturating_add(self.extra());
+        let min_take = if scheduler.has_ready_jobs_from(Source::Store) {
+            size.div_ceil(2)
+        } else {
+            1
+        };
+        if capacity.messages < min_take || capacity.bytes == 0 || rate_room == 0 {
+            return None;
+        }
+        // Request enough messages for all idle workers at once. Only one dequeue is in flight at a time, so with a
+        // separate dequeue for each worker, most workers would sit waiting.
+        let for_idle_workers = scheduler.idle_workers().saturating_mul(options.store_batch());
+        let to_run = capacity.messages.min(rate_room).min(size.max(for_idle_workers));
+        let count = |messages: usize| u32::try_from(messages).unwrap_or(u32::MAX);
+        let take = Take::new(count(to_run.max(self.for_moves)), options.lease).per_key(count(options.store_batch()));
+        Some(take.bytes(capacity.bytes.min(options.prefetch_bytes / TAKES_PER_BYTE_LIMIT)))
+    }
+
     /// Returns how many messages a dequeue may request beyond its usual size.
-    pub(super) fn extra(&self) -> usize {
+    fn extra(&self) -> usize {
         let rounds = self
             .target_duration
             .as_micros()
@@ -76,6 +143,11 @@ impl TakeSize {
         let messages = self
             .worker_capacity
             .saturating_mul(usize::try_from(rounds.unwrap_or(0)).unwrap_or(usize::MAX));
-        messages.min(self.max_size).saturating_sub(self.min_size)
+        let extra = messages.min(self.max_size).saturating_sub(self.min_size);
+        if self.has_tenants {
+            extra.min(MAX_EXTRA_WITH_TENANTS)
+        } else {
+            extra
+        }
     }
 }

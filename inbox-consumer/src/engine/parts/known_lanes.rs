@@ -1,0 +1,133 @@
+//! [`KnownLanes`]: what a consumer knows about the lanes of one shard. It does no I/O and reads no clock.
+//!
+//! There can be a lane for every tenant, so we keep *families*: a lane without a tenant, together with its variants for
+//! all tenants. Most groups have only the default lane, and their consumers never list lanes after startup.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use inbox_core::Priority;
+use inbox_core::for_consumers::queue::{Lane, Owner};
+use tokio::time::Instant;
+
+/// How often a busy consumer lists the lanes, while there are any. An idle one lists them before each dequeue.
+const LIST_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The time until the next listing is at least this multiple of the time that the last one took.
+const LIST_INTERVAL_FACTOR: u32 = 10;
+
+/// How long dequeues keep asking for the lane of high-priority jobs after it was last seen. Without that, each new job
+/// would first have to be discovered.
+const HIGH_PRIORITY_TTL: Duration = Duration::from_secs(60);
+
+/// How often we dequeue a job from the lanes that we have skipped, to see how long their jobs have waited.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Only one in this many samples includes the backlogs of other consumers' routes. A long wait is normal there, and a
+/// sample sends its job to the back of the lane.
+const SAMPLES_PER_BACKLOG_SAMPLE: u32 = 60;
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Family {
+    /// The lane without a tenant.
+    pub(crate) lane: Lane,
+    /// Whether `lane` itself has waiting jobs.
+    pub(crate) has_own_jobs: bool,
+    pub(crate) has_tenants: bool,
+    /// The tenant's lane that was served last.
+    pub(crate) cursor: Option<String>,
+    /// How many jobs to dequeue although we have skipped this family. After one job, we go on until a job has to be
+    /// skipped again, because the jobs before that one were overdue, or we can run them after all.
+    pub(crate) sample: u32,
+}
+
+/// Families by the name of their lane without a tenant.
+pub(crate) type Families = BTreeMap<String, Family>;
+
+/// Adds the lane with this name to its family, and returns the family.
+pub(crate) fn add_lane<'f>(families: &'f mut Families, name: &str) -> &'f Family {
+    let lane = Lane::parse(name).unwrap_or_default();
+    let has_tenant = !lane.tenant.is_empty();
+    let lane = lane.without_tenant();
+    let name = if has_tenant { lane.to_string() } else { name.into() };
+    let family = families.entry(name).or_default();
+    family.lane = lane;
+    family.has_tenants |= has_tenant;
+    family.has_own_jobs |= !has_tenant;
+    family
+}
+
+#[derive(Default)]
+pub(crate) struct KnownLanes {
+    pub(crate) families: Families,
+    /// Whether the last dequeue reported named lanes.
+    is_reported: bool,
+    /// When to list the lanes again, or `None` before the first listing.
+    list_at: Option<Instant>,
+    high_priority_until: Option<Instant>,
+    sample_at: Option<Instant>,
+    samples: u32,
+    /// Counts the dequeues, so that lanes of equal priority take turns at going first.
+    pub(crate) turn: usize,
+    /// Whether the last dequeue was empty.
+    was_empty: bool,
+    /// Whether the last dequeue was empty, and had left out the priorities below some tenants.
+    pub(crate) has_starved_others: bool,
+}
+
+impl KnownLanes {
+    /// Returns whether there may be lanes other than the default one.
+    pub(crate) fn are_in_use(&self) -> bool {
+        self.is_reported || !self.families.is_empty()
+    }
+
+    pub(crate) fn needs_listing(&self, now: Instant) -> bool {
+        (self.list_at).is_none_or(|time| self.are_in_use() && (self.was_empty || time <= now))
+    }
+
+    pub(crate) fn record_listing(&mut self, mut found: Families, started_at: Instant, now: Instant) {
+        self.list_at = Some(now + LIST_INTERVAL.max((now - started_at) * LIST_INTERVAL_FACTOR));
+        let is_sample_due = self.sample_at.is_none_or(|time| time <= now);
+        let samples_backlogs = self.samples % SAMPLES_PER_BACKLOG_SAMPLE == 0;
+        for (name, family) in &mut found {
+            if let Some(earlier) = self.families.remove(name) {
+                (family.cursor, family.sample) = (earlier.cursor, earlier.sample);
+            }
+            if is_sample_due && (samples_backlogs || !matches!(family.lane.owner, Owner::Route(_))) {
+                family.sample = family.sample.max(1);
+            }
+            if family.lane.priority == Priority::High {
+                self.high_priority_until = Some(now + HIGH_PRIORITY_TTL);
+            }
+        }
+        self.families = found;
+        if is_sample_due {
+            (self.sample_at, self.samples) = (Some(now + SAMPLE_INTERVAL), self.samples.wrapping_add(1));
+        }
+    }
+
+    pub(crate) fn record_take(&mut self, is_empty: bool, has_named_lanes: bool, now: Instant) {
+        if has_named_lanes && !self.are_in_use() {
+            self.list_at = Some(now);
+        }
+        (self.was_empty, self.is_reported) = (is_empty, has_named_lanes);
+        self.turn = self.turn.wrapping_add(1);
+    }
+
+    /// Records that a job from `lane` had to be skipped, which ends a sample.
+    pub(crate) fn end_sample(&mut self, lane: &Lane) {
+        if let Some(family) = self.families.get_mut(&lane.clone().without_tenant().to_string()) {
+            family.sample = 0;
+        }
+    }
+
+    /// Returns the families to consider for a dequeue.
+    pub(crate) fn to_consider(&self, now: Instant) -> Families {
+        let mut families = self.families.clone();
+        add_lane(&mut families, "");
+        if self.high_priority_until.is_some_and(|end| now < end) {
+            add_lane(&mut families, &Lane::of(Priority::High).to_string());
+        }
+        families
+    }
+}
