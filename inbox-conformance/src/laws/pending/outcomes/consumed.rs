@@ -6,7 +6,7 @@ use inbox_consumer::{Consumer, Failed, Routes};
 use inbox_core::PendingState::Dead;
 use inbox_core::{BoxError, FailedAttempt, Message};
 
-use super::Test;
+use super::support::Test;
 use crate::context::{Check, expect};
 use crate::erased::Tx;
 use crate::pending::ids_of;

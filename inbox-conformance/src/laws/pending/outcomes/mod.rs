@@ -2,19 +2,19 @@
 
 #[cfg(feature = "brokers")]
 mod consumed;
+mod support;
 
 use std::time::Duration;
 
 use inbox_core::PendingState::{Running, Waiting};
 use inbox_core::{Cancellation, ErrorKind, MessageId, Resolution, Transactions};
 
+use self::support::Test;
 use super::settle::{REDATING_AGE, park_and_take};
 use crate::Law;
 use crate::applicability::can_test;
-use crate::consumer::Consumer;
 use crate::context::{Check, Context, expect};
-use crate::erased::{Inboxes, Tx};
-use crate::laws::answers::expect_answer;
+use crate::erased::Tx;
 use crate::pending::{HOUR, LONG, expect_same};
 
 const OUTCOME: &[u8] = b"\xff\0 'outcome'";
@@ -36,12 +36,6 @@ pub(crate) async fn law(cx: &Context) -> Check {
     #[cfg(feature = "brokers")]
     consumed::check(&test).await?;
     Ok(())
-}
-
-struct Test {
-    consumer: Consumer,
-    inboxes: Inboxes,
-    has_answers: bool,
 }
 
 impl Test {
@@ -156,27 +150,5 @@ impl Test {
         let consumer = &self.consumer;
         consumer.cx.step(format!("called `write_outcome` for message {id}"));
         Ok(consumer.store.write_outcome(tx, &consumer.key(id), OUTCOME).await?)
-    }
-
-    async fn expect_stored(&self, id: MessageId, outcome: Option<&[u8]>) -> Check {
-        if self.has_answers {
-            expect_answer(&self.consumer, id, outcome).await?;
-        }
-        Ok(())
-    }
-
-    /// Checks the kind of resolution that `Inbox::find` reports. Returns the resolution if the store keeps answers.
-    async fn expect_resolution(&self, id: MessageId, expected: &str) -> Check<Option<Resolution>> {
-        if !self.has_answers {
-            return Ok(None);
-        }
-        let cx = &self.consumer.cx;
-        cx.step(format!("called `Inbox::find` for message {id}"));
-        let found = cx
-            .retry(|| self.inboxes.upkeep.find(id))
-            .await?
-            .map(|record| record.resolution);
-        expect_same(&[found.as_ref().map(Resolution::as_str)], &[Some(expected)])?;
-        Ok(found)
     }
 }
