@@ -32,8 +32,8 @@ async fn earlier_crash_is_recognized<S: Transactions + Pending>(inbox: &Inbox<S>
     make_due(inbox).await;
     // Nobody renews this lease, as after a further crash.
     let take = Take::new(1, Duration::from_millis(1));
-    let taken = inbox.store().take_batch(inbox.group(), take).await;
-    assert_eq!(taken.unwrap().len(), 1);
+    let taken = inbox.store().take_batch(inbox.group(), &take).await;
+    assert_eq!(taken.unwrap().messages.len(), 1);
 
     let runs = Mutex::new(Vec::new());
     let step = async |message: &Message| {

@@ -58,7 +58,7 @@ pub trait Loader: Default {
     /// The extension of the files.
     const EXTENSION: &str;
     /// The schema version that the store reports.
-    const VERSION: Option<u32> = Some(3);
+    const VERSION: Option<u32> = Some(4);
 
     /// Returns a store on a new database with this content.
     async fn load(&mut self, dump: &str) -> Self::Store;
