@@ -222,11 +222,11 @@ impl PendingStore {
                 .iter()
                 .fold(call.arg(PendingMessage::EFFECTS_NOTE), message::write_update);
             let mut connection = self.db.connection().await?;
-            let updated: Vec<bool> = connection.call(None, &call, "update leased messages").await?;
-            if let Some(wait_for) = self.guards.wait_for.filter(|_| updated.contains(&true)) {
+            let are_valid: Vec<bool> = connection.call(None, &call, "update leased messages").await?;
+            if let Some(wait_for) = self.guards.wait_for.filter(|_| are_valid.contains(&true)) {
                 wait_for.wait(&mut connection, None).await?;
             }
-            results.extend(updated);
+            results.extend(are_valid);
         }
         Ok(results)
     }
