@@ -24,7 +24,7 @@ const PENDING: [(&str, PendingState); 8] = [
     ("e/discarded", PendingState::Discarded),
 ];
 
-/// `store` contains the fixture. Nothing may need `setup`, because the schema version has not changed.
+/// `store` contains the migrated fixture. Another `setup` must change nothing.
 pub(crate) async fn opens_whole_and_is_worked_off<S: Transactions + Pending + Upkeep>(store: S, version: Option<u32>) {
     let inbox = Inbox::new(store, GROUP).unwrap();
     let outbox = Outbox::new(&inbox).unwrap();

@@ -69,11 +69,14 @@ pub trait Loader: Default {
     }
 }
 
+/// Loads a fixture, and migrates it like an application at startup.
 async fn open<L: Loader>(loader: &mut L, name: &str) -> L::Store {
     // A test runs in the folder of its package.
     let path = format!("tests/fixtures/{name}.{}", L::EXTENSION);
     let dump = std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("cannot read {path}: {error}"));
-    loader.load(&dump).await
+    let store = loader.load(&dump).await;
+    store.setup().await.unwrap();
+    store
 }
 
 /// Tests that records and pending messages open whole, and are worked off.
