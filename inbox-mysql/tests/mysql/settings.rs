@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use inbox_core::{Acquired, ErrorKind, Inbox, InboxStore, Outcome, Pending, RetryPolicy, Transactions, Upkeep};
 use inbox_mysql::MySqlInbox;
-
 use inbox_test_support::OneMessage;
 
 use crate::database::{Database, PoolOptions, Server, assert_nothing_to_fix, id, process};

@@ -138,7 +138,7 @@ impl Dequeuer<'_> {
     }
 
     /// Returns how many more messages the current source may add, or 0 once the dequeue has reached its byte limit.
-    const fn capacity(&self) -> usize {
+    fn capacity(&self) -> usize {
         if self.bytes < self.take.bytes {
             self.limit - self.taken.len()
         } else {
