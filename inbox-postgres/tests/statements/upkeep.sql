@@ -205,10 +205,10 @@ LOCK TABLE "inbox_pending" IN EXCLUSIVE MODE;
                      DELETE FROM "inbox_pending" WHERE event_id = '00000000-0000-0000-0000-000000000000' AND consumer_group = 'inbox check'
 
 -- setup.version
-SELECT CASE WHEN substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_pending"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint > 3 THEN substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_pending"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint
+SELECT CASE WHEN substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_pending"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint > 4 THEN substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_pending"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint
                      WHEN to_regclass(E'"inbox_events_dead_letters"') IS NOT NULL OR substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_events"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint <= 2 THEN 1
                      WHEN to_regclass(E'"inbox_events"') IS NULL OR to_regclass(E'"inbox_pending"') IS NULL THEN NULL
-                     WHEN EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(E'"inbox_pending"') AND attname = 'is_behind') THEN 3 ELSE 2 END::bigint
+                     WHEN EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(E'"inbox_pending"') AND attname = 'lane') THEN 4 WHEN EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(E'"inbox_pending"') AND attname = 'is_behind') THEN 3 ELSE 2 END::bigint
 
 -- setup.steps.name
 creating the table of records
@@ -253,20 +253,27 @@ CREATE TABLE IF NOT EXISTS "inbox_pending" (
     headers        text NOT NULL DEFAULT '[]',
     payload        bytea NOT NULL DEFAULT '',
     is_behind      boolean NOT NULL DEFAULT false,
+    is_enqueued    boolean NOT NULL DEFAULT false,
+    lane           text COLLATE "C" NOT NULL DEFAULT '',
+    notes          text NOT NULL DEFAULT '',
     PRIMARY KEY (event_id, consumer_group)
 );
 CREATE INDEX IF NOT EXISTS "inbox_events_due" ON "inbox_pending" (consumer_group, state, available_at)
     WHERE state IN ('dead', 'discarded', 'leased');
 CREATE INDEX IF NOT EXISTS "inbox_events_list" ON "inbox_pending" (consumer_group, created_at, event_id) WITH (fillfactor = 45);
 CREATE INDEX IF NOT EXISTS "inbox_events_ready" ON "inbox_pending"
-    (consumer_group COLLATE "POSIX", state COLLATE "POSIX", available_at) WHERE NOT is_behind;
+    (consumer_group COLLATE "POSIX", lane COLLATE "POSIX", available_at)
+    WHERE state COLLATE "POSIX" = 'waiting' AND NOT is_behind;
+CREATE INDEX IF NOT EXISTS "inbox_events_expiry" ON "inbox_pending"
+    (consumer_group COLLATE "POSIX", available_at)
+    WHERE state COLLATE "POSIX" = 'running' AND NOT is_behind;
 CREATE INDEX IF NOT EXISTS "inbox_events_queued" ON "inbox_pending"
     (consumer_group COLLATE "POSIX", ordering_key COLLATE "POSIX", position)
     WHERE ordering_key IS NOT NULL AND state NOT IN ('dead', 'discarded', 'leased');
 CREATE INDEX IF NOT EXISTS "inbox_events_running" ON "inbox_pending"
     (consumer_group COLLATE "POSIX", ordering_key COLLATE "POSIX", position)
     WHERE ordering_key IS NOT NULL AND (state = 'running') IS TRUE;
-COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 3';
+COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 4';
 
 -- setup.steps.name
 indexing pending messages
@@ -276,15 +283,43 @@ NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(E'"inbox_pendi
 
 -- setup.steps.statements
 ALTER TABLE "inbox_pending" ADD COLUMN is_behind boolean NOT NULL DEFAULT false;
-CREATE INDEX IF NOT EXISTS "inbox_events_ready" ON "inbox_pending"
-    (consumer_group COLLATE "POSIX", state COLLATE "POSIX", available_at) WHERE NOT is_behind;
 CREATE INDEX IF NOT EXISTS "inbox_events_queued" ON "inbox_pending"
     (consumer_group COLLATE "POSIX", ordering_key COLLATE "POSIX", position)
     WHERE ordering_key IS NOT NULL AND state NOT IN ('dead', 'discarded', 'leased');
 UPDATE "inbox_pending"
     SET ordering_key = left(ordering_key, 100) || '#' || encode(sha256(convert_to(ordering_key, 'UTF8')), 'hex')
     WHERE octet_length(ordering_key) > 2000;
-COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 3';
+COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 4';
+
+-- setup.steps.name
+adding lanes
+
+-- setup.steps.is_needed
+NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(E'"inbox_pending"') AND attname = 'lane')
+
+-- setup.steps.statements
+ALTER TABLE "inbox_pending" ADD COLUMN is_enqueued boolean NOT NULL DEFAULT false,
+    ADD COLUMN lane text COLLATE "C" NOT NULL DEFAULT '', ADD COLUMN notes text NOT NULL DEFAULT '';
+DO $inbox$ BEGIN
+EXECUTE coalesce((SELECT 'DROP INDEX ' || string_agg(indexrelid::regclass::text, ', ')
+    FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid
+    WHERE indrelid = to_regclass(E'"inbox_pending"') AND (relname IN (E'inbox_events_ready', E'inbox_events_order')
+        OR (SELECT string_agg(attname || CASE collname WHEN 'POSIX' THEN ' COLLATE "POSIX"' ELSE '' END, ', ' ORDER BY rank)
+          FROM unnest(indkey::int2[], indcollation::oid[]) WITH ORDINALITY AS part (number, collation_id, rank)
+          JOIN pg_attribute ON attrelid = indrelid AND attnum = number
+          LEFT JOIN pg_collation ON pg_collation.oid = collation_id) = 'consumer_group COLLATE "POSIX", state COLLATE "POSIX", available_at')), '');
+END $inbox$;
+CREATE INDEX IF NOT EXISTS "inbox_events_ready" ON "inbox_pending"
+    (consumer_group COLLATE "POSIX", lane COLLATE "POSIX", available_at)
+    WHERE state COLLATE "POSIX" = 'waiting' AND NOT is_behind;
+CREATE INDEX IF NOT EXISTS "inbox_events_expiry" ON "inbox_pending"
+    (consumer_group COLLATE "POSIX", available_at)
+    WHERE state COLLATE "POSIX" = 'running' AND NOT is_behind;
+CREATE TRIGGER lock_out_old_consumers AFTER UPDATE OF attempts ON "inbox_pending" FOR EACH ROW
+    WHEN (CASE WHEN OLD.state IN ('waiting', 'running') AND NEW.state = 'running'
+            AND NEW.attempts = OLD.attempts + 1 AND NEW.token > OLD.token
+        THEN current_setting('inbox: the tables have schema version 4; upgrade this program to process messages') = '' END)
+    EXECUTE FUNCTION suppress_redundant_updates_trigger();
 
 -- setup.steps.name
 moving dead letters
@@ -361,7 +396,7 @@ substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"
 
 -- setup.steps.statements
 ALTER TABLE "inbox_events" ADD COLUMN IF NOT EXISTS answer bytea;
-COMMENT ON TABLE "inbox_events" IS 'inbox-pattern schema 3';
+COMMENT ON TABLE "inbox_events" IS 'inbox-pattern schema 4';
 
 -- setup.create_checkpoints.name
 creating the table of checkpoints
@@ -395,7 +430,7 @@ CREATE INDEX IF NOT EXISTS "inbox_events_running" ON "inbox_pending"
 
 -- setup.script
 DO $inbox$ BEGIN
-IF (substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_pending"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint) > 3 THEN
+IF (substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_pending"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint) > 4 THEN
 RAISE 'the tables of the inbox have a newer schema version than this script';
 END IF;
 END $inbox$;
@@ -445,20 +480,27 @@ CREATE TABLE IF NOT EXISTS "inbox_pending" (
     headers        text NOT NULL DEFAULT '[]',
     payload        bytea NOT NULL DEFAULT '',
     is_behind      boolean NOT NULL DEFAULT false,
+    is_enqueued    boolean NOT NULL DEFAULT false,
+    lane           text COLLATE "C" NOT NULL DEFAULT '',
+    notes          text NOT NULL DEFAULT '',
     PRIMARY KEY (event_id, consumer_group)
 );
 CREATE INDEX IF NOT EXISTS "inbox_events_due" ON "inbox_pending" (consumer_group, state, available_at)
     WHERE state IN ('dead', 'discarded', 'leased');
 CREATE INDEX IF NOT EXISTS "inbox_events_list" ON "inbox_pending" (consumer_group, created_at, event_id) WITH (fillfactor = 45);
 CREATE INDEX IF NOT EXISTS "inbox_events_ready" ON "inbox_pending"
-    (consumer_group COLLATE "POSIX", state COLLATE "POSIX", available_at) WHERE NOT is_behind;
+    (consumer_group COLLATE "POSIX", lane COLLATE "POSIX", available_at)
+    WHERE state COLLATE "POSIX" = 'waiting' AND NOT is_behind;
+CREATE INDEX IF NOT EXISTS "inbox_events_expiry" ON "inbox_pending"
+    (consumer_group COLLATE "POSIX", available_at)
+    WHERE state COLLATE "POSIX" = 'running' AND NOT is_behind;
 CREATE INDEX IF NOT EXISTS "inbox_events_queued" ON "inbox_pending"
     (consumer_group COLLATE "POSIX", ordering_key COLLATE "POSIX", position)
     WHERE ordering_key IS NOT NULL AND state NOT IN ('dead', 'discarded', 'leased');
 CREATE INDEX IF NOT EXISTS "inbox_events_running" ON "inbox_pending"
     (consumer_group COLLATE "POSIX", ordering_key COLLATE "POSIX", position)
     WHERE ordering_key IS NOT NULL AND (state = 'running') IS TRUE;
-COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 3';
+COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 4';
 END IF;
 END $inbox$;
 
@@ -470,17 +512,47 @@ PERFORM FROM pg_class LIMIT 0;
 SET LOCAL lock_timeout = '2s';
 IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(E'"inbox_pending"') AND attname = 'is_behind') THEN
 ALTER TABLE "inbox_pending" ADD COLUMN is_behind boolean NOT NULL DEFAULT false;
-CREATE INDEX IF NOT EXISTS "inbox_events_ready" ON "inbox_pending"
-    (consumer_group COLLATE "POSIX", state COLLATE "POSIX", available_at) WHERE NOT is_behind;
 CREATE INDEX IF NOT EXISTS "inbox_events_queued" ON "inbox_pending"
     (consumer_group COLLATE "POSIX", ordering_key COLLATE "POSIX", position)
     WHERE ordering_key IS NOT NULL AND state NOT IN ('dead', 'discarded', 'leased');
 UPDATE "inbox_pending"
     SET ordering_key = left(ordering_key, 100) || '#' || encode(sha256(convert_to(ordering_key, 'UTF8')), 'hex')
     WHERE octet_length(ordering_key) > 2000;
-COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 3';
+COMMENT ON TABLE "inbox_pending" IS 'inbox-pattern schema 4';
 END IF;
 END $inbox$;
+
+-- adding lanes
+DO $inbox_$ BEGIN
+SET LOCAL lock_timeout = '1min';
+PERFORM pg_advisory_xact_lock(452823510904);
+PERFORM FROM pg_class LIMIT 0;
+SET LOCAL lock_timeout = '2s';
+IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(E'"inbox_pending"') AND attname = 'lane') THEN
+ALTER TABLE "inbox_pending" ADD COLUMN is_enqueued boolean NOT NULL DEFAULT false,
+    ADD COLUMN lane text COLLATE "C" NOT NULL DEFAULT '', ADD COLUMN notes text NOT NULL DEFAULT '';
+DO $inbox$ BEGIN
+EXECUTE coalesce((SELECT 'DROP INDEX ' || string_agg(indexrelid::regclass::text, ', ')
+    FROM pg_index JOIN pg_class ON pg_class.oid = indexrelid
+    WHERE indrelid = to_regclass(E'"inbox_pending"') AND (relname IN (E'inbox_events_ready', E'inbox_events_order')
+        OR (SELECT string_agg(attname || CASE collname WHEN 'POSIX' THEN ' COLLATE "POSIX"' ELSE '' END, ', ' ORDER BY rank)
+          FROM unnest(indkey::int2[], indcollation::oid[]) WITH ORDINALITY AS part (number, collation_id, rank)
+          JOIN pg_attribute ON attrelid = indrelid AND attnum = number
+          LEFT JOIN pg_collation ON pg_collation.oid = collation_id) = 'consumer_group COLLATE "POSIX", state COLLATE "POSIX", available_at')), '');
+END $inbox$;
+CREATE INDEX IF NOT EXISTS "inbox_events_ready" ON "inbox_pending"
+    (consumer_group COLLATE "POSIX", lane COLLATE "POSIX", available_at)
+    WHERE state COLLATE "POSIX" = 'waiting' AND NOT is_behind;
+CREATE INDEX IF NOT EXISTS "inbox_events_expiry" ON "inbox_pending"
+    (consumer_group COLLATE "POSIX", available_at)
+    WHERE state COLLATE "POSIX" = 'running' AND NOT is_behind;
+CREATE TRIGGER lock_out_old_consumers AFTER UPDATE OF attempts ON "inbox_pending" FOR EACH ROW
+    WHEN (CASE WHEN OLD.state IN ('waiting', 'running') AND NEW.state = 'running'
+            AND NEW.attempts = OLD.attempts + 1 AND NEW.token > OLD.token
+        THEN current_setting('inbox: the tables have schema version 4; upgrade this program to process messages') = '' END)
+    EXECUTE FUNCTION suppress_redundant_updates_trigger();
+END IF;
+END $inbox_$;
 
 -- moving dead letters
 DO $inbox$ BEGIN
@@ -530,7 +602,7 @@ PERFORM FROM pg_class LIMIT 0;
 SET LOCAL lock_timeout = '2s';
 IF substring((SELECT description FROM pg_description WHERE objoid = to_regclass(E'"inbox_events"') AND classoid = 'pg_class'::regclass AND objsubid = 0) FROM '^inbox-pattern schema ([0-9]{1,9})')::bigint <= 2 THEN
 ALTER TABLE "inbox_events" ADD COLUMN IF NOT EXISTS answer bytea;
-COMMENT ON TABLE "inbox_events" IS 'inbox-pattern schema 3';
+COMMENT ON TABLE "inbox_events" IS 'inbox-pattern schema 4';
 END IF;
 END $inbox$;
 
@@ -573,7 +645,8 @@ END $inbox$;
 installing the SQL functions
 
 -- functions.is_needed
-to_regclass(E'"inbox_pending"') IS NOT NULL AND obj_description(to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_message_id"' || '(text)'), 'pg_proc') IS DISTINCT FROM 'inbox-pattern functions 1 for ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_events"'))::text || E'."inbox_events"' || ' and ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_pending"'
+to_regclass(E'"inbox_pending"') IS NOT NULL AND (obj_description(to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_message_id"' || '(text)'), 'pg_proc') IS DISTINCT FROM 'inbox-pattern functions 1 for ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_events"'))::text || E'."inbox_events"' || ' and ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_pending"'
+OR obj_description(to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"' || '(text, text, text, bytea, text, jsonb, interval, text)'), 'pg_proc') IS DISTINCT FROM 'inbox-pattern functions 2 for ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_events"'))::text || E'."inbox_events"' || ' and ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_pending"')
 
 -- functions.statements
 DO $inbox$ BEGIN
@@ -605,7 +678,7 @@ END
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_message_id"',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"'));
-EXECUTE 'CREATE OR REPLACE FUNCTION ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"' || E'(consumer_group text, id text, subject text, payload bytea, ordering_key text DEFAULT NULL, headers jsonb DEFAULT NULL, delay interval DEFAULT NULL) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS '
+EXECUTE 'CREATE OR REPLACE FUNCTION ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"' || E'(consumer_group text, id text, subject text, payload bytea, ordering_key text DEFAULT NULL, headers jsonb DEFAULT NULL, delay interval DEFAULT NULL, priority text DEFAULT NULL) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS '
 || quote_literal(format(E'
 #variable_conflict use_column
 DECLARE
@@ -621,6 +694,8 @@ BEGIN
         RAISE null_value_not_allowed USING MESSAGE = ''inbox: the subject or the payload is NULL; pass an empty one instead'';
     ELSIF delay NOT BETWEEN interval ''0'' AND interval ''100 years'' THEN
         RAISE invalid_parameter_value USING MESSAGE = ''inbox: the delay is negative, or longer than 100 years'';
+    ELSIF priority NOT IN (''high'', ''normal'', ''low'') THEN
+        RAISE invalid_parameter_value USING MESSAGE = ''inbox: the priority must be high, normal or low'';
     ELSIF jsonb_typeof(headers) <> ''object'' OR jsonb_path_exists(headers, ''strict $.* ? (@.type() != "string")'', silent => true) THEN
         RAISE invalid_parameter_value USING MESSAGE = ''inbox: the headers must be a JSON object whose values are strings'';
     END IF;
@@ -636,15 +711,16 @@ BEGIN
         INSERT INTO %1$s (event_id, consumer_group) VALUES (the_id, the_group) ON CONFLICT (event_id, consumer_group) DO NOTHING;
         IF FOUND THEN
             INSERT INTO %2$s AS p (consumer_group, event_id, state, attempts, token, message_id, subject, headers, payload,
-                available_at, ordering_key)
+                available_at, ordering_key, lane, is_enqueued)
             VALUES (the_group, the_id, ''waiting'', 0, 0, $2, $3, the_headers, $4,
-                clock_timestamp() + coalesce($7, interval ''0''), the_key)
+                clock_timestamp() + coalesce($7, interval ''0''), the_key, coalesce(nullif($8, ''normal''), ''''), true)
             ON CONFLICT (event_id, consumer_group) DO UPDATE SET
     state = excluded.state, attempts = excluded.attempts, available_at = excluded.available_at,
     token = excluded.token, message_id = excluded.message_id, error = excluded.error,
     published_at = excluded.published_at, subject = excluded.subject, origin = excluded.origin,
     ordering_key = excluded.ordering_key, headers = excluded.headers, payload = excluded.payload,
-    created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind
+    created_at = excluded.created_at, position = excluded.position, is_behind = excluded.is_behind,
+    is_enqueued = excluded.is_enqueued, lane = excluded.lane, notes = excluded.notes
             WHERE p.state IN (''waiting'', ''dead'') OR p.token = excluded.token OR p.available_at <= clock_timestamp();
             IF FOUND THEN
                 RETURN true;
@@ -665,10 +741,30 @@ END
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_message_id"',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"'));
-EXECUTE 'CREATE OR REPLACE FUNCTION ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"' || E'(consumer_group text, id text, subject text, payload text, ordering_key text DEFAULT NULL, headers jsonb DEFAULT NULL, delay interval DEFAULT NULL) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS '
+DECLARE
+    former regprocedure := to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"' || '(text, text, text, bytea, text, jsonb, interval)');
+    successor regprocedure := to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"' || '(text, text, text, bytea, text, jsonb, interval, text)');
+    command text;
+BEGIN
+    IF former IS NOT NULL THEN
+        EXECUTE format('ALTER FUNCTION %s OWNER TO %s', successor, (SELECT proowner::regrole FROM pg_proc WHERE oid = former));
+        FOR command IN
+            SELECT format(CASE WHEN oid = successor THEN 'REVOKE ALL ON FUNCTION %s FROM %s'
+                    WHEN is_grantable THEN 'GRANT EXECUTE ON FUNCTION %s TO %s WITH GRANT OPTION'
+                    ELSE 'GRANT EXECUTE ON FUNCTION %s TO %s' END,
+                successor, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
+            FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+            WHERE oid IN (former, successor) ORDER BY oid = former
+        LOOP
+            EXECUTE command;
+        END LOOP;
+        EXECUTE format('ALTER FUNCTION %s RENAME TO %s', former, E'"inbox_enqueue_v1"');
+    END IF;
+END;
+EXECUTE 'CREATE OR REPLACE FUNCTION ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"' || E'(consumer_group text, id text, subject text, payload text, ordering_key text DEFAULT NULL, headers jsonb DEFAULT NULL, delay interval DEFAULT NULL, priority text DEFAULT NULL) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS '
 || quote_literal(format(E'
 BEGIN
-    RETURN %4$s(consumer_group, id, subject, convert_to(payload, ''UTF8''), ordering_key, headers, delay);
+    RETURN %4$s(consumer_group, id, subject, convert_to(payload, ''UTF8''), ordering_key, headers, delay, priority);
 END
 ',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_events"'))::text || E'."inbox_events"',
@@ -676,7 +772,27 @@ END
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_message_id"',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"'));
-EXECUTE 'CREATE OR REPLACE FUNCTION ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"' || E'(consumer_group text, id text, subject text, payload bytea, ordering_key text DEFAULT NULL, headers jsonb DEFAULT NULL, delay interval DEFAULT NULL) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS '
+DECLARE
+    former regprocedure := to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"' || '(text, text, text, text, text, jsonb, interval)');
+    successor regprocedure := to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"' || '(text, text, text, text, text, jsonb, interval, text)');
+    command text;
+BEGIN
+    IF former IS NOT NULL THEN
+        EXECUTE format('ALTER FUNCTION %s OWNER TO %s', successor, (SELECT proowner::regrole FROM pg_proc WHERE oid = former));
+        FOR command IN
+            SELECT format(CASE WHEN oid = successor THEN 'REVOKE ALL ON FUNCTION %s FROM %s'
+                    WHEN is_grantable THEN 'GRANT EXECUTE ON FUNCTION %s TO %s WITH GRANT OPTION'
+                    ELSE 'GRANT EXECUTE ON FUNCTION %s TO %s' END,
+                successor, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
+            FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+            WHERE oid IN (former, successor) ORDER BY oid = former
+        LOOP
+            EXECUTE command;
+        END LOOP;
+        EXECUTE format('ALTER FUNCTION %s RENAME TO %s', former, E'"inbox_enqueue_v1"');
+    END IF;
+END;
+EXECUTE 'CREATE OR REPLACE FUNCTION ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"' || E'(consumer_group text, id text, subject text, payload bytea, ordering_key text DEFAULT NULL, headers jsonb DEFAULT NULL, delay interval DEFAULT NULL, priority text DEFAULT NULL) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS '
 || quote_literal(format(E'
 DECLARE
     outbox text := nullif(consumer_group, '''') || ''-outbox'';
@@ -693,7 +809,7 @@ BEGIN
             AND (lower(key COLLATE "C") <> ''inbox-key'' OR ordering_key IS NULL);
     END IF;
     headers := coalesce(headers, ''{}'') || jsonb_strip_nulls(jsonb_build_object(''Inbox-Outbox'', outbox, ''Inbox-Key'', ordering_key));
-    RETURN %4$s(outbox, id, subject, payload, ordering_key, headers, delay);
+    RETURN %4$s(outbox, id, subject, payload, ordering_key, headers, delay, priority);
 END
 ',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_events"'))::text || E'."inbox_events"',
@@ -701,10 +817,30 @@ END
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_message_id"',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"'));
-EXECUTE 'CREATE OR REPLACE FUNCTION ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"' || E'(consumer_group text, id text, subject text, payload text, ordering_key text DEFAULT NULL, headers jsonb DEFAULT NULL, delay interval DEFAULT NULL) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS '
+DECLARE
+    former regprocedure := to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"' || '(text, text, text, bytea, text, jsonb, interval)');
+    successor regprocedure := to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"' || '(text, text, text, bytea, text, jsonb, interval, text)');
+    command text;
+BEGIN
+    IF former IS NOT NULL THEN
+        EXECUTE format('ALTER FUNCTION %s OWNER TO %s', successor, (SELECT proowner::regrole FROM pg_proc WHERE oid = former));
+        FOR command IN
+            SELECT format(CASE WHEN oid = successor THEN 'REVOKE ALL ON FUNCTION %s FROM %s'
+                    WHEN is_grantable THEN 'GRANT EXECUTE ON FUNCTION %s TO %s WITH GRANT OPTION'
+                    ELSE 'GRANT EXECUTE ON FUNCTION %s TO %s' END,
+                successor, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
+            FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+            WHERE oid IN (former, successor) ORDER BY oid = former
+        LOOP
+            EXECUTE command;
+        END LOOP;
+        EXECUTE format('ALTER FUNCTION %s RENAME TO %s', former, E'"inbox_send_v1"');
+    END IF;
+END;
+EXECUTE 'CREATE OR REPLACE FUNCTION ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"' || E'(consumer_group text, id text, subject text, payload text, ordering_key text DEFAULT NULL, headers jsonb DEFAULT NULL, delay interval DEFAULT NULL, priority text DEFAULT NULL) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS '
 || quote_literal(format(E'
 BEGIN
-    RETURN %5$s(consumer_group, id, subject, convert_to(payload, ''UTF8''), ordering_key, headers, delay);
+    RETURN %5$s(consumer_group, id, subject, convert_to(payload, ''UTF8''), ordering_key, headers, delay, priority);
 END
 ',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_events"'))::text || E'."inbox_events"',
@@ -712,7 +848,28 @@ END
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_message_id"',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"',
 (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"'));
+DECLARE
+    former regprocedure := to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"' || '(text, text, text, text, text, jsonb, interval)');
+    successor regprocedure := to_regprocedure((SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_send"' || '(text, text, text, text, text, jsonb, interval, text)');
+    command text;
+BEGIN
+    IF former IS NOT NULL THEN
+        EXECUTE format('ALTER FUNCTION %s OWNER TO %s', successor, (SELECT proowner::regrole FROM pg_proc WHERE oid = former));
+        FOR command IN
+            SELECT format(CASE WHEN oid = successor THEN 'REVOKE ALL ON FUNCTION %s FROM %s'
+                    WHEN is_grantable THEN 'GRANT EXECUTE ON FUNCTION %s TO %s WITH GRANT OPTION'
+                    ELSE 'GRANT EXECUTE ON FUNCTION %s TO %s' END,
+                successor, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
+            FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
+            WHERE oid IN (former, successor) ORDER BY oid = former
+        LOOP
+            EXECUTE command;
+        END LOOP;
+        EXECUTE format('ALTER FUNCTION %s RENAME TO %s', former, E'"inbox_send_v1"');
+    END IF;
+END;
 EXECUTE 'COMMENT ON FUNCTION ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_message_id"' || '(text)' || ' IS ' || quote_literal('inbox-pattern functions 1 for ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_events"'))::text || E'."inbox_events"' || ' and ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_pending"');
+EXECUTE 'COMMENT ON FUNCTION ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_enqueue"' || '(text, text, text, bytea, text, jsonb, interval, text)' || ' IS ' || quote_literal('inbox-pattern functions 2 for ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_events"'))::text || E'."inbox_events"' || ' and ' || (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass(E'"inbox_pending"'))::text || E'."inbox_pending"');
 END $inbox$;
 
 
