@@ -1,5 +1,6 @@
 //! Data that released commits have written.
 
+use inbox_core::Upkeep;
 use inbox_redis::RedisInbox;
 use inbox_redis::redis::cmd;
 use inbox_test_servers::Redis;
@@ -30,6 +31,7 @@ impl inbox_test_released::Loader for Dumps {
         let builder = RedisInbox::builder().prefix("{shop}:inbox");
         let shards = builder.find_shards(&self.0[0].url().parse().unwrap()).await.unwrap();
         assert_eq!(shards.stores().len(), 2);
+        shards.setup().await.unwrap();
         shards.stores().to_vec()
     }
 }

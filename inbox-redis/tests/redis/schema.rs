@@ -239,11 +239,10 @@ async fn version_2_opens_whole() {
             .await
             .unwrap()
     );
-    assert_eq!(process_due(&inbox).await, [id("running")]);
     for name in ["second", "first"] {
         assert!(inbox.retry_checked(id(name)).await.unwrap());
     }
-    assert_eq!(process_due(&inbox).await, [id("first"), id("second")]);
+    assert_eq!(process_due(&inbox).await, ["running", "first", "second"].map(id));
     for name in ["dead", "discarded"] {
         assert_retried_once(&inbox, name).await;
     }
