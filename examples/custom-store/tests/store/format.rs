@@ -4,7 +4,10 @@ use std::fmt::Write as _;
 use std::time::{Duration, SystemTime};
 
 use custom_store::{Redb, RedbTx};
-use inbox_core::{BoxError, Checkpoints, ErrorKind, Inbox, MessageId, NewMessage, Pending, Take, Transactions, Upkeep};
+use inbox_core::{
+    BoxError, Checkpoints, ErrorKind, Inbox, MessageId, NewMessage, Pending, PendingState, Priority, Take,
+    Transactions, Update, Upkeep,
+};
 use inbox_key_value::{Clock, Entry, KeyValue, KeyValueInbox, Result, Scan, Write, async_trait};
 
 /// A database whose clock stands still.
@@ -43,7 +46,7 @@ impl KeyValue for Frozen {
 }
 
 #[tokio::test]
-async fn keys_and_values_are_those_of_version_1_and_a_newer_one_is_refused() -> Result<(), BoxError> {
+async fn keys_and_values_are_those_of_version_4_and_a_newer_one_is_refused() -> Result<(), BoxError> {
     let folder = tempfile::tempdir()?;
     let inbox = Inbox::new(
         KeyValueInbox::new(Frozen(Redb::open(folder.path().join("a"))?)),
@@ -69,6 +72,10 @@ async fn keys_and_values_are_those_of_version_1_and_a_newer_one_is_refused() -> 
     inbox
         .enqueue(&mut tx, NewMessage::new("waiting", "")?.subject("s").delay(minute))
         .await?;
+    let urgent = NewMessage::new("urgent", "")?
+        .priority(Priority::High)
+        .fairness_key("t");
+    inbox.enqueue(&mut tx, urgent).await?;
     store.commit(tx).await?;
     let running = store
         .take_batch(inbox.group(), &Take::new(1, minute))
@@ -83,14 +90,78 @@ async fn keys_and_values_are_those_of_version_1_and_a_newer_one_is_refused() -> 
     for (key, value) in store.database().scan(Scan::new(vec![0]..vec![2], 100)).await? {
         writeln!(dump, "{} = {}", key.escape_ascii(), value.escape_ascii())?;
     }
-    assert!(dump == include_str!("version-1.txt"), "\n{dump}");
+    assert!(dump == include_str!("version-4.txt"), "\n{dump}");
 
     let mut tx = store.begin().await?;
-    store.database().write(&mut tx, vec![(vec![0], Some(vec![2]))]).await?;
+    store.database().write(&mut tx, vec![(vec![0], Some(vec![5]))]).await?;
     store.commit(tx).await?;
     for refused in [store.setup().await, store.ready().await] {
         assert_eq!(refused.unwrap_err().kind(), ErrorKind::Schema);
     }
     assert!(!store.check().await?.is_healthy());
     Ok(())
+}
+
+#[tokio::test]
+async fn data_of_version_1_opens_whole() -> Result<(), BoxError> {
+    let folder = tempfile::tempdir()?;
+    let database = Frozen(Redb::open(folder.path().join("a"))?);
+    let entries = include_str!("version-1.txt")
+        .lines()
+        .filter_map(|line| line.split_once(" = "));
+    let writes = entries.map(|(key, value)| (unescape(key), Some(unescape(value))));
+    let mut tx = database.begin().await?;
+    database.write(&mut tx, writes.collect()).await?;
+    database.commit(tx).await?;
+    let inbox = Inbox::new(KeyValueInbox::new(database), "billing")?;
+    inbox.setup().await?;
+
+    assert_eq!(
+        inbox.find_answer(MessageId::new("done")?).await?.as_deref(),
+        Some(&b"ok"[..])
+    );
+    let counts = inbox.count_pending().await?;
+    assert_eq!((counts.waiting, counts.running, counts.leased), (1, 1, 1));
+    let running = inbox
+        .find_pending(MessageId::new("running")?)
+        .await?
+        .ok_or("no message")?;
+    assert_eq!((running.state, running.message.attempt), (PendingState::Running, 1));
+    assert_eq!((&*running.lane, &*running.notes), ("", ""));
+
+    let (store, group) = (inbox.store(), inbox.group());
+    assert_eq!(
+        store
+            .update_batch(group, &[Update::release(running.message.lease())])
+            .await?,
+        [true]
+    );
+    let taken = store
+        .take_batch(group, &Take::new(9, Duration::from_secs(60)))
+        .await?
+        .messages;
+    let payloads: Vec<_> = taken.iter().map(|taken| &taken.message.payload[..]).collect();
+    assert_eq!(payloads, [b"b"]);
+    Ok(())
+}
+
+/// Reverses `escape_ascii`.
+fn unescape(text: &str) -> Vec<u8> {
+    let mut rest = text.bytes();
+    let mut bytes = Vec::new();
+    while let Some(byte) = rest.next() {
+        let escaped = if byte == b'\\' { rest.next() } else { None };
+        bytes.push(match escaped {
+            None => byte,
+            Some(b'n') => b'\n',
+            Some(b'r') => b'\r',
+            Some(b't') => b'\t',
+            Some(b'x') => {
+                let digits: String = rest.by_ref().take(2).map(char::from).collect();
+                u8::from_str_radix(&digits, 16).unwrap()
+            }
+            Some(other) => other,
+        });
+    }
+    bytes
 }
