@@ -55,7 +55,7 @@ async fn outcome_is_skipped_without_the_column_or_the_privileges() {
 
         assert_eq!(
             (database.number(STORED).await, database.counts().await.1),
-            (stored, 2),
+            (stored, 4),
             "{obstacle}"
         );
     }
