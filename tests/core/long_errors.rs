@@ -10,16 +10,14 @@ use crate::store::{id, ids};
 
 const LONGEST: usize = 4_096;
 
-/// What the released versions look for.
-const SIGNS: [&str; 7] = [
+/// The phrases that tell an operator whether to retry.
+const SIGNS: [&str; 2] = [
     "the message can never be processed",
     "effects of this message may be stored, so check them before you retry it",
-    "do not retry, because a later delivery was processed",
-    "; the other commands ran",
-    "the handler ended the transaction with its own COMMIT",
-    "only some of the handler's changes may be stored",
-    "the transaction has already ended, because the handler ran COMMIT",
 ];
+
+/// One of the phrases by which earlier versions stored that a message may have effects.
+const OLD_SIGN: &str = "; the other commands ran";
 
 fn error(text: String) -> Error {
     Error::new(ErrorKind::Handler, text)
@@ -103,7 +101,7 @@ impl Hook<MemoryInbox> for Pages {
 async fn long_stored_errors_are_read_in_smaller_pages_and_stay_whole() {
     for (bytes, pages) in [(20_000, 2), (200_000, 4)] {
         let inbox = Inbox::new(MemoryInbox::new(), "billing").unwrap();
-        let text = format!("refused \"{0}{1}{0}\"", "x".repeat(bytes / 2), SIGNS[3]);
+        let text = format!("refused \"{0}{OLD_SIGN}{0}\"", "x".repeat(bytes / 2));
         for id in ids(160) {
             park(&inbox, id, PendingState::Dead, &text).await;
         }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_core::{
-    AfterUpdate, Error, ErrorCount, Inbox, MemoryInbox, Message, MessageId, Pending, PendingFilter, PendingMessage,
+    AfterUpdate, Error, ErrorCount, Inbox, MemoryInbox, Message, MessageId, PendingFilter, PendingMessage,
     PendingState, Transactions, Update,
 };
 use inbox_test_support::OneMessage;

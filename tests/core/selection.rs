@@ -6,7 +6,7 @@ use std::time::Duration;
 use inbox_core::PendingChange::{Discard, Restore, Retry};
 use inbox_core::PendingState::{Dead, Waiting};
 use inbox_core::{
-    Error, Inbox, MemoryInbox, Message, Outcome, Pending, PendingFilter, PendingMessage, PendingState, Transactions,
+    Error, Inbox, MemoryInbox, Message, Outcome, PendingFilter, PendingMessage, PendingState, Transactions,
 };
 use inbox_test_support::OneMessage;
 

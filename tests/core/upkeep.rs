@@ -75,7 +75,7 @@ async fn only_regular_purges_keep_records_a_minute_longer() {
     process_all(&other).await;
     tokio::time::sleep(MINUTE + second).await;
     assert_eq!(other.purge(MINUTE).await.unwrap(), 7);
-    tokio::time::sleep(MINUTE - 2 * second).await;
+    tokio::time::sleep(58 * second).await;
     assert!(inbox.find(id("m0")).await.unwrap().is_some());
     tokio::time::sleep(3 * second).await;
     assert_eq!(inbox.find(id("m0")).await.unwrap(), None);

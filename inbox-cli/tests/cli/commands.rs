@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use inbox::sqlite::SqliteInbox;
 use inbox::sqlite::rusqlite::Connection;
-use inbox::{Error, Inbox, MessageId, Pending, PendingState, Transactions};
+use inbox::{Error, Inbox, MessageId, PendingState, Transactions};
 use inbox_test_support::OneMessage;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;

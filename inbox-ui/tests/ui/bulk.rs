@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use axum::Router;
-use inbox_core::{Inbox, MemoryInbox, MessageId, Pending, PendingMessage, PendingState, Transactions};
+use inbox_core::{Inbox, MemoryInbox, MessageId, PendingMessage, PendingState, Transactions};
 use inbox_sqlite::SqliteInbox;
 use inbox_test_support::OneMessage;
 

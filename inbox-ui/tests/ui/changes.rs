@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, StatusCode, header};
-use inbox_core::{ErrorKind, Inbox, MemoryInbox, MessageId, Pending, PendingState};
+use inbox_core::{ErrorKind, Inbox, MemoryInbox, MessageId, PendingState};
 use inbox_test_support::OneMessage;
 
 use crate::down::Down;

@@ -31,7 +31,7 @@ async fn page_says_how_a_message_ended() {
         page.assert_shows(&format!("<h2>{heading}</h2>"));
         assert_eq!(page.body.contains("HTTP &lt;503&gt;"), heading == "Failure handled");
         let results = get(&router, "/search?id=order-17").await;
-        results.assert_shows(&format!(">{} ", heading.to_lowercase()));
+        results.assert_shows(&format!("</a> {} ", heading.to_lowercase()));
     }
 }
 

@@ -57,7 +57,7 @@ async fn reject<Tx: Send>(_: &mut Tx, payload: String) -> Result<(), BoxError> {
 }
 
 /// Only the first attempt's error names the person. The payload is that error, reversed so that no search finds it.
-async fn reject_later<Tx: Send>(_: &mut Tx, payload: String, message: &Message) -> Result<(), BoxError> {
+async fn reject_later<Tx: Send>(_: &mut Tx, payload: String, (): &(), message: &Message) -> Result<(), BoxError> {
     if message.attempt > 1 {
         return Err(Error::poison("invalid").into());
     }
