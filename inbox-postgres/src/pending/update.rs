@@ -27,10 +27,10 @@ impl<P: Pool> PendingTable<'_, P> {
             .bind(column(|update| assign(update.lane.as_deref())));
 
         let mut tx = self.db.begin_with(&self.db.setups.with_indexes).await?;
-        let mut updated = HashSet::with_capacity(updates.len());
+        let mut valid = HashSet::with_capacity(updates.len());
         let mut has_standbys = false;
         for mut row in tx.rows(query).await? {
-            updated.insert(row.take::<Uuid>(updated_row::ID)?);
+            valid.insert(row.take::<Uuid>(updated_row::ID)?);
             has_standbys = row.take::<i64>(updated_row::HAS_STANDBYS)? != 0;
         }
         if has_standbys {
@@ -38,10 +38,7 @@ impl<P: Pool> PendingTable<'_, P> {
         } else {
             tx.commit().await?;
         }
-        Ok(leases
-            .iter()
-            .map(|lease| updated.contains(&lease.id.as_uuid()))
-            .collect())
+        Ok(leases.iter().map(|lease| valid.contains(&lease.id.as_uuid())).collect())
     }
 }
 
