@@ -50,7 +50,7 @@ fn fields_of(update: &Update, stage: Stage) -> Document {
             Some(text) => fields.insert(name, doc! { "$literal": text }),
         };
     }
-    let (state, available_at) = match update.then {
+    let (next, available_at) = match update.then {
         AfterUpdate::KeepLease => return fields,
         // The broker still has the message, and a redelivery can acquire the lease again when it is due.
         AfterUpdate::Due(delay) if stage == Stage::Leased => (stage.into(), from_now(delay)),
@@ -59,7 +59,7 @@ fn fields_of(update: &Update, stage: Stage) -> Document {
         AfterUpdate::Block => (bson!({ "$cond": ["$queue", Stage::Blocking, Stage::Dead] }), Bson::Null),
     };
     fields.extend(revocation());
-    fields.extend(doc! { "state": state, "available_at": available_at });
+    fields.extend(doc! { "state": next, "available_at": available_at });
     fields
 }
 
@@ -91,7 +91,7 @@ impl Connection {
             match self.transact(|ops| Box::pin(ops.update(group, part))).await {
                 // The server rejected the transaction as too large, which depends on the payloads.
                 Err(error) if error.kind() == ErrorKind::InvalidInput && part.len() > 1 => most = part.len() / 2,
-                updated => results.extend(updated?),
+                valid => results.extend(valid?),
             }
         }
         Ok(results)
