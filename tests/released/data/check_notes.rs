@@ -48,7 +48,7 @@ async fn earlier_crash_is_recognized<S: Transactions + Pending>(inbox: &Inbox<S>
     assert_eq!(counts.processed, 1, "{}", noted.group);
     assert_eq!(
         runs.lock().unwrap()[0],
-        (stored.message.attempt + 2, noted.note.to_owned())
+        (stored.message.attempt + 1, noted.note.to_owned())
     );
 }
 
