@@ -145,13 +145,14 @@ CREATE TABLE IF NOT EXISTS {pending} (
         )
     }
 
-    /// Selects the pending table's comment, and the version that its columns suggest.
+    /// Selects the pending table's comment, and the version that its columns suggest. Selects no row while MariaDB hides
+    /// the table or its columns, which it does during parts of an `ALTER TABLE`.
     pub(crate) fn version(&self) -> String {
+        let is_pending = &self.is_pending;
         format!(
-            "SELECT table_comment, 2 + {} + {} FROM information_schema.tables WHERE {}",
-            self.has_column("is_behind"),
-            self.has_column("lane"),
-            self.is_pending
+            "SELECT table_comment, (SELECT CAST(2 + SUM(column_name IN ('is_behind', 'lane')) AS SIGNED) \
+                                    FROM information_schema.columns WHERE {is_pending}) AS by_columns \
+             FROM information_schema.tables WHERE {is_pending} HAVING by_columns IS NOT NULL"
         )
     }
 

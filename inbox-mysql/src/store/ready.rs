@@ -46,12 +46,9 @@ pub(crate) async fn read_version(store: &MySqlInbox, tx: &mut MySqlTx) -> Result
 pub(crate) fn version_of(table: &MySqlRow) -> Result<SchemaVersion> {
     let comment: Option<&str> = parse(table, 0)?;
     let number = comment.and_then(|comment| comment.strip_prefix(VERSION_COMMENT)?.parse().ok());
-    // The comment only matters for newer versions. Version 2 never had one, tools that copy tables may drop it, and the
+    // The columns can be ahead of the comment. Version 2 never had one, tools that copy tables may drop it, and the
     // migration to version 4 does not change it.
-    let newer = number
-        .map(SchemaVersion::new)
-        .filter(|version| *version > SchemaVersion::CURRENT);
-    Ok(newer.unwrap_or(SchemaVersion::new(parse(table, 1)?)))
+    Ok(SchemaVersion::new(u32::max(number.unwrap_or(0), parse(table, 1)?)))
 }
 
 /// Returns statements that fail unless the user has the privileges that consumers need. They lock and change nothing.

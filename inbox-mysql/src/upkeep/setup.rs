@@ -49,14 +49,7 @@ impl MySqlInbox {
     }
 
     async fn create_or_migrate(&self, progress: Progress<'_>) -> Result<()> {
-        if let Some(version) = self.schema_version().await? {
-            version.require_known()?;
-            for from in [SchemaVersion::V2, SchemaVersion::V3] {
-                if version <= from {
-                    self.migrate(from, progress).await?;
-                }
-            }
-        }
+        self.migrate(progress).await?;
         // Run CREATE TABLE only if the tables are not usable yet. It needs extra privileges, and some clusters stop all
         // writes while it runs. `Denied` can also mean a missing table, if the user has no privileges on it.
         match self.probe_tables().await {
@@ -70,17 +63,29 @@ impl MySqlInbox {
             created.map_err(|error| error::of_setup(error, &self.setup_sql()))
         })
         .await?;
+        // Another process may have hidden the table from our first look, by running an earlier step of the migration.
+        self.migrate(progress).await?;
         self.probe_tables().await
     }
 
-    async fn migrate(&self, from: SchemaVersion, progress: Progress<'_>) -> Result<()> {
+    async fn migrate(&self, progress: Progress<'_>) -> Result<()> {
+        while let Some(version) = self.schema_version().await? {
+            if version >= SchemaVersion::CURRENT {
+                return version.require_known();
+            }
+            self.migrate_from(version, progress).await?;
+        }
+        Ok(())
+    }
+
+    async fn migrate_from(&self, from: SchemaVersion, progress: Progress<'_>) -> Result<()> {
         for wait in MIGRATION_LOCK_TIMEOUTS {
             progress(SetupProgress::new("indexing pending messages", 0));
             let Err(error) = self.change_schema(self.sessions.schema.migration(from), wait).await else {
                 return Ok(());
             };
-            // Another process may have finished the migration in the meantime.
-            if self.schema_version().await? > Some(from) {
+            // Another process may have finished this step in the meantime, and may be running the next.
+            if self.schema_version().await? != Some(from) {
                 return Ok(());
             }
             if !matches!(error.kind(), ErrorKind::Busy | ErrorKind::Conflict) {

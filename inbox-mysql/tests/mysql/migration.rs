@@ -70,7 +70,8 @@ async fn data_of_version_2_is_complete_after_setup() {
     database
         .run("UPDATE inbox_pending SET available_at = available_at - INTERVAL 20 YEAR")
         .await;
-    assert_eq!(work(&inbox, 10, 10).await, ["running", "waiting", "behind"]);
+    assert_eq!(work(&inbox, 10, 10).await, ["running"]);
+    assert_eq!(work(&inbox, 10, 10).await, ["waiting", "behind"]);
     assert!(inbox.retry_checked(id("dead")).await.unwrap());
     assert_eq!(work(&inbox, 10, 10).await, ["dead"]);
     assert!(!inbox.retry_checked(id("dead")).await.unwrap());
