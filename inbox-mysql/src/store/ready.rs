@@ -46,14 +46,9 @@ pub(crate) async fn read_version(store: &MySqlInbox, tx: &mut MySqlTx) -> Result
 pub(crate) fn version_of(table: &MySqlRow) -> Result<SchemaVersion> {
     let comment: Option<&str> = parse(table, 0)?;
     let number = comment.and_then(|comment| comment.strip_prefix(VERSION_COMMENT)?.parse().ok());
-    // Infer the version from the columns if the table has no version comment. Version 2 never had one, and tools that
-    // copy tables may drop it.
-    let by_columns = if parse(table, 1)? {
-        SchemaVersion::CURRENT
-    } else {
-        SchemaVersion::V2
-    };
-    Ok(number.map_or(by_columns, SchemaVersion::new))
+    // The columns can be ahead of the comment. Version 2 never had one, tools that copy tables may drop it, and the
+    // migration to version 4 does not change it.
+    Ok(SchemaVersion::new(u32::max(number.unwrap_or(0), parse(table, 1)?)))
 }
 
 /// Returns statements that fail unless the user has the privileges that consumers need. They lock and change nothing.
