@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use futures_util::future::try_join_all;
 use inbox_consumer::broker::Log;
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
-use inbox_core::{Error, ErrorKind, Result};
+use inbox_core::{Error, ErrorKind, Message, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -204,6 +204,10 @@ impl Broker for JetStream {
 
     fn source(&self) -> Option<String> {
         Some(self.puller.source())
+    }
+
+    fn source_of(&self, message: &Message) -> Option<String> {
+        self.puller.source_of(&message.subject)
     }
 
     fn keep_order(&self) -> DeliveryOrder {

@@ -47,7 +47,7 @@ pub struct Fetched<R> {
     /// look up the messages in the database, which is slower.
     pub number: Option<u64>,
     pub(crate) aliases: Aliases,
-    /// Whether the message is `invalid` because its id source found no id.
+    /// Whether the id source found no id. A broker can still accept the message, as Kafka does with tombstones.
     pub(crate) lacks_id: bool,
     /// Whether the application has configured `OrderedIds::switching_at`, the first of the two deployments that migrate
     /// a group to sortable ids. Always `false` if the message's id has no number to sort by.

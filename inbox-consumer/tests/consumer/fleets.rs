@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, Route, Routes};
-use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Transactions, for_consumers};
+use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Transactions};
 use inbox_test_support::OneMessage;
 use parking_lot::Mutex;
 use tokio::task::AbortHandle;
@@ -163,8 +163,8 @@ async fn loser_finds_a_message_that_the_winner_returns_without_a_wakeup() {
         fleet.notify().await;
 
         let leases = [taken[0].message.lease()];
-        let postponed = for_consumers::postpone(&winner, &leases, "no route matches", delay).await;
-        assert_eq!(postponed.unwrap(), 1);
+        let postponed = fleet.store.postpone_batch(winner.group(), &leases, "no broker", delay).await;
+        assert_eq!(postponed.unwrap(), [true]);
         sleep(found_within).await;
         assert_eq!(fleet.starts(), [0], "{delay:?}");
     }

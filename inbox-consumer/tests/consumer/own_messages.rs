@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, Route, Routes};
 use inbox_core::store::internal::Offer;
-use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Transactions, for_consumers};
+use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Transactions};
 use inbox_test_support::OneMessage;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::sleep;
@@ -215,8 +215,8 @@ async fn message_that_another_instance_took_needs_no_notification_and_is_found_i
 
     instance.takes();
     let leases = [taken[0].message.lease()];
-    let postponed = for_consumers::postpone(inbox, &leases, "no route matches", 20 * MILLISECOND).await;
-    assert_eq!(postponed.unwrap(), 1);
+    let postponed = store.postpone_batch(inbox.group(), &leases, "no broker", 20 * MILLISECOND).await;
+    assert_eq!(postponed.unwrap(), [true]);
     sleep(SETTLING_TIME).await;
     assert!(instance.takes().contains(&1));
 }

@@ -14,7 +14,7 @@ use inbox_core::store::internal::OfferSlot;
 use inbox_core::{
     Acquired, BoxError, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Error,
     ErrorKind, Inbox, InboxStore, Key, Lease, MemoryInbox, MemoryTx, Message, MessageId, Pending, PendingChange,
-    PendingCounts, PendingMessage, PendingState, Result, Revision, Take, Transactions, async_trait,
+    PendingCounts, PendingMessage, PendingState, Result, Revision, Take, Taken, Update, Transactions, async_trait,
 };
 use tokio::sync::{Notify, RwLock};
 
@@ -47,6 +47,8 @@ pub(crate) struct Store {
     pub(crate) offers: Arc<OnceLock<Arc<OfferSlot>>>,
     /// The number of messages in each answer to a take.
     pub(crate) takes: Arc<Mutex<Vec<usize>>>,
+    /// Every update of a leased message.
+    pub(crate) updates: Arc<Mutex<Vec<Update>>>,
     /// How long a take needs for each message that it asks for, and a count for each one that waits.
     pub(crate) time_per_message: Arc<Mutex<Duration>>,
     /// How many counts of pending messages have begun.
@@ -94,6 +96,7 @@ impl Store {
             notifications: Arc::default(),
             offers: Arc::default(),
             takes: Arc::default(),
+            updates: Arc::default(),
             time_per_message: Arc::default(),
             counts: Arc::default(),
             latency: None,
@@ -319,10 +322,10 @@ impl Pending for Store {
         Ok(parked)
     }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         self.work_on(take.limit).await;
         let taken = self.up()?.take_batch(group, take).await?;
-        self.takes.lock().unwrap().push(taken.len());
+        self.takes.lock().unwrap().push(taken.messages.len());
         Ok(taken)
     }
 
@@ -335,22 +338,13 @@ impl Pending for Store {
         self.allowed()?.settle_batch(tx, group, leases).await
     }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        self.up()?.fail(key, token, error, retry_after).await
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        self.updates.lock().unwrap().extend_from_slice(updates);
+        self.up()?.update_batch(group, updates).await
     }
 
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.up()?.release_batch(group, leases).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.up()?.postpone_batch(group, leases, reason, delay).await
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        self.up()?.lanes(group, before, limit).await
     }
 
     async fn replace(
@@ -360,10 +354,6 @@ impl Pending for Store {
         new: Option<(&PendingMessage, Due)>,
     ) -> Result<Option<PendingMessage>> {
         self.up()?.replace(tx, key, new).await
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.up()?.block(key, token, error).await
     }
 
     async fn listen(&self, _: &ConsumerGroup, wake: &(dyn Fn() + Send + Sync)) -> Result<()> {

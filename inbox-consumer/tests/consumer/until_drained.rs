@@ -169,8 +169,8 @@ async fn jobs_and_timers_that_handlers_create_run_too() {
 async fn blocked_keys_and_leases_of_others_are_left() {
     let inbox = billing();
     add(&inbox, [job("note", "taken")], []).await;
-    let taken = inbox.store().take_batch(inbox.group(), Take::new(1, HOUR)).await;
-    assert_eq!(taken.unwrap().len(), 1);
+    let taken = inbox.store().take_batch(inbox.group(), &Take::new(1, HOUR)).await;
+    assert_eq!(taken.unwrap().messages.len(), 1);
     let keyed = [job("fail", "dead"), job("note", "blocked")].map(|job| job.ordering_key("key"));
     add(&inbox, keyed, [timer("free")]).await;
     assert_eq!(launch(worker(&inbox).attempts(1), routes()).await.dead, 1);

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker, Status};
 use inbox_core::{ErrorKind, MemoryInbox, MessageId, Pending, PendingMessage, Take, Transactions, WaitPolicy};
-use inbox_test_support::Logs;
+use inbox_test_support::{Logs, OneMessage};
 use tokio::time::{Instant, sleep};
 
 use crate::route_policies::{enqueue, message};
@@ -32,7 +32,7 @@ async fn abandon(inbox: &Billing, key: &str, count: u32) -> Vec<PendingMessage> 
     )
     .await;
     let take = Take::new(count, 30 * SECOND).per_key(count);
-    inbox.store().take_batch(inbox.group(), take).await.unwrap()
+    inbox.store().take_batch(inbox.group(), &take).await.unwrap().messages
 }
 
 /// Returns the open transaction of another process with these messages.

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use async_trait::async_trait;
 use inbox_consumer::broker::{KeyScope, Log};
 use inbox_consumer::{Broker, Committed, DeliveryOrder, FetchLimit, Fetched, IdSource};
-use inbox_core::{BoxError, Error, ErrorKind, Result};
+use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 use rdkafka::ClientConfig;
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -24,7 +24,7 @@ use crate::log::KafkaLog;
 use crate::log::reader::Reader;
 use crate::message::ID_HEADER;
 use crate::settings;
-use crate::settings::subscription::Subscription;
+use crate::settings::subscription::{Subscription, TopicMatcher};
 
 /// How long a fetch waits for the first message.
 const FETCH_WAIT: Duration = Duration::from_millis(250);
@@ -59,6 +59,7 @@ pub struct Kafka {
     ids: IdSource,
     group: String,
     source: String,
+    is_subscribed: TopicMatcher,
     reader: Arc<Reader>,
     /// The polling thread's result, or `None` while the thread is running.
     outcome: watch::Receiver<Option<Result<()>>>,
@@ -126,6 +127,7 @@ impl Kafka {
             ids: IdSource::header(ID_HEADER),
             group: group.into(),
             source: clients.subscription.describe(group),
+            is_subscribed: clients.subscription.matcher(),
             reader: Arc::new(clients.reader()),
             outcome,
         };
@@ -265,6 +267,10 @@ impl Broker for Kafka {
 
     fn source(&self) -> Option<String> {
         Some(self.source.clone())
+    }
+
+    fn source_of(&self, message: &Message) -> Option<String> {
+        (self.is_subscribed)(&message.subject).then(|| format!("Kafka topic {}", message.subject))
     }
 
     fn keep_order(&self) -> DeliveryOrder {

@@ -1,6 +1,7 @@
 //! [`Subscription`]: the topics that a consumer reads.
 
 use inbox_core::{Error, ErrorKind, Result};
+use regex_lite::Regex;
 
 use super::GroupProtocol;
 use crate::message::check_topic;
@@ -8,6 +9,8 @@ use crate::message::check_topic;
 /// Kafka's internal topics. Every offset commit writes to `__consumer_offsets`, so consuming it would create an endless
 /// feedback loop.
 const INTERNAL_TOPICS: [&str; 3] = ["__consumer_offsets", "__transaction_state", "__share_group_state"];
+
+pub(crate) type TopicMatcher = Box<dyn Fn(&str) -> bool + Send + Sync>;
 
 /// A sorted list of topic names and regex patterns.
 #[derive(Debug)]
@@ -51,6 +54,20 @@ impl Subscription {
             _ => topic.clone(),
         };
         self.0.iter().map(translate).collect()
+    }
+
+    /// Returns a function that tells whether the subscription includes a topic.
+    ///
+    /// The client and the server have regex dialects of their own. A pattern that we cannot parse includes every topic,
+    /// so that its consumer still gets its retries.
+    pub(crate) fn matcher(&self) -> TopicMatcher {
+        let names = self.names();
+        let patterns = self.0.iter().filter(|topic| is_pattern(topic));
+        let patterns: Vec<Option<Regex>> = patterns.map(|pattern| Regex::new(pattern).ok()).collect();
+        Box::new(move |topic| {
+            let matches = |pattern: &Option<Regex>| pattern.as_ref().is_none_or(|pattern| pattern.is_match(topic));
+            names.iter().any(|name| name == topic) || patterns.iter().any(matches)
+        })
     }
 
     pub(crate) fn describe(&self, group: &str) -> String {

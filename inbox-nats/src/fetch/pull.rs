@@ -11,6 +11,7 @@ use async_nats::jetstream::consumer::pull::{BatchConfig, BatchError, BatchErrorK
 use async_nats::jetstream::consumer::{Config, Info, PullConsumer};
 use async_nats::jetstream::context::ConsumerInfoErrorKind;
 use inbox_consumer::{FetchLimit, Fetched, IdSource};
+use inbox_core::input::matches_pattern;
 use inbox_core::{BoxError, Error, ErrorKind, Message, Result};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
@@ -166,6 +167,16 @@ impl Puller {
     pub(crate) fn source(&self) -> String {
         let Info { stream_name, name, .. } = self.consumer.cached_info();
         format!("JetStream consumer {name:?} of stream {stream_name}")
+    }
+
+    /// Names the stream, if the consumer's filter selects `subject`. Consumers that divide a stream by subject then
+    /// leave each other's retries alone, while a renamed or ephemeral consumer keeps its own.
+    pub(crate) fn source_of(&self, subject: &str) -> Option<String> {
+        let Info { stream_name, config, .. } = self.consumer.cached_info();
+        let filters = config.filter_subjects.iter().chain([&config.filter_subject]);
+        let mut filters = filters.filter(|filter| !filter.is_empty()).peekable();
+        let is_selected = filters.peek().is_none() || filters.any(|filter| matches_pattern(filter, subject));
+        is_selected.then(|| format!("JetStream stream {stream_name}"))
     }
 
     /// Returns `STREAM.CONSUMER`.

@@ -10,7 +10,7 @@ use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     Acquired, Checkpoint, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error,
     ErrorKind, InboxStore, Key, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingChange, PendingCounts,
-    PendingMessage, PendingState, Purge, Purged, Record, RecordAges, Result, Revision, Take, Transactions, Upkeep,
+    PendingMessage, PendingState, Purge, Purged, Record, RecordAges, Result, Revision, Take, Taken, Update, Transactions, Upkeep,
     async_trait,
 };
 use parking_lot::Mutex;
@@ -385,7 +385,7 @@ impl Pending for Database {
         self.of(tx)?.blocked_keys(&mut tx.memory, group, keys).await
     }
 
-    async fn take_batch(&self, group: &ConsumerGroup, take: Take) -> Result<Vec<PendingMessage>> {
+    async fn take_batch(&self, group: &ConsumerGroup, take: &Take) -> Result<Taken> {
         self.ask(async |memory| memory.take_batch(group, take).await).await
     }
 
@@ -403,28 +403,12 @@ impl Pending for Database {
         Ok(renewed)
     }
 
-    async fn fail(&self, key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> Result<bool> {
-        self.ask(async |memory| memory.fail(key, token, error, retry_after).await)
-            .await
+    async fn update_batch(&self, group: &ConsumerGroup, updates: &[Update]) -> Result<Vec<bool>> {
+        self.ask(async |memory| memory.update_batch(group, updates).await).await
     }
 
-    async fn release_batch(&self, group: &ConsumerGroup, leases: &[Lease]) -> Result<Vec<bool>> {
-        self.ask(async |memory| memory.release_batch(group, leases).await).await
-    }
-
-    async fn postpone_batch(
-        &self,
-        group: &ConsumerGroup,
-        leases: &[Lease],
-        reason: &str,
-        delay: Duration,
-    ) -> Result<Vec<bool>> {
-        self.ask(async |memory| memory.postpone_batch(group, leases, reason, delay).await)
-            .await
-    }
-
-    async fn block(&self, key: &Key, token: i64, error: &str) -> Result<bool> {
-        self.ask(async |memory| memory.block(key, token, error).await).await
+    async fn lanes(&self, group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Result<Vec<String>> {
+        self.ask(async |memory| memory.lanes(group, before, limit).await).await
     }
 
     async fn change_batch(

@@ -354,7 +354,7 @@ fn job<R>(parts: &Parts, order: &DeliveryOrder, fetched: Fetched<R>, open: impl 
     let mut job = JobState::new(pending, Origin::Broker(open(fetched.receipt)), options.batch);
     job.shard = shard;
     job.aliases = fetched.aliases;
-    if fetched.lacks_id {
+    if fetched.lacks_id && invalid.is_some() {
         job.edit_notes(|notes| notes.id = Some(IdNote::Missing));
     }
     job.policy = options.policy_for(job.message());

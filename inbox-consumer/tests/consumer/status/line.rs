@@ -7,7 +7,7 @@ use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind,
     InboxStore, Key, Lease, MemoryInbox, Message, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
-    Result, Revision, Take, Transactions, async_trait,
+    Result, Revision, Take, Taken, Update, Transactions, async_trait,
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -118,12 +118,10 @@ forward! {
 forward! {
     Pending for MemoryInbox<Effects>, by reach {}
     fn park_batch(tx: &mut Tx, messages: &[(&PendingMessage, Duration)]) -> Vec<bool>;
-    fn take_batch(group: &ConsumerGroup, take: Take) -> Vec<PendingMessage>;
+    fn take_batch(group: &ConsumerGroup, take: &Take) -> Taken;
     fn settle_batch(tx: &mut Tx, group: &ConsumerGroup, leases: &[Lease]) -> Vec<Option<PendingState>>;
-    fn fail(key: &Key, token: i64, error: &str, retry_after: Option<Duration>) -> bool;
-    fn block(key: &Key, token: i64, error: &str) -> bool;
-    fn release_batch(group: &ConsumerGroup, leases: &[Lease]) -> Vec<bool>;
-    fn postpone_batch(group: &ConsumerGroup, leases: &[Lease], reason: &str, delay: Duration) -> Vec<bool>;
+    fn update_batch(group: &ConsumerGroup, updates: &[Update]) -> Vec<bool>;
+    fn lanes(group: &ConsumerGroup, before: Option<&str>, limit: u32) -> Vec<String>;
     fn acquire(key: &Key, lease: Duration) -> Acquired;
     fn renew_batch(group: &ConsumerGroup, leases: &[Lease], duration: Duration) -> Vec<bool>;
     fn blocked_keys(tx: &mut Tx, group: &ConsumerGroup, keys: &[String]) -> Vec<String>;
