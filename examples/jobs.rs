@@ -86,12 +86,9 @@ async fn enqueue_work(inbox: &Inbox<SqliteInbox>) -> Result<(), BoxError> {
         let message = NewMessage::new(&video, video.as_str())?.subject("videos.convert");
         inbox.enqueue(&mut tx, message).await?;
     }
-    // Each tenant has two keys, so none can occupy more than two workers.
     for (tenant, number) in (0..ORDERS).map(|number| ("large", number)).chain([("small", ORDERS)]) {
         let order = NewMessage::new(format!("order-{number}"), tenant)?.subject("orders.placed");
-        inbox
-            .enqueue(&mut tx, order.ordering_key(format!("{tenant}/{}", number % 2)))
-            .await?;
+        inbox.enqueue(&mut tx, order.fairness_key(tenant)).await?;
     }
     Ok(inbox.store().commit(tx).await?)
 }
@@ -129,10 +126,7 @@ async fn main() -> Result<(), BoxError> {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    // The tenants' keys only limit concurrency, so a dead letter should not hold up the other orders.
-    let consumer = Consumer::from_store(inbox.clone())
-        .concurrency(6)
-        .dead_letters_release_keys();
+    let consumer = Consumer::from_store(inbox.clone()).concurrency(6);
     let consumer = consumer.poll_interval(Duration::from_millis(100)).until(all_is_done);
     let editor = async {
         for _ in 0..CHANGES {
