@@ -64,6 +64,8 @@ fn no_history_breaks_a_law_of_progress() {
         "a pass after a kill",
         "an end",
         "a single begin",
+        "a short wait after crashes",
+        "a dead killer",
         "an end of reports",
     ];
     search(|seed| run(seed, progress::run), &demands);

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_core::{Inbox, Message, NewMessage, PendingState, Transactions};
+use inbox_core::{Inbox, NewMessage, PendingState, Priority, Transactions};
 use inbox_test_support::{Fields, events, has_code};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -21,7 +21,7 @@ use crate::history::Verdict;
 /// A fast message runs within this time, whatever the other routes do. The shortest video takes twice as long.
 const PASS: Duration = Duration::from_secs(4);
 
-/// The videos need minutes, and the backlog of a removed cap is due after ten.
+/// The videos need minutes.
 const TIME_TO_END: Duration = Duration::from_secs(30 * 60);
 
 /// So many further steps begin in a process during the minute of a full disk. A crash loses their results too.
@@ -30,6 +30,8 @@ const STEPS_ON_A_FULL_DISK: usize = 8 + 60 / 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Hazard {
     Kill,
+    /// Kills every process during a flood of mails, and again after their messages have been taken over.
+    TwoKills,
     Killer,
     Deployment,
     Pause,
@@ -47,9 +49,9 @@ struct World {
 }
 
 pub(crate) async fn run() -> Verdict {
-    use Hazard::{Deployment, FullDisk, Kill, Killer, Pause};
+    use Hazard::{Deployment, FullDisk, Kill, Killer, Pause, TwoKills};
 
-    let hazards = [(); 2].map(|()| pick(&[Kill, Kill, Killer, Deployment, Pause, FullDisk]));
+    let hazards = [(); 2].map(|()| pick(&[Kill, Kill, TwoKills, Killer, Deployment, Pause, FullDisk]));
     let mut world = World::new();
     let history = async {
         for _ in 0..3 {
@@ -111,7 +113,6 @@ impl World {
             .await;
         self.enqueue("mail", pick(&[0, 10, 50])).await;
         self.wait(millis(pick(&[300, 3_000]))).await;
-        self.check_last_attempts().await;
         self.note(&format!("{hazard:?}"));
         self.strike(hazard).await;
         for _ in 0..pick(&[1, 13, 13]) {
@@ -122,6 +123,7 @@ impl World {
     async fn strike(&mut self, hazard: Hazard) {
         match hazard {
             Hazard::Kill => self.processes[fastrand::usize(..self.processes.len())].kill.cancel(),
+            Hazard::TwoKills => self.kill_twice().await,
             Hazard::Killer if self.ids.iter().any(|id| id.contains("killer")) => {}
             Hazard::Killer => self.enqueue(pick(&["video killer", "video flaky killer"]), 1).await,
             Hazard::Deployment => {
@@ -154,7 +156,22 @@ impl World {
         self.wait(SECOND).await;
     }
 
-    /// Neighbours pass, unless a message has been in several crashes.
+    async fn kill_twice(&mut self) {
+        if self.policy.limits_mails() {
+            self.enqueue("mail", pick(&[60, 250])).await;
+        }
+        // A leased step is taken over a third of a lease later.
+        for delay in [millis(2_000), LEASE + millis(pick(&[2_000, 12_000]))] {
+            self.wait(delay).await;
+            self.processes.iter().for_each(|process| process.kill.cancel());
+        }
+        self.wait(SECOND).await;
+        for _ in 0..13 {
+            self.check_pass().await;
+        }
+    }
+
+    /// Neighbours pass, unless a crash strikes them, or a message that a crash has interrupted runs alone.
     async fn check_pass(&mut self) {
         let (began, had_suspect) = (Instant::now(), self.has_suspect().await);
         self.enqueue("fast", 1).await;
@@ -163,10 +180,10 @@ impl World {
         let has_passed = self.effects_of(&id) == 1;
         let last_crash = self.service.truth.lock().crashes.last().copied();
         let kind = match last_crash {
-            Some(time) if began <= time => return,
+            Some(time) if began <= time => return self.check_wait(&id, began).await,
             Some(_) if had_suspect && !has_passed => {
                 self.waits.insert("code=message_isolated");
-                return;
+                return self.check_wait(&id, began).await;
             }
             Some(_) => "a pass after a kill",
             None => "a pass",
@@ -175,33 +192,32 @@ impl World {
         self.verdict.demand(kind, has_passed, || format!("{id} waits at {now}"));
     }
 
-    /// The last chance of a message that was in a crash is also alone, so that no other can take it away.
-    async fn has_suspect(&self) -> bool {
-        let setting = self.service.setting;
-        self.messages(PendingState::Running).await.iter().any(|message| {
-            let Fate { crashes, failures, .. } = self.fate(&message.original_id);
-            let is_last = setting.is_leased && crashes + failures + 1 == setting.attempts(&message.original_id);
-            crashes > 1 || (crashes == 1 && is_last)
-        })
+    /// After the last crash, a neighbour waits for at most one lease, plus the reruns of messages that had started.
+    async fn check_wait(&mut self, id: &str, began: Instant) {
+        while self.effects_of(id) == 0 && self.verdict.violations.is_empty() {
+            let is_in_time = {
+                let truth = self.service.truth.lock();
+                let since = truth.crashes.last().map_or(began, |crash| began.max(*crash));
+                let reruns = truth
+                    .reruns
+                    .iter()
+                    .map(|run| run.end - run.start.max(since).min(run.end));
+                since.elapsed() <= LEASE + PASS + reruns.sum::<Duration>()
+            };
+            let now = self.service.database.now();
+            self.verdict.demand("a short wait after crashes", is_in_time, || {
+                format!("{id} waits at {now}")
+            });
+            self.wait(SECOND).await;
+        }
     }
 
-    /// A message that a crash would make a dead letter does not wait in a process.
-    async fn check_last_attempts(&mut self) {
-        let setting = self.service.setting;
-        let before = self.messages(PendingState::Running).await;
-        self.wait(SECOND / 3).await;
-        let last_crash = self.service.truth.lock().crashes.last().copied();
-        if !setting.is_leased || last_crash.is_some_and(|time| time.elapsed() < 4 * LEASE) {
-            return;
-        }
-        for message in self.messages(PendingState::Running).await {
-            let id = &message.original_id;
-            let is_held = before.iter().any(|earlier| earlier.lease() == message.lease());
-            if is_held && setting.attempts(id) == 1 {
-                let has_begun = self.fate(id).steps > 0;
-                self.verdict.demand("a wait in the store", has_begun, || id.clone());
-            }
-        }
+    /// Only a message that a crash has interrupted may run alone. Without a lease, that takes a second crash.
+    async fn has_suspect(&self) -> bool {
+        let unfinished = self.service.unfinished().await;
+        let is_interrupted = |id: &str| self.fate(id).interruptions > 0;
+        (self.service.setting.is_leased || self.service.truth.lock().crashes.len() > 1)
+            && unfinished.iter().any(|message| is_interrupted(&message.original_id))
     }
 
     async fn finish(&mut self) {
@@ -213,23 +229,32 @@ impl World {
             }
             self.wait(5 * SECOND).await;
         }
-        let dead = self.messages(PendingState::Dead).await;
+        let dead = self.service.messages(PendingState::Dead).await;
         let (setting, mut with_one_attempt) = (self.service.setting, 0);
         let mut without_space = 0;
         for id in self.ids.clone() {
             let (fate, attempts) = (self.fate(&id), setting.attempts(&id));
             let details = || format!("{id} has {fate:?}");
             let is_dead = dead.iter().any(|message| message.original_id == id);
-            let ends = self.effects_of(&id) + usize::from(is_dead);
-            self.verdict.demand("an end", ends == 1, details);
+            let failed_ends = self.effects_of(&format!("gave up {id}")) + usize::from(is_dead);
+            self.verdict
+                .demand("an end", self.effects_of(&id) + failed_ends == 1, details);
+            let has_failed = failed_ends > 0;
             let is_single = setting.is_leased && attempts == 1;
             if is_single {
                 self.verdict.demand("a single begin", fate.steps <= 1, details);
-                with_one_attempt += usize::from(is_dead);
-                without_space += usize::from(is_dead && fate.has_met_a_full_disk);
+                with_one_attempt += usize::from(has_failed);
+                without_space += usize::from(has_failed && fate.has_met_a_full_disk);
             }
-            if is_dead && !id.contains("killer") {
-                let has_paid = fate.crashes + fate.failures >= attempts && (setting.is_leased || fate.crashes > 1);
+            if id.contains("killer") {
+                let has_ended_soon = is_dead && fate.interruptions <= attempts + 3;
+                self.verdict.demand("a dead killer", has_ended_soon, details);
+            } else if has_failed {
+                self.verdict
+                    .demand("a start before a failure", fate.has_started(), details);
+                // A leased step with more than two attempts left may have started without a record.
+                let due = if setting.is_leased { attempts.min(2) } else { attempts };
+                let has_paid = fate.interruptions + fate.failures >= due;
                 self.verdict.demand("no attempt for a wait", has_paid, details);
                 let was_unavoidable = is_single || fate.was_killed_from_outside;
                 self.verdict.demand("that neighbours survive", was_unavoidable, details);
@@ -257,12 +282,20 @@ impl World {
     async fn enqueue(&mut self, kind: &str, count: usize) {
         let subject = kind.split(' ').next().unwrap();
         let has_keys = subject != "fast" && fastrand::u8(..4) == 0;
+        let has_tenants = !has_keys && fastrand::u8(..3) == 0;
+        let has_priorities = fastrand::u8(..3) == 0;
         let mut tx = self.inbox().store().begin().await.unwrap();
         for number in 0..count {
             let id = format!("{kind} {}", self.ids.len());
             let mut message = NewMessage::new(&id, "").unwrap().subject(subject);
             if has_keys {
                 message = message.ordering_key(format!("{subject} {}", number % 3));
+            }
+            if has_tenants {
+                message = message.fairness_key(pick(&["large", "large", "large", "medium", "small"]));
+            }
+            if has_priorities {
+                message = message.priority(pick(&Priority::ALL));
             }
             self.inbox().enqueue(&mut tx, message).await.unwrap();
             self.ids.push(id);
@@ -272,11 +305,6 @@ impl World {
 
     fn inbox(&self) -> &Inbox<Shard> {
         &self.service.database.shards[0]
-    }
-
-    async fn messages(&self, state: PendingState) -> Vec<Message> {
-        let all = self.inbox().list_pending(state, None, 9_999).await.unwrap();
-        all.into_iter().map(|pending| pending.message).collect()
     }
 
     fn effects_of(&self, id: &str) -> usize {

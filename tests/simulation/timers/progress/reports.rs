@@ -88,7 +88,7 @@ impl World {
     }
 
     async fn dead_among(&self, ids: &[String]) -> usize {
-        let dead = self.messages(PendingState::Dead).await;
+        let dead = self.service.messages(PendingState::Dead).await;
         dead.iter().filter(|message| ids.contains(&message.original_id)).count()
     }
 }

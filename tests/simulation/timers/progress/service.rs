@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use inbox_consumer::{Consumer, LiveStatus, Route, Routes};
+use inbox_consumer::{Consumer, Failed, LiveStatus, Route, Routes};
 use inbox_core::{BoxError, Error, Message, PendingState};
 use parking_lot::Mutex;
 use tokio::task::JoinHandle;
@@ -19,10 +20,15 @@ pub(super) const WORKERS: usize = 6;
 pub(super) const ATTEMPTS_OF_REPORTS: u32 = 2;
 pub(super) const LEASE: Duration = Duration::from_secs(30);
 
+/// No consumer can record a start and begin the job atomically, so a record this close to a crash counts as a start. A
+/// few round trips fit into this time.
+const START_WINDOW: Duration = Duration::from_millis(80);
+
 /// What stays the same in a history.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Setting {
     pub(super) is_leased: bool,
+    has_failure_handlers: bool,
     attempts_of_mails: u32,
     attempts_of_others: u32,
 }
@@ -31,7 +37,8 @@ impl Setting {
     pub(super) fn draw() -> Self {
         Self {
             is_leased: fastrand::bool(),
-            attempts_of_mails: pick(&[1, 1, 3]),
+            has_failure_handlers: fastrand::bool(),
+            attempts_of_mails: pick(&[1, 1, 2, 3]),
             attempts_of_others: pick(&[3, 5]),
         }
     }
@@ -62,6 +69,10 @@ impl Policy {
             mails_per_second: pick(&[None, Some(3), Some(50)]),
         }
     }
+
+    pub(super) const fn limits_mails(self) -> bool {
+        self.mails_at_once.is_some() || self.mails_per_second.is_some()
+    }
 }
 
 /// What has really happened to a message.
@@ -69,17 +80,26 @@ impl Policy {
 pub(super) struct Fate {
     pub(super) steps: u32,
     pub(super) failures: u32,
-    /// How often a process died while any process had its lease.
-    pub(super) crashes: u32,
+    /// How often its process died after it had started.
+    pub(super) interruptions: u32,
     /// Whether the last of these was the simulator's work, and not that of a message.
     pub(super) was_killed_from_outside: bool,
-    /// The lease that it had then.
-    token: i64,
+    /// The process and the fencing token of its latest start, until that is interrupted.
+    run: Option<(usize, i64)>,
     pub(super) has_met_a_full_disk: bool,
+}
+
+impl Fate {
+    pub(super) const fn has_started(&self) -> bool {
+        self.steps + self.failures + self.interruptions > 0
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Truth {
+    processes: usize,
+    /// When the steps of messages that had been interrupted ran again.
+    pub(super) reruns: Vec<Range<Instant>>,
     pub(super) fates: BTreeMap<String, Fate>,
     pub(super) crashes: Vec<Instant>,
     pub(super) is_disk_full: bool,
@@ -103,7 +123,21 @@ pub(super) struct Process {
 
 struct Application {
     service: Arc<Service>,
+    process: usize,
     crash: CancellationToken,
+}
+
+impl Application {
+    fn note_start(&self, message: &Message) {
+        let mut truth = self.service.truth.lock();
+        let fate = truth.fates.entry(message.original_id.clone()).or_default();
+        fate.run = Some((self.process, message.token));
+    }
+
+    async fn kill_process(&self) {
+        self.crash.cancel();
+        std::future::pending::<()>().await;
+    }
 }
 
 impl Service {
@@ -117,17 +151,31 @@ impl Service {
             .batch(pick(&[1, 4]))
             .until(stop.clone().cancelled_owned());
         let status = consumer.status();
-        let running = consumer.run_parallel(self.routes(policy, crash.clone()));
+        let process = {
+            let mut truth = self.truth.lock();
+            truth.processes += 1;
+            truth.processes
+        };
+        let running = consumer.run_parallel(self.routes(policy, process, crash.clone()));
         let killed = kill.clone().cancelled_owned();
         let task = tokio::spawn(async move {
-            let is_from_outside = tokio::select! {
+            let death = async {
+                let is_from_outside = tokio::select! {
+                    biased;
+                    () = killed => true,
+                    () = crash.cancelled() => false,
+                };
+                let earlier = service.unfinished().await;
+                sleep(START_WINDOW).await;
+                (is_from_outside, earlier)
+            };
+            let (is_from_outside, earlier) = tokio::select! {
                 biased;
-                () = killed => true,
-                () = crash.cancelled() => false,
+                death = death => death,
                 ended = running => return assert!(ended.is_ok(), "{ended:?}"),
             };
             link.cut();
-            service.note_crash(is_from_outside).await;
+            service.note_crash(process, is_from_outside, &earlier).await;
         });
         Process {
             stop,
@@ -137,7 +185,7 @@ impl Service {
         }
     }
 
-    fn routes(self: &Arc<Self>, policy: Policy, crash: CancellationToken) -> Routes<Tx, Application> {
+    fn routes(self: &Arc<Self>, policy: Policy, process: usize, crash: CancellationToken) -> Routes<Tx, Application> {
         let videos = Route::subject("video").concurrency(policy.videos_at_once);
         let mut mails = Route::subject("mail").attempts(self.setting.attempts_of_mails);
         if let Some(most) = policy.mails_at_once {
@@ -147,9 +195,19 @@ impl Service {
             mails = mails.rate_limit(runs, SECOND);
         }
         let service = Arc::clone(self);
-        let routes = Routes::new(Application { service, crash })
-            .on_prepared(videos, step, write)
-            .on_prepared(mails, step, write)
+        let mut routes = Routes::new(Application {
+            service,
+            process,
+            crash,
+        });
+        for route in [videos, mails] {
+            routes = if self.setting.has_failure_handlers {
+                routes.on_prepared(route, step, write).or_else(give_up)
+            } else {
+                routes.on_prepared(route, step, write)
+            };
+        }
+        let routes = routes
             .on_prepared(Route::subject("report").attempts(ATTEMPTS_OF_REPORTS), step, write)
             .on(Route::subject("query").attempts(ATTEMPTS_OF_REPORTS), write)
             .on("fast", write);
@@ -160,26 +218,46 @@ impl Service {
         }
     }
 
-    async fn note_crash(&self, is_from_outside: bool) {
-        let running = self.database.shards[0]
-            .list_pending(PendingState::Running, None, 9_999)
-            .await;
+    pub(super) async fn messages(&self, state: PendingState) -> Vec<Message> {
+        let all = self.database.shards[0].list_pending(state, None, 9_999).await;
+        all.unwrap().into_iter().map(|pending| pending.message).collect()
+    }
+
+    pub(super) async fn unfinished(&self) -> Vec<Message> {
+        let mut messages = self.messages(PendingState::Running).await;
+        messages.extend(self.messages(PendingState::Waiting).await);
+        messages
+    }
+
+    /// `earlier` has the unfinished messages as of [`START_WINDOW`] ago.
+    async fn note_crash(&self, process: usize, is_from_outside: bool, earlier: &[Message]) {
+        let running = self.messages(PendingState::Running).await;
         let mut truth = self.truth.lock();
         truth.crashes.push(Instant::now());
-        for pending in running.unwrap() {
-            let fate = truth.fates.entry(pending.message.original_id).or_default();
-            if fate.token != pending.message.token {
-                fate.token = pending.message.token;
-                fate.crashes += 1;
-                fate.was_killed_from_outside = false;
+        for message in running {
+            let before = earlier.iter().find(|before| before.id == message.id);
+            let is_starting = message.attempt > before.map_or(0, |before| before.attempt);
+            let fate = truth.fates.entry(message.original_id).or_default();
+            let is_interrupted = match fate.run {
+                Some((holder, token)) if token == message.token => holder == process,
+                _ => is_starting,
+            };
+            if is_interrupted {
+                (fate.run, fate.was_killed_from_outside) = (None, is_from_outside);
+                fate.interruptions += 1;
             }
-            fate.was_killed_from_outside |= is_from_outside;
         }
     }
 }
 
 async fn step(message: Message, application: &Application) -> Result<(), BoxError> {
     let id = &message.original_id;
+    let duration = match message.subject.as_str() {
+        _ if id.contains("killer") => millis(3_000),
+        "video" => 8 * SECOND + millis(15_000),
+        _ => millis(30),
+    };
+    application.note_start(&message);
     {
         let mut truth = application.service.truth.lock();
         let fate = truth.fates.entry(id.clone()).or_default();
@@ -188,23 +266,32 @@ async fn step(message: Message, application: &Application) -> Result<(), BoxErro
             fate.failures += 1;
             return Err("simulation: the first attempt fails".into());
         }
+        if fate.interruptions > 0 {
+            truth.reruns.push(Instant::now()..Instant::now() + duration);
+        }
     }
+    sleep(duration).await;
     if id.contains("killer") {
-        sleep(millis(3_000)).await;
-        application.crash.cancel();
-        std::future::pending::<()>().await;
+        application.kill_process().await;
     }
-    sleep(if message.subject == "video" {
-        8 * SECOND + millis(15_000)
-    } else {
-        millis(30)
-    })
-    .await;
+    Ok(())
+}
+
+/// The failure handler. A killer kills it too, as a payload that is too large to decode would.
+async fn give_up(tx: &mut Tx, failed: Failed<Message>, application: &Application) -> Result<(), BoxError> {
+    let id = &failed.payload.original_id;
+    application.note_start(&failed.payload);
+    if id.contains("killer") {
+        application.kill_process().await;
+    }
+    let effect = Effect::Call(format!("gave up {id}"));
+    tx.apply(|effects| effects.push(effect));
     Ok(())
 }
 
 async fn write(tx: &mut Tx, (): (), application: &Application, message: &Message) -> Result<(), BoxError> {
     let id = &message.original_id;
+    application.note_start(message);
     if id.contains("cutting") {
         application.service.database.cut_own_connection();
     }
