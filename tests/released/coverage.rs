@@ -1,25 +1,15 @@
-//! A released consumer that keeps checkpoints runs beside today's, and after a rollback. Whichever version has written a
-//! checkpoint, both skip what it covers.
-
-use std::io::{Read, Write};
-use std::net::TcpStream;
-use std::process::Stdio;
+//! Today's consumer skips what the checkpoints of a released one cover, and continues them.
 
 use inbox::sqlite::SqliteInbox;
 use inbox::{Checkpoint, Inbox, Upkeep};
 use inbox_system_tests::program::{Store, assert_right};
-use inbox_test_servers::free_port;
-use inbox_test_support::Wait;
-use rustix::process::{Pid, Signal, kill_process};
 use tokio::task::JoinSet;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{Deployment, Process, distinct_events, succeed};
-
-const WAIT: Wait = Wait::seconds(120).every_millis(200);
+use crate::deployment::{Deployment, distinct_events, succeed};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 8)]
-async fn checkpoints_keep_their_coverage_beside_the_other_version_and_after_a_rollback() {
+async fn checkpoints_keep_their_coverage_after_an_upgrade() {
     let stores = Store::one_of_each().into_iter().map(|store| (store, 1));
     #[cfg(feature = "redis")]
     let stores = {
@@ -33,18 +23,13 @@ async fn checkpoints_keep_their_coverage_beside_the_other_version_and_after_a_ro
 async fn change_versions(store: Store, shards: usize) {
     let mut billing = Billing::start(store, shards).await;
     billing.bill(Released, 50).await;
-    billing.replay_without_records(Today).await;
+    billing.bill(Released, 200).await;
+    succeed(billing.command(Today, ""));
+    billing.replay_without_records().await;
 
-    billing.bill_side_by_side(200).await;
-    billing.bill(Today, 250).await;
-    billing.replay_without_records(Released).await;
-
-    // Each version continues rows that the other has written, and none of the earlier messages has a record.
-    billing.bill(Released, 300).await;
-    billing.bill(Today, 350).await;
-    billing.bill(Released, 400).await;
-    billing.replay_without_records(Released).await;
-    billing.replay_without_records(Today).await;
+    // None of the earlier messages has a record.
+    billing.bill(Today, 400).await;
+    billing.replay_without_records().await;
     assert_right(&billing.command(Today, "").output().unwrap());
 }
 
@@ -89,61 +74,17 @@ impl Billing {
         self.assert_is_covered(version).await;
     }
 
-    /// Lets both versions share the durable consumer until the checkpoints cover the events up to `end`.
-    async fn bill_side_by_side(&mut self, end: usize) {
-        let (new, ports) = ((end - self.published) as u64, [free_port(), free_port()]);
-        let mut processes = [(Released, ports[0]), (Today, ports[1])].map(|(version, port)| {
-            let mut command = self.command(version, &format!("--follow --batch 3 --metrics 127.0.0.1:{port}"));
-            Process(command.stdout(Stdio::piped()).spawn().unwrap())
-        });
-        let both_serve = || ports.map(metrics).iter().all(Option::is_some);
-        WAIT.until("both serve metrics", both_serve).await;
-        // A few at a time, because one process could fetch them all.
-        while !ports.into_iter().all(has_processed) {
-            assert!(self.published < end, "one version has processed all events");
-            self.publish_until(end.min(self.published + 2));
-            self.deployment.wait_for(&mut processes, 0).await;
-        }
-        self.publish_until(end);
-        self.deployment.wait_for(&mut processes, 0).await;
-        WAIT.eventually_in_task("the checkpoints cover all events", || self.is_covered())
-            .await;
-
-        let mut total = 0;
-        for Process(child) in &mut processes {
-            kill_process(Pid::from_child(child), Signal::TERM).unwrap();
-            let output = std::io::read_to_string(child.stdout.take().unwrap()).unwrap();
-            assert!(child.wait().unwrap().success() && !reports_a_loss(&output), "{output}");
-            total += output.split(' ').next().unwrap().parse::<u64>().unwrap();
-        }
-        assert_eq!(total, new, "{}", self.deployment.store().url());
-    }
-
-    /// The other version purges all records, and this one gets the whole stream again.
-    async fn replay_without_records(&mut self, version: Version) {
-        let context = self.describe(version);
-        let other = match version {
-            Released => Today,
-            Today => Released,
-        };
-        succeed(self.deployment.inbox(other, "purge --older-than 1ms"));
-        #[cfg(feature = "redis")]
-        if let Store::Redis(server) = self.deployment.store() {
-            // These are the records, which a purge leaves to their expiry.
-            for key in server
-                .run("KEYS *:inbox:????????-????-????-????-????????????:billing")
-                .lines()
-            {
-                server.run(&format!("DEL {key}"));
-            }
-        }
+    /// Purges all records, and delivers the whole stream again.
+    async fn replay_without_records(&mut self) {
+        let context = self.describe(Today);
+        succeed(self.deployment.inbox(Today, "purge --older-than 1ms"));
         assert_eq!(look(&self.deployment.store().url()).await.records, 0, "{context}");
 
         self.deployment.rewind().await;
-        let output = succeed(self.command(version, ""));
+        let output = succeed(self.command(Today, ""));
         assert_processed(&output, 0, &context);
         assert!(output.contains(" skipped in a replay"), "{context}: {output}");
-        self.assert_is_covered(version).await;
+        self.assert_is_covered(Today).await;
     }
 
     /// Returns whether each shard has a checkpoint that covers all events in the stream.
@@ -210,16 +151,4 @@ async fn read(store: impl Upkeep) -> Stored {
         records: inbox.store().count_records(inbox.group()).await.unwrap().total,
         checkpoints: inbox.checkpoints().await.unwrap(),
     }
-}
-
-fn metrics(port: u16) -> Option<String> {
-    let (mut connection, mut response) = (TcpStream::connect(("127.0.0.1", port)).ok()?, String::new());
-    connection.write_all(b"GET /metrics HTTP/1.0\r\n\r\n").ok()?;
-    connection.read_to_string(&mut response).ok()?;
-    Some(response)
-}
-
-fn has_processed(port: u16) -> bool {
-    let is_count = |line: &str| line.contains(r#"inbox_outcome="processed""#) && !line.ends_with(" 0");
-    metrics(port).is_some_and(|text| text.lines().any(is_count))
 }

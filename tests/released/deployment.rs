@@ -93,6 +93,14 @@ impl Deployment {
         &self.store
     }
 
+    /// Migrates the store as `upgrading.md` says. Only on SQL stores may the released `processes` keep running.
+    pub(crate) fn migrate(&self, processes: &mut Vec<Process>) {
+        if self.store.url().starts_with("redis") {
+            processes.clear();
+        }
+        succeed(self.inbox(Version::Today, "setup"));
+    }
+
     /// Creates the durable consumer again, so that it delivers the whole stream.
     pub(crate) async fn rewind(&mut self) {
         let context = connect(&self.broker).await;

@@ -4,15 +4,14 @@ use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::process::Stdio;
-use std::time::Duration;
 
 use inbox::sqlite::SqliteInbox;
-use inbox::{Inbox, Timer, Transactions};
 use inbox_system_tests::program::Store;
 use serde_json::Value;
 
 use crate::deployment::Version::{self, Released, Today};
 use crate::deployment::{Deployment, Process, succeed};
+use crate::shop;
 
 /// What a script could rely on, such as `stats .dead: number`.
 type Facts = BTreeSet<String>;
@@ -84,18 +83,15 @@ async fn with_dead_letter(version: Version) -> (Deployment, String) {
     let deployment = Deployment::start(Store::sqlite()).await;
     deployment.billing(version, "--poison 50").output().unwrap();
     let dead: Value = serde_json::from_str(&succeed(deployment.inbox(version, "pending list --json"))).unwrap();
-    set_timer(&deployment.store().url()).await;
+    set_timer(version, &deployment.store().url()).await;
     (deployment, dead["id"].as_str().unwrap().into())
 }
 
-async fn set_timer(url: &str) {
-    let store = SqliteInbox::open(url.strip_prefix("sqlite:").unwrap()).await.unwrap();
-    let inbox = Inbox::new(store, "billing").unwrap();
-    let timer = Timer::new("remind", "17").unwrap().id("remind-17").subject("reminders");
-    let mut tx = inbox.store().begin().await.unwrap();
-    let in_a_day = timer.after(Duration::from_secs(24 * 3600));
-    inbox.set_timer(&mut tx, in_a_day).await.unwrap();
-    inbox.store().commit(tx).await.unwrap();
+async fn set_timer(version: Version, url: &str) {
+    match version {
+        Released => drop(succeed(Released.command("examples/timers", &format!("{url} remind")))),
+        Today => shop::set_reminder(SqliteInbox::open(url).await.unwrap()).await.unwrap(),
+    }
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Compares today's programs with those of the last release, and runs both side by side.
+//! Compares today's programs with those of the last release, and upgrades from one to the other.
 //!
 //! `scripts/check-release old-programs` builds the programs and runs these tests.
 
@@ -6,7 +6,6 @@
 
 mod coverage;
 mod deployment;
-mod failure_handlers;
 mod interface;
 mod schedules_and_limits;
 mod shop;

@@ -1,39 +1,73 @@
-//! A process with a schedule and a limited route. `scripts/release/old-programs` also builds it as the example `timers` of each
-//! last release. Its arguments are the store's URL, the schedule's interval and the limit's, in milliseconds.
+//! A process with a schedule and a limited route. `scripts/release/old-programs` also builds it as the example `timers` of
+//! the last release, because only that release can write to tables of its schema version.
+//!
+//! Its arguments are the store's URL and a command: `remind` calls [`set_reminder`]. `run` consumes, and calls [`add_work`]
+//! for each line of the standard input.
 
 use std::time::Duration;
 
-use inbox::{BoxError, Consumer, Inbox, Route, Routes, Schedule, Transactions};
+use inbox::{BoxError, Consumer, Inbox, NewMessage, Route, Routes, Schedule, Timer, Transactions, Upkeep};
+
+pub(crate) const TICK: Duration = Duration::from_millis(500);
+pub(crate) const MESSAGES: u32 = 40;
+
+/// So slow that a busy machine still has a backlog.
+const LABEL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[allow(dead_code, reason = "today's version runs in the test's process")]
 #[tokio::main]
 async fn main() -> Result<(), BoxError> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [url, tick, label] = &arguments[..] else {
-        return Err("pass a URL and two intervals".into());
+    let [url, command] = &arguments[..] else {
+        return Err("pass a URL and a command".into());
     };
-    let intervals = [tick.parse()?, label.parse()?];
     match url.strip_prefix("sqlite:") {
-        Some(path) => {
-            run(
-                inbox::sqlite::SqliteInbox::open(path).await?,
-                intervals,
-                std::future::pending(),
-            )
-            .await
-        }
+        Some(path) => execute(inbox::sqlite::SqliteInbox::open(path).await?, command).await,
         #[cfg(feature = "postgres")]
-        None => {
-            run(
-                inbox::postgres::PostgresInbox::connect(url).await?,
-                intervals,
-                std::future::pending(),
-            )
-            .await
-        }
+        None => execute(inbox::postgres::PostgresInbox::connect(url).await?, command).await,
         #[cfg(not(feature = "postgres"))]
         None => Err("this URL needs the feature `postgres`".into()),
     }
+}
+
+async fn execute<S: Transactions + Upkeep>(store: S, command: &str) -> Result<(), BoxError> {
+    if command == "remind" {
+        return set_reminder(store).await;
+    }
+    let inbox = Inbox::new(store, "shop")?;
+    inbox.setup().await?;
+    let (sender, mut names) = tokio::sync::mpsc::unbounded_channel();
+    std::thread::spawn(move || std::io::stdin().lines().try_for_each(|line| sender.send(line)));
+    let produce = async {
+        while let Some(name) = names.recv().await {
+            add_work(&inbox, &name?).await?;
+        }
+        Ok(())
+    };
+    tokio::try_join!(Box::pin(run(inbox.clone(), std::future::pending())), produce).map(drop)
+}
+
+/// Sets a timer in the group of the `billing` example.
+pub(crate) async fn set_reminder<S: Transactions>(store: S) -> Result<(), BoxError> {
+    let inbox = Inbox::new(store, "billing")?;
+    let timer = Timer::new("remind", "17")?.id("remind-17").subject("reminders");
+    let mut tx = inbox.store().begin().await?;
+    inbox
+        .set_timer(&mut tx, timer.after(Duration::from_secs(24 * 3600)))
+        .await?;
+    Ok(inbox.store().commit(tx).await?)
+}
+
+async fn add_work<S: Transactions>(inbox: &Inbox<S>, name: &str) -> Result<(), BoxError> {
+    let mut tx = inbox.store().begin().await?;
+    for number in 0..MESSAGES {
+        let label = NewMessage::new(format!("label-{name}-{number}"), "")?;
+        inbox.enqueue(&mut tx, label.subject("label")).await?;
+        let name = format!("remind-{name}-{number}");
+        let timer = Timer::new(&name, "")?.id(name).subject("remind");
+        inbox.set_timer(&mut tx, timer.after(TICK * number)).await?;
+    }
+    Ok(inbox.store().commit(tx).await?)
 }
 
 async fn handle<Tx>(_: &mut Tx, (): ()) -> Result<(), BoxError> {
@@ -41,18 +75,13 @@ async fn handle<Tx>(_: &mut Tx, (): ()) -> Result<(), BoxError> {
 }
 
 pub(crate) async fn run<S: Transactions>(
-    store: S,
-    intervals: [u64; 2],
+    inbox: Inbox<S>,
     until: impl Future<Output = ()> + Send + 'static,
 ) -> Result<(), BoxError> {
-    let [tick, label] = intervals.map(Duration::from_millis);
     let routes = Routes::new(())
-        .schedule(Schedule::every("tick", tick)?, handle)
-        .on(Route::subject("label").rate_limit(1, label), handle)
+        .schedule(Schedule::every("tick", TICK)?, handle)
+        .on(Route::subject("label").rate_limit(1, LABEL_INTERVAL), handle)
         .on("remind", handle);
-    Consumer::from_store(Inbox::new(store, "shop")?)
-        .until(until)
-        .run_parallel(routes)
-        .await?;
+    Consumer::from_store(inbox).until(until).run_parallel(routes).await?;
     Ok(())
 }

@@ -1,6 +1,7 @@
-//! A rolling deployment: both versions of `billing` use one stream and one store.
+//! A rolling deployment: today's `billing` takes over the stream and the store of the released one.
 
 use std::process::Stdio;
+use std::time::Duration;
 
 use inbox_system_tests::program::{Store, assert_right};
 use tokio::task::JoinSet;
@@ -25,14 +26,20 @@ async fn roll_out(store: Store) {
 
     let mut processes = vec![start(Released)];
     deployment.wait_for(&mut processes, 360).await;
-    // These two set up the store, or migrate it, while the released version uses it.
+    // The messages of a killed process are still running when the store is migrated.
+    processes[0] = start(Released);
+    deployment.wait_for(&mut processes, 320).await;
+    deployment.migrate(&mut processes);
     processes.extend([start(Today), start(Today)]);
+    // The released process notices its lockout at its next poll, and may then hold any number of deliveries.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    deployment.wait_for(&mut processes, 400).await;
+    processes[0] = start(Today);
     // Progress decides when a process is killed, so that a slow machine does not use up a message's attempts.
-    let replacements = [Released, Today, Today, Released, Today, Released, Released];
-    for (remaining, version) in (0..=280).rev().step_by(40).zip(replacements) {
+    for remaining in (0..=240).rev().step_by(40) {
         deployment.wait_for(&mut processes, remaining).await;
         drop(processes.remove(0));
-        processes.push(start(version));
+        processes.push(start(Today));
     }
     deployment.wait_for(&mut processes, 0).await;
     drop(processes);
@@ -40,13 +47,12 @@ async fn roll_out(store: Store) {
     let totals = deployment.billing(Today, "--poison 50").output().unwrap();
     let stdout = String::from_utf8_lossy(&totals.stdout);
     assert!(stdout.contains("invoices                     295\n"), "{totals:?}");
-    assert_right(&deployment.billing(Released, "--retry").output().unwrap());
-    for version in [Released, Today] {
-        let mut replay = deployment.billing(version, &format!("--retry --durable replay-{version:?}"));
-        let stdout = assert_right(&replay.output().unwrap());
-        assert!(stdout.contains("\n0 processed, "), "{stdout}");
-        succeed(deployment.inbox(version, "check"));
-    }
+    assert_right(&deployment.billing(Today, "--retry").output().unwrap());
+    let stdout = assert_right(&deployment.billing(Today, "--retry --durable replay").output().unwrap());
+    assert!(stdout.contains("\n0 processed, "), "{stdout}");
+    succeed(deployment.inbox(Today, "check"));
+    let rollback = deployment.billing(Released, "").output().unwrap();
+    assert!(!rollback.status.success(), "{rollback:?}");
 }
 
 #[tokio::test]
@@ -57,6 +63,7 @@ async fn the_command_uses_released_data() {
         let dead_letters = succeed(deployment.inbox(Released, "pending list --json"));
         assert_eq!(dead_letters.lines().count(), 1);
 
+        succeed(deployment.inbox(Today, "setup"));
         succeed(deployment.inbox(Today, "pending retry --all --no-wait"));
         assert_right(&deployment.billing(Today, "").output().unwrap());
     }

@@ -1,14 +1,13 @@
-//! A released process in the group neither loses timers nor fires them early, and processes their messages.
+//! A released process that outlives the migration neither loses timers nor fires them early.
 
 use std::process::Stdio;
 use std::time::Duration;
 
 use inbox::{Inbox, MessageId, Pending, Timer, Transactions, Upkeep};
 use inbox_system_tests::program::Store;
-use inbox_test_support::Wait;
 
 use crate::deployment::Version::{self, Released, Today};
-use crate::deployment::{Deployment, Process, succeed};
+use crate::deployment::{Deployment, Process};
 
 #[tokio::test]
 async fn timer_fires_once_and_not_early_beside_a_released_process() {
@@ -48,6 +47,7 @@ async fn fire(store: impl Transactions + Pending + Upkeep, deployment: &Deployme
     };
     let mut processes = vec![start(Released)];
     deployment.wait_for(&mut processes, 0).await;
+    deployment.migrate(&mut processes);
 
     let inbox = Inbox::new(store, "billing").unwrap();
     let mut tx = inbox.store().begin().await.unwrap();
@@ -60,16 +60,7 @@ async fn fire(store: impl Transactions + Pending + Upkeep, deployment: &Deployme
             .unwrap();
     }
     inbox.store().commit(tx).await.unwrap();
-    // The released command makes both timers due.
-    for command in ["stats", "check", "pending retry --waiting --all --no-wait"] {
-        succeed(deployment.inbox(Released, command));
-    }
     let [now, later] = ["now", "later"].map(|name| MessageId::new(name).unwrap());
-    // The released process fires the due timer itself, within seconds.
-    let has_fired = async || inbox.find(now).await.unwrap().is_some();
-    let wait = Wait::seconds(120).every_millis(50);
-    wait.eventually("the due timer", has_fired).await;
-    assert_eq!(inbox.timers(9, 9).await.unwrap().len(), 1);
 
     processes.push(start(Today));
     while inbox.find(now).await.unwrap().is_none() || inbox.find_pending(now).await.unwrap().is_some() {
@@ -79,7 +70,7 @@ async fn fire(store: impl Transactions + Pending + Upkeep, deployment: &Deployme
     }
     drop(processes);
     assert!(inbox.find(later).await.unwrap().is_none() && inbox.find_timer("later").await.unwrap().is_some());
-    let totals = deployment.billing(Released, "").output().unwrap();
+    let totals = deployment.billing(Today, "").output().unwrap();
     assert!(
         String::from_utf8_lossy(&totals.stdout).contains("invoices                     297\n"),
         "{totals:?}"

@@ -41,6 +41,8 @@ mod shards;
 #[cfg(feature = "json")]
 mod signatures;
 mod single_files;
+#[cfg(feature = "nats")]
+mod sources;
 #[cfg(all(feature = "nats", feature = "postgres", feature = "rabbitmq"))]
 mod status;
 mod time;

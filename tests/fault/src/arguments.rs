@@ -25,6 +25,9 @@ pub(crate) struct Arguments {
     /// Makes more handlers fail, and gives the groups a failure handler.
     #[arg(long, conflicts_with = "chain")]
     pub(crate) failure_handlers: bool,
+    /// Makes the ordered group write its effects in jobs with priorities and limits.
+    #[arg(long, conflicts_with_all = ["chain", "failure_handlers"])]
+    pub(crate) jobs: bool,
     /// How long to inject faults. Even with 0, each fault has one turn.
     #[arg(long, default_value_t = 1)]
     minutes: u32,

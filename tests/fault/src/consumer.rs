@@ -17,7 +17,7 @@ use crate::ledger::{Ledger, Settings, inboxes, outboxes};
 use crate::process::CRASH;
 use crate::wait::insist;
 use crate::workload::{BATCHES, Group, PROCESSES};
-use crate::{failure_handler, journal, timers};
+use crate::{failure_handler, jobs, journal, timers};
 
 /// Shorter than the longest freeze, so that two relays publish the same message.
 const RELAY_LEASE: Duration = Duration::from_secs(3);
@@ -54,6 +54,7 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
                 retention: settings.retention,
                 has_checkpoints: !arguments.no_checkpoints,
                 has_failure_handler: arguments.failure_handlers,
+                job_rate: (arguments.jobs && group.is_ordered()).then(|| arguments.rate.get().into()),
                 shutdown: shutdown.clone(),
             };
             let span = tracing::info_span!("consumer", process, group = group.name());
@@ -93,6 +94,8 @@ struct Member<S> {
     retention: Option<Duration>,
     has_checkpoints: bool,
     has_failure_handler: bool,
+    /// The messages per second, if jobs write the effects.
+    job_rate: Option<u32>,
     shutdown: CancellationToken,
 }
 
@@ -149,6 +152,10 @@ impl<S: Ledger> Member<S> {
             consumer = consumer.in_order_of(|message| key_of(message).to_string());
         } else {
             consumer = consumer.unordered();
+        }
+        if let Some(rate) = self.job_rate {
+            let routes = jobs::routes(Arc::clone(&self.handler), self.inboxes.clone(), rate);
+            return consumer.run_parallel(routes).await;
         }
         if self.has_failure_handler {
             let routes = failure_handler::routes(Arc::clone(&self.handler));

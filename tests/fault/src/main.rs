@@ -14,6 +14,7 @@ mod early_end;
 mod failure_handler;
 mod faults;
 mod handler;
+mod jobs;
 mod journal;
 mod lasting;
 mod ledger;

@@ -19,6 +19,11 @@ fn either_the_handler_or_the_failure_handler_commits_on_postgresql() {
 }
 
 #[test]
+fn jobs_with_limits_and_priorities_keep_their_order_on_postgresql() {
+    assert_no_violation(["--store postgres --jobs --seconds 20 --only kill,restart-store,drop-commit-answer"]);
+}
+
+#[test]
 fn each_effect_is_committed_once_and_in_order_on_the_other_single_stores() {
     assert_no_violation(["--store sqlite", "--store mysql", "--store redis"]);
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use inbox_consumer::Routes;
 use inbox_core::{BoxError, Inbox, Pending, PendingState, Transactions};
 
+use crate::check::make_due;
 use crate::missing_ids::{
     CASES, Case, FIRST, LIKELY_DUPLICATE, SECOND, broker_with_fallback, drain, publish_event, retry,
 };
@@ -30,6 +31,7 @@ async fn event_runs_once<S: Transactions + Pending>(inbox: &Inbox<S>, case: Case
     for hold in inbox.holds().await.unwrap() {
         assert!(inbox.end_hold(&hold.id).await.unwrap());
     }
+    make_due(inbox).await;
     let processed = drain(inbox, broker_with_fallback(), routes()).await;
     assert_eq!(processed, 1, "{group}: the first message must run");
 

@@ -5,18 +5,18 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, MemoryBroker};
-use inbox_core::{BoxError, Inbox, Message, Pending, PendingState, Take, Transactions};
+use inbox_core::{BoxError, Inbox, Message, Pending, PendingState, Transactions};
 
 use crate::check::make_due;
 use crate::notes::{AWAITING_TURN, INTERRUPTED, Noted, SUSPECT, UNKNOWN_TYPE, route_with_one_attempt};
 
-/// Nothing may need `setup`, because the schema version has not changed.
+/// `store` contains the migrated fixture.
 pub(crate) async fn open_whole_and_continue<S: Transactions + Pending + Clone>(store: S) {
     let inbox = |noted: Noted| Inbox::new(store.clone(), noted.group).unwrap();
     let all = async {
-        for noted in [INTERRUPTED, SUSPECT] {
-            earlier_crash_is_recognized(&inbox(noted), noted).await;
-        }
+        next_attempt_runs(&inbox(INTERRUPTED), INTERRUPTED, true).await;
+        // Its consumer returned it in good order, so no crash has happened since it was stored.
+        next_attempt_runs(&inbox(SUSPECT), SUSPECT, false).await;
         for noted in [AWAITING_TURN, UNKNOWN_TYPE] {
             only_attempt_is_left(&inbox(noted), noted).await;
         }
@@ -25,20 +25,16 @@ pub(crate) async fn open_whole_and_continue<S: Transactions + Pending + Clone>(s
     tokio::time::timeout(patience, Box::pin(all)).await.unwrap();
 }
 
-/// A consumer that took the note for a handler's error would put a new note before it.
-async fn earlier_crash_is_recognized<S: Transactions + Pending>(inbox: &Inbox<S>, noted: Noted) {
+/// The start of a message that was in a crash must be recorded before its step runs.
+async fn next_attempt_runs<S: Transactions + Pending>(inbox: &Inbox<S>, noted: Noted, records_start: bool) {
     let stored = noted.find(inbox).await.unwrap();
     assert_eq!(stored.state, PendingState::Waiting);
     make_due(inbox).await;
-    // Nobody renews this lease, as after a further crash.
-    let take = Take::new(1, Duration::from_millis(1));
-    let taken = inbox.store().take_batch(inbox.group(), take).await;
-    assert_eq!(taken.unwrap().len(), 1);
 
     let runs = Mutex::new(Vec::new());
     let step = async |message: &Message| {
-        let error = inbox.find_pending(message.id).await?.unwrap().error;
-        runs.lock().unwrap().push((message.attempt, error));
+        let counted = inbox.find_pending(message.id).await?.unwrap().message.attempt;
+        runs.lock().unwrap().push((message.attempt, counted));
         Ok::<_, BoxError>(())
     };
     let handler = async |_: &mut S::Tx, _: &Message, (): &()| Ok::<_, BoxError>(());
@@ -46,10 +42,9 @@ async fn earlier_crash_is_recognized<S: Transactions + Pending>(inbox: &Inbox<S>
         .await
         .unwrap();
     assert_eq!(counts.processed, 1, "{}", noted.group);
-    assert_eq!(
-        runs.lock().unwrap()[0],
-        (stored.message.attempt + 2, noted.note.to_owned())
-    );
+    let earlier = stored.message.attempt;
+    let expected = (earlier + 1, earlier + u32::from(records_start));
+    assert_eq!(*runs.lock().unwrap(), [expected], "{}", noted.group);
 }
 
 async fn only_attempt_is_left<S: Transactions + Pending>(inbox: &Inbox<S>, noted: Noted) {

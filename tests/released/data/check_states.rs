@@ -4,8 +4,9 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_consumer::IdSource;
-use inbox_core::{ErrorKind, Inbox, Pending, Transactions};
+use inbox_core::{ErrorKind, Inbox, Pending, PendingMessage, Transactions};
 
+use crate::check::make_due;
 use crate::states::{
     self, CAPS, HOLD, HOLDS, HOUR, LIMITS, ORDERED, ORDERS, PAUSED_TIMERS, REQUESTS, ROUTES, Restriction, Run,
     SWITCHED, SWITCHING, Step, deliver, enqueue_for_each_route, ids_of, reasons, timer,
@@ -13,15 +14,14 @@ use crate::states::{
 
 const OFTEN: Restriction = Restriction::OncePer(Duration::from_millis(100));
 
-/// Nothing may need `setup`, because the schema version has not changed.
+/// `store` contains the migrated fixture.
 pub(crate) async fn open_whole_and_continue<S: Transactions + Pending + Clone>(store: S) {
     let inbox = |group| Inbox::new(store.clone(), group).unwrap();
     let all = async {
-        backlogs_keep_their_keys(&inbox(LIMITS), &inbox("new-limits"), Restriction::OncePer(HOUR)).await;
+        limits_keep_their_names(&inbox(LIMITS), &inbox("new-limits")).await;
         assert_eq!(names_of_limits(&inbox(LIMITS)).await.len(), ROUTES);
-        assert_eq!(work_off(&inbox(LIMITS), OFTEN).await, ROUTES);
-        backlogs_keep_their_keys(&inbox(CAPS), &inbox("new-caps"), Restriction::OneAtATime).await;
-        assert_eq!(work_off(&inbox(CAPS), Restriction::OneAtATime).await, ROUTES);
+        backlogs_run(&inbox(LIMITS), OFTEN).await;
+        backlogs_run(&inbox(CAPS), Restriction::OneAtATime).await;
         holds_last_until_they_are_ended(&inbox(HOLDS)).await;
         requests_share_their_run_with_a_new_one(&inbox(REQUESTS)).await;
         timers_wait_until_they_are_resumed(&inbox(PAUSED_TIMERS)).await;
@@ -34,14 +34,18 @@ pub(crate) async fn open_whole_and_continue<S: Transactions + Pending + Clone>(s
     tokio::time::timeout(patience, Box::pin(all)).await.unwrap();
 }
 
-/// The stored messages become due with time, and would then also run under other keys. So today's code writes them again.
-async fn backlogs_keep_their_keys<S: Transactions + Pending>(
-    stored: &Inbox<S>,
-    new: &Inbox<S>,
-    restriction: Restriction,
-) {
-    assert_eq!(states::leave_backlogs(new, restriction).await, reasons(stored).await);
+/// Under another name, a limit would start afresh and lose its hold. So today's code writes the names again.
+async fn limits_keep_their_names<S: Transactions + Pending>(stored: &Inbox<S>, new: &Inbox<S>) {
+    enqueue_for_each_route(new, "first").await;
+    assert_eq!(work_off(new, Restriction::OncePer(HOUR)).await, ROUTES);
     assert_eq!(names_of_limits(new).await, names_of_limits(stored).await);
+}
+
+/// Each route has one throttled message, which returns at its stored due time.
+async fn backlogs_run<S: Transactions + Pending>(inbox: &Inbox<S>, restriction: Restriction) {
+    assert_eq!(reasons(inbox).await.len(), ROUTES);
+    make_due(inbox).await;
+    assert_eq!(work_off(inbox, restriction).await, ROUTES);
 }
 
 async fn names_of_limits<S: Transactions>(inbox: &Inbox<S>) -> Vec<String> {
@@ -65,11 +69,12 @@ async fn work_off<S: Transactions + Pending>(inbox: &Inbox<S>, restriction: Rest
 async fn holds_last_until_they_are_ended<S: Transactions + Pending>(inbox: &Inbox<S>) {
     let pending = async || inbox.list_pending(None, None, 100).await.unwrap();
     let end = pending().await[0].created_at + HOLD;
+    make_due(inbox).await;
     enqueue_for_each_route(inbox, "second").await;
     // No hold can last longer than a year.
     if SystemTime::now() + HOUR < end {
         let run = Run::new(OFTEN, Step::Succeeds);
-        let all_wait = async || pending().await.iter().all(|pending| !pending.error.is_empty());
+        let all_wait = async || pending().await.iter().all(PendingMessage::is_throttled);
         run.until(inbox, all_wait).await;
         assert_eq!(run.calls(), []);
         assert_eq!(inbox.holds().await.unwrap().len(), ROUTES);

@@ -8,7 +8,7 @@ use inbox_core::{Cancellation, Inbox, Message, MessageId, NewMessage, Pending, P
 
 use crate::timers::{self, Calls, LIMITED, LIMITS, LONG, PAYLOAD, SCHEDULES, SECOND, TIMERS, consume, future, past};
 
-/// Nothing may need `setup`, because the schema version has not changed.
+/// `store` contains the migrated fixture.
 pub(crate) async fn open_whole_and_continue<S: Transactions + Pending + Upkeep + Clone>(store: S) {
     let inbox = |group| Inbox::new(store.clone(), group).unwrap();
     let all = async {
@@ -106,7 +106,7 @@ async fn backlog_runs_and_the_hold_lasts<S: Transactions + Pending>(inbox: &Inbo
     let calls = Calls::default();
     let is_done = async || {
         let new = inbox.find_pending(id("new")).await.unwrap();
-        calls.of("limited").len() >= 2 && new.is_none_or(|new| !new.error.is_empty())
+        calls.of("limited").len() >= 2 && new.is_none_or(|new| new.is_throttled())
     };
     consume(inbox, timers::limited_routes(&calls, SECOND / 10), is_done).await;
     assert_eq!(sorted_ids(&calls.of("limited")), LIMITED[1..]);

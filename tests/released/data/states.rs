@@ -153,7 +153,7 @@ pub(crate) async fn enqueue_for_each_route<S: Transactions>(inbox: &Inbox<S>, ro
     inbox.store().commit(tx).await.unwrap();
 }
 
-/// Returns why messages wait. Consumers find the backlog of a route by that text.
+/// Returns why messages wait, which versions before 0.2 stored as their error.
 pub(crate) async fn reasons<S: Pending>(inbox: &Inbox<S>) -> BTreeSet<String> {
     let pending = inbox.list_pending(None, None, 100).await.unwrap();
     let errors = pending.into_iter().map(|pending| pending.error);
@@ -161,6 +161,7 @@ pub(crate) async fn reasons<S: Pending>(inbox: &Inbox<S>) -> BTreeSet<String> {
 }
 
 /// Gives each route two messages, and stops when one of them waits. Returns their reasons.
+#[allow(dead_code, reason = "only `write_states.rs` needs it")]
 pub(crate) async fn leave_backlogs<S: Transactions + Pending>(
     inbox: &Inbox<S>,
     restriction: Restriction,

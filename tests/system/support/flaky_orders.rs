@@ -1,10 +1,6 @@
 //! A shop whose handlers fail at random, on any store.
-//!
-//! `scripts/release/old-programs` also builds this file as the example `jobs` of a released commit, so it must not use
-//! newer APIs. The program's argument is the store's URL.
 
 #![allow(clippy::missing_errors_doc, reason = "the errors are random on purpose")]
-#![allow(missing_docs, missing_debug_implementations, reason = "also built as an example")]
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::atomic::AtomicU64;
@@ -94,22 +90,4 @@ pub fn configure<B: Broker, S: Transactions>(consumer: Consumer<B, S>) -> Consum
         .concurrency(3)
         .backoff(delay, delay)
         .poll_interval(delay)
-}
-
-#[cfg(feature = "sqlite")]
-#[tokio::main]
-pub async fn main() -> Result<(), BoxError> {
-    async fn run<S: Transactions + EnqueueIn<<S as inbox::InboxStore>::Tx>>(store: S) -> Result<(), BoxError> {
-        let inbox = Inbox::new(store, "orders")?;
-        let routes = routes(&inbox, |routes| routes);
-        configure(Consumer::from_store(inbox)).run_parallel(routes).await?;
-        Ok(())
-    }
-    let url = std::env::args().nth(1).ok_or("pass the store's URL")?;
-    match url.split_once(':') {
-        Some(("sqlite", path)) => run(inbox::sqlite::SqliteInbox::open(path).await?).await,
-        #[cfg(feature = "postgres")]
-        Some(("postgres", _)) => run(inbox::postgres::PostgresInbox::connect(&url).await?).await,
-        _ => Err("this URL is not supported".into()),
-    }
 }

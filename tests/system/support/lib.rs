@@ -7,5 +7,7 @@ pub mod flaky_orders;
 pub mod floods;
 pub mod outcomes;
 pub mod program;
+#[cfg(feature = "sqlite")]
+pub mod sources;
 #[cfg(feature = "servers")]
 pub mod watch;
