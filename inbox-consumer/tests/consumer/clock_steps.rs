@@ -3,7 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use inbox_consumer::MemoryBroker;
-use inbox_core::{Message};
+use inbox_core::Message;
 use inbox_test_support::{Logs, OneMessage};
 use tokio::time::sleep;
 

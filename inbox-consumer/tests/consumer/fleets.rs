@@ -163,7 +163,10 @@ async fn loser_finds_a_message_that_the_winner_returns_without_a_wakeup() {
         fleet.notify().await;
 
         let leases = [taken[0].message.lease()];
-        let postponed = fleet.store.postpone_batch(winner.group(), &leases, "no broker", delay).await;
+        let postponed = fleet
+            .store
+            .postpone_batch(winner.group(), &leases, "no broker", delay)
+            .await;
         assert_eq!(postponed.unwrap(), [true]);
         sleep(found_within).await;
         assert_eq!(fleet.starts(), [0], "{delay:?}");

@@ -263,7 +263,7 @@ async fn idle_instance_finds_the_retries_that_a_stopped_instance_left_waiting() 
         service.retry_all().await;
         service.run(limit, sleep(HANDLER_TIME)).await;
         let waiting = service.list(PendingState::Waiting).await;
-        assert!(waiting.iter().filter(|row| row.error.contains("it waits")).count() > 30);
+        assert!(waiting.iter().filter(|row| row.is_throttled()).count() > 30);
         sleep(35 * SECOND).await;
     };
     service.run(limit, Box::pin(scenario)).await;

@@ -63,7 +63,7 @@ async fn many_expired_leases_cause_one_line() {
     consume(&inbox).await;
     assert_eq!(effects(&inbox).len(), ABANDONED);
     assert_eq!(logs.count_lines(&[TAKEOVER]), 1);
-    let parts = ["INFO", TAKEOVER, "group=billing", "message_id=", "attempt=2"];
+    let parts = ["INFO", TAKEOVER, "group=billing", "message_id=", "attempt=1"];
     assert_eq!(logs.count_lines(&parts), 1);
 }
 
@@ -89,7 +89,7 @@ async fn relay_logs_one_takeover() {
     let relay = outbox.relay(setup.broker.clone()).until(sleep(MINUTE / 2));
     relay.run().await.unwrap();
     assert_eq!(setup.broker.unacknowledged(), 2);
-    assert_eq!(logs.count_lines(&["INFO", TAKEOVER, "attempt=2"]), 1);
+    assert_eq!(logs.count_lines(&["INFO", TAKEOVER, "attempt=1"]), 1);
 }
 
 #[tokio::test(start_paused = true)]

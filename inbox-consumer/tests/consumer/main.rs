@@ -34,6 +34,7 @@ mod id_changes;
 mod idle_caps;
 mod ids;
 mod kills;
+mod lanes;
 mod late_id_limits;
 mod late_ids;
 mod leases;
@@ -72,6 +73,7 @@ mod shutdown;
 #[cfg(all(unix, feature = "service"))]
 mod signals;
 mod size_limits;
+mod sources;
 mod stale_headers;
 mod start;
 mod status;

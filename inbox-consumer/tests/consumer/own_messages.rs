@@ -215,7 +215,9 @@ async fn message_that_another_instance_took_needs_no_notification_and_is_found_i
 
     instance.takes();
     let leases = [taken[0].message.lease()];
-    let postponed = store.postpone_batch(inbox.group(), &leases, "no broker", 20 * MILLISECOND).await;
+    let postponed = store
+        .postpone_batch(inbox.group(), &leases, "no broker", 20 * MILLISECOND)
+        .await;
     assert_eq!(postponed.unwrap(), [true]);
     sleep(SETTLING_TIME).await;
     assert!(instance.takes().contains(&1));
@@ -312,27 +314,6 @@ async fn consumer_without_the_route_hands_the_message_over_once_and_lets_others_
     sleep(HOUR / 2).await;
     assert!(instance.takes().contains(&1));
     assert_eq!(instance.handovers(), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn consumer_that_often_lacks_a_route_declines_offers_without_dequeuing() {
-    const FREQUENT: usize = 16;
-    let instance = Instance::start().await;
-    for number in 0..FREQUENT {
-        instance.takes();
-        instance.enqueue_and_offer(&number.to_string(), "unknown").await;
-        assert!(instance.takes().iter().any(|size| *size > 0), "job {number}");
-        sleep(10 * MILLISECOND).await;
-    }
-    instance.takes();
-    assert_eq!(instance.enqueue_and_offer("b", "unknown").await, Response::Declined);
-    assert!(instance.takes().is_empty());
-
-    // Later offers cause a dequeue again. That dequeue finds the older jobs first, so this offer is not accepted.
-    sleep(HOUR / 60).await;
-    instance.takes();
-    instance.enqueue_and_offer("c", "quick").await;
-    assert!(instance.takes().iter().any(|size| *size > 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -194,7 +194,7 @@ async fn backlog_follows_a_higher_rate_and_the_removal_of_its_limit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn backlog_of_version_0_1_4_runs_at_the_current_rate() {
+async fn backlog_of_version_0_1_runs_at_the_current_rate_once_it_is_due() {
     let inbox = billing();
     let mut tx = inbox.store().begin().await.unwrap();
     for number in 0..600 {
@@ -202,12 +202,13 @@ async fn backlog_of_version_0_1_4_runs_at_the_current_rate() {
         message.subject = "limited".into();
         let mut waiting = PendingMessage::new(inbox.group().clone(), message, PendingState::Waiting);
         waiting.error = "it waits for the rate limit of its route".into();
-        assert!(inbox.store().park(&mut tx, &waiting, 60 * MINUTE).await.unwrap());
+        assert!(inbox.store().park(&mut tx, &waiting, 5 * SECOND).await.unwrap());
     }
     inbox.store().commit(tx).await.unwrap();
 
     let group = Group::deploy(inbox, Scope::Route, SECOND / 100);
-    let at_first = group.calls_in(2 * SECOND).await;
+    assert_eq!(group.calls_in(4 * SECOND).await, 0);
+    let at_first = group.calls_in(3 * SECOND).await;
     assert!(at_first <= 231, "{at_first}");
     assert_eq!(at_first + group.calls_in(10 * SECOND).await, 600);
 }

@@ -169,7 +169,7 @@ async fn line_of_a_cap_outlasts_its_process_and_the_cap() {
     enqueue(&inbox, (0..30).map(|number| message("slow", &number.to_string()))).await;
     let capped = Route::subject("slow").concurrency(1);
     let mut processed = Vec::new();
-    for (route, time) in [(capped.clone(), 5), (capped, 5), (Route::subject("slow"), 11 * 60)] {
+    for (route, time) in [(capped.clone(), 5), (capped, 5), (Route::subject("slow"), 7)] {
         let consumer = Consumer::from_store(inbox.clone()).attempts(1).concurrency(4);
         let run = consumer.until(sleep((2 * time - 1) * SECOND / 2));
         let routes = Routes::new(Arc::clone(&calls)).on_step(route, call);

@@ -14,7 +14,7 @@ use inbox_core::store::internal::OfferSlot;
 use inbox_core::{
     Acquired, BoxError, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, EarlyEnd, Error,
     ErrorKind, Inbox, InboxStore, Key, Lease, MemoryInbox, MemoryTx, Message, MessageId, Pending, PendingChange,
-    PendingCounts, PendingMessage, PendingState, Result, Revision, Take, Taken, Update, Transactions, async_trait,
+    PendingCounts, PendingMessage, PendingState, Result, Revision, Take, Taken, Transactions, Update, async_trait,
 };
 use tokio::sync::{Notify, RwLock};
 

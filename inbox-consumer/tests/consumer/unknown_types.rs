@@ -51,7 +51,7 @@ async fn enqueued_message_waits_for_a_replica_that_knows_its_type() {
         let new = async {
             sleep(MINUTE / 2).await;
             let waiting = setup.find("new").await.unwrap();
-            assert!(waiting.error.contains("no route matches"), "{}", waiting.error);
+            assert_eq!((waiting.message.attempt, waiting.failures()), (0, Vec::new()));
             assert!(setup.find("ignored").await.is_none());
             let routes = old_routes(ignores_unknown).on("new", note);
             setup.consumer().attempts(1).run_parallel(routes).await
@@ -207,7 +207,7 @@ async fn ignored_message_that_has_only_waited_in_the_store_gets_no_warning() {
     let setup = Setup::new();
     setup.publish(["a", "b", "c", "d"]);
     let (logs, _collecting) = Logs::warnings();
-    // In their last attempt under a lease, messages wait for the limit in the store.
+    // With a lease, messages wait in the store.
     let consumer = Consumer::new(setup.broker, billing()).until(sleep(2 * MINUTE));
     let consumer = consumer.attempts(1).rate_limit(1, 10 * SECOND);
     let counts = consumer.run_parallel(old_routes(true).leased(MINUTE)).await.unwrap();

@@ -172,7 +172,9 @@ impl Puller {
     /// Names the stream, if the consumer's filter selects `subject`. Consumers that divide a stream by subject then
     /// leave each other's retries alone, while a renamed or ephemeral consumer keeps its own.
     pub(crate) fn source_of(&self, subject: &str) -> Option<String> {
-        let Info { stream_name, config, .. } = self.consumer.cached_info();
+        let Info {
+            stream_name, config, ..
+        } = self.consumer.cached_info();
         let filters = config.filter_subjects.iter().chain([&config.filter_subject]);
         let mut filters = filters.filter(|filter| !filter.is_empty()).peekable();
         let is_selected = filters.peek().is_none() || filters.any(|filter| matches_pattern(filter, subject));

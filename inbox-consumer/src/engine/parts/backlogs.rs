@@ -95,11 +95,16 @@ impl Backlogs {
 
     /// Returns whether a job that has just arrived must join its route's backlog, so that it does not overtake it.
     pub(crate) fn is_ahead_of(&self, job: &Job) -> bool {
-        let Some(route) = job.limited_route().filter(|_| !job.ticket.is_from_backlog) else {
+        let Some(route) = job.limited_route() else {
             return false;
         };
         let priority = job.pending.priority();
         self.has_seen(|other| other.priority <= priority && self.share_a_limit(route, other.route))
+    }
+
+    /// Returns whether we already hold as many jobs as this job's limits can start soon.
+    pub(crate) fn lacks_room_for(&self, job: &Job) -> bool {
+        (job.limited_route()).is_some_and(|route| self.room(route, job.pending.priority()) == 0)
     }
 
     /// Returns the lane in which a job waits for its next attempt or for its limits. It has no tenant.

@@ -34,6 +34,8 @@ pub(crate) struct Family {
     /// Whether `lane` itself has waiting jobs.
     pub(crate) has_own_jobs: bool,
     pub(crate) has_tenants: bool,
+    /// The [`KnownLanes::turn`] in which `lane` was last served, and the one in which its tenants were.
+    pub(crate) turns: [u64; 2],
     /// The tenant's lane that was served last.
     pub(crate) cursor: Option<String>,
     /// How many jobs to dequeue although we have skipped this family. After one job, we go on until a job has to be
@@ -45,7 +47,7 @@ pub(crate) struct Family {
 pub(crate) type Families = BTreeMap<String, Family>;
 
 /// Adds the lane with this name to its family, and returns the family.
-pub(crate) fn add_lane<'f>(families: &'f mut Families, name: &str) -> &'f Family {
+pub(crate) fn add_lane<'f>(families: &'f mut Families, name: &str) -> &'f mut Family {
     let lane = Lane::parse(name).unwrap_or_default();
     let has_tenant = !lane.tenant.is_empty();
     let lane = lane.without_tenant();
@@ -67,8 +69,10 @@ pub(crate) struct KnownLanes {
     high_priority_until: Option<Instant>,
     sample_at: Option<Instant>,
     samples: u32,
-    /// Counts the dequeues, so that lanes of equal priority take turns at going first.
-    pub(crate) turn: usize,
+    /// Counts how often lanes were served. Among lanes of equal priority, the one that has waited longest goes first.
+    pub(crate) turn: u64,
+    /// The turn in which the default lane was last served. That lane is not in `families`.
+    pub(crate) default_turn: u64,
     /// Whether the last dequeue was empty.
     was_empty: bool,
     /// Whether the last dequeue was empty, and had left out the priorities below some tenants.
@@ -91,7 +95,7 @@ impl KnownLanes {
         let samples_backlogs = self.samples % SAMPLES_PER_BACKLOG_SAMPLE == 0;
         for (name, family) in &mut found {
             if let Some(earlier) = self.families.remove(name) {
-                (family.cursor, family.sample) = (earlier.cursor, earlier.sample);
+                (family.turns, family.cursor, family.sample) = (earlier.turns, earlier.cursor, earlier.sample);
             }
             if is_sample_due && (samples_backlogs || !matches!(family.lane.owner, Owner::Route(_))) {
                 family.sample = family.sample.max(1);
@@ -111,7 +115,6 @@ impl KnownLanes {
             self.list_at = Some(now);
         }
         (self.was_empty, self.is_reported) = (is_empty, has_named_lanes);
-        self.turn = self.turn.wrapping_add(1);
     }
 
     /// Records that a job from `lane` had to be skipped, which ends a sample.
@@ -124,7 +127,7 @@ impl KnownLanes {
     /// Returns the families to consider for a dequeue.
     pub(crate) fn to_consider(&self, now: Instant) -> Families {
         let mut families = self.families.clone();
-        add_lane(&mut families, "");
+        add_lane(&mut families, "").turns[0] = self.default_turn;
         if self.high_priority_until.is_some_and(|end| now < end) {
             add_lane(&mut families, &Lane::of(Priority::High).to_string());
         }

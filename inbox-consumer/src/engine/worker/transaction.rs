@@ -292,6 +292,12 @@ pub(super) async fn write_outcomes(
                 Resolution::FailureHandled(notes.failures)
             }
             Task::Handle if job.origin == Origin::Store && options.ignores(job.message()) => Resolution::Ignored,
+            // A failure handler's own commit may have stored its outcome before an operator retried the message.
+            Task::Handle
+                if job.origin == Origin::Store && job.may_handle_failure() && !job.pending.error.is_empty() =>
+            {
+                Resolution::Processed
+            }
             _ => continue,
         };
         Box::pin(for_consumers::record_resolution(

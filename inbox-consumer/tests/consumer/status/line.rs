@@ -7,7 +7,7 @@ use inbox_core::store::{Due, UnfinishedEnqueues};
 use inbox_core::{
     Acquired, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error, ErrorKind,
     InboxStore, Key, Lease, MemoryInbox, Message, Pending, PendingChange, PendingCounts, PendingMessage, PendingState,
-    Result, Revision, Take, Taken, Update, Transactions, async_trait,
+    Result, Revision, Take, Taken, Transactions, Update, async_trait,
 };
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};

@@ -82,13 +82,19 @@ impl<'p> Intake<'p> {
             is_leased_step,
         );
         if let Verdict::Run(..) = verdict {
+            // After a full dequeue, there may be a flood. We then move a job as soon as its limits have no room, to reach
+            // the other routes' jobs. A retry or a delayed job also moves, because it waited outside its tenant's lane.
+            let lacks_room = is_full && parts.backlogs.lacks_room_for(&job);
+            let lacks_tenant = is_full && notes.tenant.is_some() && job.pending.read_lane().tenant.is_empty();
             parts.backlogs.receive(&mut job);
-            // A retry or a delayed job waits outside its tenant's lane. If the dequeue was full, there may be a flood
-            // of them.
-            let needs_tenant = is_full && notes.tenant.is_some() && job.pending.read_lane().tenant.is_empty();
-            // Moving would hide a likely duplicate, so a worker has to check that first.
-            let may_move = job.late_id.is_none();
-            if may_move && (needs_tenant && parts.drain.is_none() || parts.backlogs.is_ahead_of(&job)) {
+            let is_throttled = !job.ticket.is_from_backlog && (lacks_room || parts.backlogs.is_ahead_of(&job));
+            // The record that shows a job to be a likely duplicate could be purged while the job waits, so a worker has
+            // to check that first.
+            if is_throttled && job.late_id.is_some() {
+                job.task = Task::JoinBacklog;
+                return IntakeResult::Run(job);
+            }
+            if is_throttled || lacks_tenant && parts.drain.is_none() {
                 let update = parts.move_to_own_lane(&job);
                 return IntakeResult::Move(job, update);
             }

@@ -1,6 +1,6 @@
 //! Chooses the lanes and quotas of a dequeue from one shard, and learns from its result.
 //!
-//! - Priorities are strict, and lanes of equal priority take turns at going first.
+//! - Priorities are strict, and lanes of equal priority take turns.
 //! - A [backlog](crate::engine::parts::backlogs) gets as much as its limits have room for.
 //! - The tenants of a [family](crate::engine::parts::known_lanes) divide its quota.
 //! - A lane that we have [skipped](super::skips) gets nothing, apart from a sample.
@@ -114,10 +114,7 @@ async fn list_families(store: Store<'_>, group: &ConsumerGroup) -> Result<Famili
 /// Returns the candidates in the order of the dequeue, and puts the room of each backlog into `rooms`.
 fn candidates(parts: &Parts, shard: usize, rooms: &mut BTreeMap<BacklogId, usize>) -> Vec<Candidate> {
     let backlogs = &parts.backlogs;
-    let (families, turn) = {
-        let known = parts.shards[shard].lanes.lock();
-        (known.to_consider(Instant::now()), known.turn)
-    };
+    let families = parts.shards[shard].lanes.lock().to_consider(Instant::now());
     let mut candidates = Vec::new();
     for (name, family) in families {
         let is_sample = family.lane.is_skipped_by(&parts.signature);
@@ -153,12 +150,9 @@ fn candidates(parts: &Parts, shard: usize, rooms: &mut BTreeMap<BacklogId, usize
         candidate.quota = u32::try_from(quota).unwrap_or(u32::MAX);
     }
 
-    // Candidates without a quota must not take a turn, or the ones after them would go first more often.
-    let rank = |candidate: &Candidate| (candidate.family.lane.priority, candidate.quota == 0);
-    candidates.sort_by_key(rank);
-    for equals in candidates.chunk_by_mut(|a, b| rank(a) == rank(b)) {
-        equals.rotate_left(turn % equals.len());
-    }
+    candidates.sort_by_key(|Candidate { family, is_tenants, .. }| {
+        (family.lane.priority, family.turns[usize::from(*is_tenants)])
+    });
     candidates
 }
 
@@ -223,9 +217,17 @@ fn learn(
         if let Some(evidence) = candidate.backlog.and_then(|backlog| evidence.get_mut(&backlog)) {
             *evidence = found.max(*evidence);
         }
+        known.turn += 1;
+        let turn = known.turn;
+        if count > 0 && candidate.name.is_empty() && !candidate.is_tenants {
+            known.default_turn = turn;
+        }
         let Some(family) = known.families.get_mut(&candidate.name) else {
             continue;
         };
+        if count > 0 {
+            family.turns[usize::from(candidate.is_tenants)] = turn;
+        }
         if let Some(last) = listed
             .iter()
             .rfind(|name| candidate.is_tenants && counts.contains_key(name.as_str()))

@@ -34,7 +34,7 @@ use self::polling::{Polling, TakeResult, TakeTrigger};
 use self::requests::Dequeued;
 pub(crate) use self::requests::{give_back, listen_loop};
 use self::returns::Returns;
-use self::take_size::TakeSize;
+use self::take_size::{Contents, TakeSize};
 use crate::engine::job::Job;
 use crate::engine::options::StepMode;
 use crate::engine::parts::Parts;
@@ -210,6 +210,7 @@ impl<'p> StoreSource<'p> {
                     parts.record_due_job(shard, lane);
                 }
                 if lanes.iter().any(|lane| parts.has_skipped(lane)) {
+                    self.polling.yield_to_peers(now);
                     self.hand_over(now);
                 }
                 self.poll_now(now);
@@ -346,17 +347,24 @@ impl<'p> StoreSource<'p> {
     fn add(&mut self, Dequeued { shard, messages, .. }: Dequeued, limit: usize, scheduler: &mut Scheduler) {
         let (count, capacity) = (messages.len(), self.capacity(scheduler).messages);
         let was_oversized = self.take_size.is_oversized();
-        let has_tenants = messages.iter().any(|pending| !pending.read_lane().tenant.is_empty());
+        let mut contents = Contents::default();
         let checks_fairness = count == limit && self.parts.options.step != StepMode::None;
-        let (mut moved, mut released, mut returned_keys) = (0, Vec::new(), HashSet::new());
+        let (mut released, mut returned_keys) = (Vec::new(), HashSet::new());
         for pending in messages {
+            contents.has_tenants |= !pending.read_lane().tenant.is_empty();
             match self.intake.receive(shard, pending, count == limit) {
                 IntakeResult::Move(job, update) => {
-                    moved += 1;
+                    contents.moved += 1;
+                    self.offers.decline(update.id);
                     self.returns[shard].push(update);
                     returned_keys.extend(job.pending.ordering_key);
                 }
                 IntakeResult::Run(job) => {
+                    if job.ticket.is_from_backlog {
+                        contents.from_backlogs += 1;
+                    } else {
+                        contents.others += 1;
+                    }
                     let may_yield = checks_fairness && job.pending.state == PendingState::Waiting;
                     let would_overtake = job.key().is_some_and(|key| returned_keys.contains(key));
                     if would_overtake || may_yield && self.key_fairness.should_yield(job.key()) {
@@ -368,10 +376,10 @@ impl<'p> StoreSource<'p> {
                 }
             }
         }
-        if was_oversized && count - moved > capacity {
+        if was_oversized && contents.others > capacity {
             self.oversized_take_deadline = Some(Instant::now() + OVERSIZED_TAKE_TIMEOUT);
         }
-        self.take_size.record_take(limit, moved, has_tenants);
+        self.take_size.record_take(limit, contents);
         self.release_all(released);
         scheduler.resume_refilled();
     }

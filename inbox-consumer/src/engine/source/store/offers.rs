@@ -82,6 +82,11 @@ impl Offers {
         false
     }
 
+    /// Declines the offer of a message that goes back to the store.
+    pub(super) fn decline(&mut self, id: MessageId) {
+        self.open.take_if(|(offer, _)| offer.id() == id);
+    }
+
     /// Records that a worker has received these jobs.
     pub(crate) fn record_start(&mut self, jobs: &[Job]) {
         for job in jobs.iter().filter(|job| job.origin == Origin::Store) {

@@ -222,6 +222,11 @@ impl Polling {
         matches!(self.next, NextTake::AfterWonRace(_))
     }
 
+    /// Lets other instances get the next message first. Called when we have dequeued one that we cannot run.
+    pub(super) fn yield_to_peers(&mut self, now: Instant) {
+        self.backoff.yield_to_peers(now);
+    }
+
     /// Records that we are notifying all instances of a message that we cannot process. That notification also
     /// reaches us, and we must not be the first to respond.
     pub(super) fn expect_handover(&mut self, now: Instant) {

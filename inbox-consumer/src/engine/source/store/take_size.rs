@@ -36,6 +36,17 @@ const MAX_EXTRA_WITH_TENANTS: usize = 24;
 /// could not run while the workers process those messages.
 const TAKES_PER_BYTE_LIMIT: usize = 4;
 
+/// The numbers of jobs that a dequeue returned.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Contents {
+    /// The jobs that went straight to another lane.
+    pub(super) moved: usize,
+    /// The jobs that a backlog's quota allowed. They say nothing about a flood in another lane.
+    pub(super) from_backlogs: usize,
+    pub(super) others: usize,
+    pub(super) has_tenants: bool,
+}
+
 pub(super) struct TakeSize {
     /// How many messages the workers can process at once.
     worker_capacity: usize,
@@ -85,14 +96,20 @@ impl TakeSize {
         };
     }
 
-    /// Records a dequeue that asked for `limit` messages, of which `moved` went straight to another lane.
-    pub(super) fn record_take(&mut self, limit: usize, moved: usize, has_tenants: bool) {
-        self.for_moves = if 2 * moved > limit {
-            MAX_UPDATES.min(2 * limit)
-        } else {
-            0
-        };
-        self.has_tenants = has_tenants;
+    /// Records the result of a dequeue that asked for `limit` messages.
+    pub(super) fn record_take(&mut self, limit: usize, contents: Contents) {
+        let Contents {
+            moved,
+            from_backlogs,
+            others,
+            ..
+        } = contents;
+        if moved + from_backlogs + others < limit || others > moved {
+            self.for_moves = 0;
+        } else if moved > 0 {
+            self.for_moves = MAX_UPDATES.min(2 * limit);
+        }
+        self.has_tenants = contents.has_tenants;
     }
 
     /// Returns whether dequeues ignore the workers' capacity.
