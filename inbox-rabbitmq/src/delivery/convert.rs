@@ -24,8 +24,6 @@ pub(crate) fn convert(receipt: Receipt, subscription: &str, kind: Kind, ids: Opt
     let mut fetched = ids.unwrap_or(&PROPERTY).identify(message, receipt);
 
     if ids.is_none() && fetched.invalid.is_some() && fetched.message.headers.get_bytes(MESSAGE_ID_HEADER).is_none() {
-        // Do not reword "nothing links this message to a copy". The consumer matches that phrase in the stored error to
-        // recognize messages that had no id.
         let text = format!(
             "the message has no property message_id; read the id from a header or from a field of the payload with \
              `RabbitMq::ids`, as \"Producers\" in the guide shows, or let the producer set the property; {}; \
