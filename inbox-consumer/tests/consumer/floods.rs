@@ -73,8 +73,8 @@ async fn slow_messages_at_the_end_of_a_flood_are_left_to_other_processes() {
         .run_parallel(routes.on_step("slow", slow));
     let look = async {
         sleep(3 * SECOND).await;
-        // One for each worker, and one that has waited for the cap.
-        assert_eq!(inbox.count_pending().await.unwrap().running, 5);
+        // One for each worker.
+        assert_eq!(inbox.count_pending().await.unwrap().running, 4);
     };
     tokio::join!(run, look).0.unwrap();
 }

@@ -440,20 +440,16 @@ async fn crash_spares_last_attempts_that_wait_behind_a_flood() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn crash_dead_letters_only_jobs_whose_start_was_recorded() {
-    let mut excessive = Vec::new();
-    // A crash between the record of a start and the step counts as a start. At most three jobs can be at that point.
-    for (work, failures, allowed) in [
-        (Work::Step, 0, 0),
-        (Work::LeasedStep { attempts: 1 }, 0, 3),
-        (Work::LeasedStep { attempts: 2 }, 0, 0),
-        (Work::LeasedStep { attempts: 2 }, 1, 3),
+async fn crash_dead_letters_no_unstarted_job() {
+    for (work, failures) in [
+        (Work::Step, 0),
+        (Work::LeasedStep { attempts: 1 }, 0),
+        (Work::LeasedStep { attempts: 2 }, 0),
+        (Work::LeasedStep { attempts: 2 }, 1),
     ] {
         let dead = most_unstarted_dead_letters(work, failures).await;
-        println!("{work:?} after {failures} failures: {dead} dead letters");
-        excessive.extend((dead > allowed).then_some((work, failures, dead)));
+        assert_eq!(dead, 0, "{work:?} after {failures} failures");
     }
-    assert!(excessive.is_empty(), "{excessive:?}");
 }
 
 #[tokio::test(start_paused = true)]

@@ -101,10 +101,10 @@ async fn retries_of_a_renamed_queue_wait_with_a_warning_until_they_are_adopted()
 
     let new = consumer(&inbox, "new", 0).poll_interval(10 * SECOND);
     let run = async {
-        new.until(sleep(90 * MINUTE)).run_parallel(routes("new")).await.unwrap();
+        new.until(sleep(65 * MINUTE)).run_parallel(routes("new")).await.unwrap();
     };
     let warnings = warnings("code=source_not_consumed", Box::pin(run)).await;
-    assert!((30..=90).contains(&warnings.len()), "{}", warnings.len());
+    assert!((30..=65).contains(&warnings.len()), "{}", warnings.len());
     let waiting = inbox.list_pending(PendingState::Waiting, None, 9).await.unwrap();
     let sources: Vec<String> = waiting.iter().filter_map(inbox_core::PendingMessage::source).collect();
     assert_eq!(sources, ["old"; 3]);

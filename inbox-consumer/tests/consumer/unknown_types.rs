@@ -158,7 +158,7 @@ async fn message_that_nobody_knows_is_named_while_it_waits() {
         assert_eq!(run.await.unwrap().dead, 0);
     })
     .await;
-    assert!((2..=3).contains(&warnings.len()), "{warnings:?}");
+    assert!((3..=4).contains(&warnings.len()), "{warnings:?}");
 }
 
 const IGNORING: &str = "code=stored_message_ignored";

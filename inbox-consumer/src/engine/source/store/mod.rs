@@ -354,7 +354,7 @@ impl<'p> StoreSource<'p> {
             contents.has_tenants |= !pending.read_lane().tenant.is_empty();
             match self.intake.receive(shard, pending, count == limit) {
                 IntakeResult::Move(job, update) => {
-                    contents.moved += 1;
+                    contents.blocked += 1;
                     self.offers.decline(update.id);
                     self.returns[shard].push(update);
                     returned_keys.extend(job.pending.ordering_key);
@@ -362,6 +362,8 @@ impl<'p> StoreSource<'p> {
                 IntakeResult::Run(job) => {
                     if job.ticket.is_from_backlog {
                         contents.from_backlogs += 1;
+                    } else if scheduler.limiter.is_full(&job) {
+                        contents.blocked += 1;
                     } else {
                         contents.others += 1;
                     }

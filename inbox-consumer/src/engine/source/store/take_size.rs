@@ -39,8 +39,8 @@ const TAKES_PER_BYTE_LIMIT: usize = 4;
 /// The numbers of jobs that a dequeue returned.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Contents {
-    /// The jobs that went straight to another lane.
-    pub(super) moved: usize,
+    /// The jobs that need no worker now: they went straight to another lane, or wait for a concurrency limit.
+    pub(super) blocked: usize,
     /// The jobs that a backlog's quota allowed. They say nothing about a flood in another lane.
     pub(super) from_backlogs: usize,
     pub(super) others: usize,
@@ -99,14 +99,14 @@ impl TakeSize {
     /// Records the result of a dequeue that asked for `limit` messages.
     pub(super) fn record_take(&mut self, limit: usize, contents: Contents) {
         let Contents {
-            moved,
+            blocked,
             from_backlogs,
             others,
             ..
         } = contents;
-        if moved + from_backlogs + others < limit || others > moved {
+        if blocked + from_backlogs + others < limit || others > blocked {
             self.for_moves = 0;
-        } else if moved > 0 {
+        } else if blocked > 0 {
             self.for_moves = MAX_UPDATES.min(2 * limit);
         }
         self.has_tenants = contents.has_tenants;
