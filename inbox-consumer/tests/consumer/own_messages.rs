@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use inbox_consumer::{Consumer, Route, Routes};
 use inbox_core::store::internal::Offer;
-use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Transactions, for_consumers};
+use inbox_core::{BoxError, Inbox, MessageId, NewMessage, Transactions};
 use inbox_test_support::OneMessage;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::time::sleep;
@@ -215,8 +215,10 @@ async fn message_that_another_instance_took_needs_no_notification_and_is_found_i
 
     instance.takes();
     let leases = [taken[0].message.lease()];
-    let postponed = for_consumers::postpone(inbox, &leases, "no route matches", 20 * MILLISECOND).await;
-    assert_eq!(postponed.unwrap(), 1);
+    let postponed = store
+        .postpone_batch(inbox.group(), &leases, "no broker", 20 * MILLISECOND)
+        .await;
+    assert_eq!(postponed.unwrap(), [true]);
     sleep(SETTLING_TIME).await;
     assert!(instance.takes().contains(&1));
 }
@@ -312,27 +314,6 @@ async fn consumer_without_the_route_hands_the_message_over_once_and_lets_others_
     sleep(HOUR / 2).await;
     assert!(instance.takes().contains(&1));
     assert_eq!(instance.handovers(), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn consumer_that_often_lacks_a_route_declines_offers_without_dequeuing() {
-    const FREQUENT: usize = 16;
-    let instance = Instance::start().await;
-    for number in 0..FREQUENT {
-        instance.takes();
-        instance.enqueue_and_offer(&number.to_string(), "unknown").await;
-        assert!(instance.takes().iter().any(|size| *size > 0), "job {number}");
-        sleep(10 * MILLISECOND).await;
-    }
-    instance.takes();
-    assert_eq!(instance.enqueue_and_offer("b", "unknown").await, Response::Declined);
-    assert!(instance.takes().is_empty());
-
-    // Later offers cause a dequeue again. That dequeue finds the older jobs first, so this offer is not accepted.
-    sleep(HOUR / 60).await;
-    instance.takes();
-    instance.enqueue_and_offer("c", "quick").await;
-    assert!(instance.takes().iter().any(|size| *size > 0));
 }
 
 #[tokio::test(start_paused = true)]

@@ -53,11 +53,11 @@ pub(crate) fn report(tables: &[CheckpointTable<'_>], group: &ConsumerGroup, heal
     if sources.len() > 1 {
         health.warning(
             format!(
-                "consumers of the group {group} read different sources ({}), so each retries the other's messages with its \
-                 own handler",
+                "consumers of the group {group} read different sources ({}), so a message whose id another source \
+                 has used is skipped or becomes a dead letter",
                 Vec::from_iter(sources).join("; ")
             ),
-            "unless the handlers are the same, give each source its own consumer group",
+            "unless ids are unique across the sources, give each source its own consumer group",
         );
     }
 }

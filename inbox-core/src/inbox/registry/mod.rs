@@ -38,9 +38,10 @@ impl Registry {
             tracing::warn!(
                 code = "group_has_multiple_sources",
                 %group, source, other_source = &*other,
-                help = "Unless the handlers are the same, give each consumer its own group with `Inbox::for_group`.",
-                "two consumers in one group read different sources; a failed message may be retried by the wrong \
-                 handler"
+                help = "Unless ids are unique across both sources, give each consumer its own group with \
+                        `Inbox::for_group`.",
+                "two consumers in one group read different sources; a message whose id the other source has used \
+                 is skipped or becomes a dead letter"
             );
         }
         let source = Arc::from(source);
