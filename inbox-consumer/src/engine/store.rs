@@ -11,6 +11,9 @@ use inbox_core::{ConsumerGroup, Error, Inbox, InboxStore, MessageId, Result, Tra
 /// The maximum number of ids per call to `Checkpoints::may_have_records`.
 const MAX_IDS_PER_LOOKUP: usize = 500;
 
+/// The maximum number of updates per call to `Pending::update_batch`.
+pub(crate) const MAX_UPDATES: usize = 1_000;
+
 pub(crate) type AnyInbox = Inbox<AnyStore>;
 
 /// Begins a transaction that runs no handler. It gets a short idle timeout, so the server aborts it quickly if this

@@ -85,6 +85,27 @@ async fn message_that_no_replica_knows_is_a_dead_letter_an_hour_after_it_was_due
 }
 
 #[tokio::test(start_paused = true)]
+async fn jobs_expire_only_when_no_consumer_works_through_their_lane() {
+    async fn slow(_: &mut Tx, _: String) -> Result<(), BoxError> {
+        sleep(30 * SECOND).await;
+        Ok(())
+    }
+    let inbox = billing();
+    let job = |number: u32| NewMessage::new(number.to_string(), "").unwrap().subject("new");
+    enqueue(&inbox, (0..100).map(job).collect::<Vec<_>>()).await;
+    let consumer = |time| Consumer::from_store(inbox.clone()).until(sleep(time));
+    consumer(SECOND).run_parallel(old_routes(false)).await.unwrap();
+    sleep(120 * MINUTE).await;
+
+    let old = consumer(8 * MINUTE).run_parallel(old_routes(false));
+    let new = consumer(8 * MINUTE).run_parallel(Routes::new(()).on("new", slow));
+    let (old, new) = tokio::try_join!(old, new).unwrap();
+    assert!(old.dead == 0 && new.processed >= 15, "{old:?} {new:?}");
+    let old = consumer(6 * MINUTE).run_parallel(old_routes(false)).await.unwrap();
+    assert_eq!(old.dead + new.processed, 100);
+}
+
+#[tokio::test(start_paused = true)]
 async fn message_from_a_broker_does_not_wait_even_if_it_runs_from_the_store() {
     for (ignores_unknown, expected) in [(false, (0, 1)), (true, (1, 0))] {
         let setup = Setup::new();

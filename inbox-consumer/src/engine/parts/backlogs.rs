@@ -36,6 +36,7 @@ pub(crate) enum Evidence {
 
 pub(crate) struct Backlogs {
     routes: Vec<RouteState>,
+    signature: String,
     /// `None` if no rate limit applies.
     pub(crate) rates: Option<Arc<dyn RateLimiter>>,
     /// Counts the dequeued jobs that have yet to pass the consumer-wide rate limit, if there is one.
@@ -54,7 +55,7 @@ struct RouteState {
 }
 
 impl Backlogs {
-    pub(crate) fn new(options: &Options) -> Self {
+    pub(crate) fn new(options: &Options, signature: String) -> Self {
         let routes = &options.policies.limited_routes;
         let state = |limits: &LimitedRoute| RouteState {
             limits: limits.clone(),
@@ -63,6 +64,7 @@ impl Backlogs {
         };
         Self {
             routes: routes.iter().map(state).collect(),
+            signature,
             rates: None,
             awaiting_consumer_rate: options.rate.map(|_| Arc::default()),
             nonempty: Mutex::default(),
@@ -110,6 +112,11 @@ impl Backlogs {
     /// Returns the lane in which a job waits for its next attempt or for its limits. It has no tenant.
     pub(crate) fn lane_for(&self, job: &Job) -> Lane {
         let mut lane = job.pending.read_lane().without_tenant();
+        lane.set_probe(false);
+        // A sample has found that we can run the job after all.
+        if lane.is_skipped_by(&self.signature) {
+            lane.skips.clear();
+        }
         if !job.ticket.is_from_backlog {
             let route = job.limited_route().map(|route| &self.routes[route]);
             lane.owner = route.map_or(Owner::None, |route| route.limits.owner.clone());

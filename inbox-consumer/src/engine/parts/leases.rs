@@ -12,7 +12,7 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::store::AnyInbox;
+use crate::engine::store::{AnyInbox, MAX_UPDATES};
 
 pub(crate) struct Leases {
     inbox: AnyInbox,
@@ -132,8 +132,8 @@ impl Leases {
             .filter(|held| !held.is_spent)
             .map(HeldLease::release)
             .collect();
-        if !releases.is_empty() {
-            if let Err(error) = for_consumers::update(&self.inbox, &releases).await {
+        for releases in releases.chunks(MAX_UPDATES) {
+            if let Err(error) = for_consumers::update(&self.inbox, releases).await {
                 tracing::debug!(%error, "cannot release leases; they will expire");
             }
         }

@@ -160,6 +160,7 @@ impl Parts {
         }
         let inboxes: Vec<&AnyInbox> = stores.iter().map(|store| &store.inbox).collect();
         let commits = Commits::new(&inboxes, &options);
+        let signature = options.signature(broker.source().as_deref());
         let shutdown = CancellationToken::new();
         let has_log = options.checkpointing != Checkpointing::Off && broker.log().is_some();
         let shard = |ShardStore { inbox, upkeep }| Shard {
@@ -180,8 +181,8 @@ impl Parts {
             upkeep,
         };
         Ok(Self {
-            backlogs: Backlogs::new(&options),
-            signature: options.signature(broker.source().as_deref()),
+            backlogs: Backlogs::new(&options, signature.clone()),
+            signature,
             check_taken: |_| Ok(()),
             drain: (options.until == Until::Drained).then(Arc::default),
             acks: Arc::new(Acknowledger::new(Arc::clone(&broker), counts.clone())),

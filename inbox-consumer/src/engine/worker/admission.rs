@@ -63,7 +63,10 @@ pub(super) async fn record_start(shard: &Shard, job: &mut Job) -> Result<bool> {
     let update = Update::new(job.message().lease(), AfterUpdate::KeepLease);
     let updates = [update.attempts(job.message().attempt).notes(notes.to_json())];
     let record = || for_consumers::update(&shard.inbox, &updates);
-    Ok(shard.health.retry(record).await? == 1)
+    let is_held = shard.health.retry(record).await? == 1;
+    // After an outage, the lease is still ours but looks expired. The step would not start, although it now counts.
+    shard.health.retry(|| shard.leases.renew_if_expired()).await?;
+    Ok(is_held)
 }
 
 /// Returns the ordering keys to look up in the store before the batch runs, to see whether an earlier message blocks

@@ -7,10 +7,13 @@ use sha2::{Digest, Sha256};
 use super::PendingMessage;
 
 /// A lane's name holds at most this many skips. Further ones start the list again, so that names stay short.
-const MAX_SKIPS: usize = 8;
+const MAX_SKIPS: usize = 24;
 
 /// The length of one skip in a lane's name.
 const SKIP_LENGTH: usize = 8;
+
+/// The last skip of a [probe](Lane::set_probe). No signature looks like it.
+const PROBE: &str = "________";
 
 /// The length of an owner's or a tenant's hash in a lane's name.
 const HASH_LENGTH: usize = 16;
@@ -133,15 +136,31 @@ impl Lane {
         skips.any(|skip| skip == signature.as_bytes())
     }
 
-    /// Adds a consumer's signature to the skips.
-    pub fn skip(&mut self, signature: &str) {
+    /// Adds a consumer's signature to the skips. Returns `false` if the earlier skips had to make room for it.
+    pub fn skip(&mut self, signature: &str) -> bool {
         if self.is_skipped_by(signature) {
-            return;
+            return true;
         }
-        if self.skips.len() >= MAX_SKIPS * SKIP_LENGTH {
+        let has_room = self.skips.len() < MAX_SKIPS * SKIP_LENGTH;
+        if !has_room {
             self.skips.clear();
         }
         self.skips.push_str(signature);
+        has_room
+    }
+
+    /// Returns whether this is a [probe](Self::set_probe).
+    pub fn is_probe(&self) -> bool {
+        self.skips.ends_with(PROBE)
+    }
+
+    /// Turns a skipped lane into its *probe*, or back. A probe is a short lane with the same skips. Lanes take turns,
+    /// so a consumer that serves the long lane, however slowly, soon empties the probe.
+    pub fn set_probe(&mut self, is_probe: bool) {
+        self.skips.truncate(self.skips.trim_end_matches(PROBE).len());
+        if is_probe {
+            self.skips.push_str(PROBE);
+        }
     }
 
     /// Returns this lane without its tenant.
@@ -218,7 +237,7 @@ mod tests {
         for change in [
             (|lane| lane.tenant = Lane::tenant_of("acme")) as fn(&mut Lane),
             |lane| lane.owner = Owner::route("mails"),
-            |lane| lane.skip(&Lane::signature(["mails"])),
+            |lane| assert!(lane.skip(&Lane::signature(["mails"]))),
             |lane| lane.priority = Priority::High,
             |lane| *lane = Lane::of(Priority::Low),
         ] {
@@ -238,14 +257,20 @@ mod tests {
     }
 
     #[test]
-    fn skips_start_again_after_eight() {
-        let mut lane = Lane::default();
-        let signatures: Vec<String> = (0..9).map(|n| Lane::signature([&*n.to_string()])).collect();
-        for signature in &signatures[..8] {
-            lane.skip(signature);
-        }
-        assert!(signatures[..8].iter().all(|signature| lane.is_skipped_by(signature)));
-        lane.skip(&signatures[8]);
-        assert_eq!(lane.skips, signatures[8]);
+    fn skips_start_again_before_the_name_gets_too_long() {
+        let mut lane = Lane {
+            priority: Priority::High,
+            owner: Owner::route("mails"),
+            skips: String::new(),
+            tenant: Lane::tenant_of("acme"),
+        };
+        let signature = |number: usize| Lane::signature([&*number.to_string()]);
+        assert!((0..MAX_SKIPS).all(|number| lane.skip(&signature(number))));
+        lane.set_probe(true);
+        assert!(lane.is_probe() && lane.to_string().len() <= 255);
+        lane.set_probe(false);
+        assert!((0..MAX_SKIPS).all(|number| lane.is_skipped_by(&signature(number))));
+        assert!(!lane.skip(&signature(MAX_SKIPS)));
+        assert_eq!(lane.skips, signature(MAX_SKIPS));
     }
 }

@@ -8,9 +8,8 @@ use inbox_core::{PendingMessage, PendingState, Result, Take, Transactions, Updat
 use tokio::time::{Instant, sleep};
 
 use super::lanes::{self, LaneResult};
-use super::returns::MAX_UPDATES;
 use crate::engine::parts::{Parts, Shard};
-use crate::engine::store::with_store_timeout;
+use crate::engine::store::{MAX_UPDATES, with_store_timeout};
 
 /// Bounds of the backoff before reconnecting the notification listener.
 const MIN_BACKOFF: Duration = Duration::from_millis(500);

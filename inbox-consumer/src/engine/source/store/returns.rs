@@ -3,8 +3,7 @@
 
 use inbox_core::Update;
 
-/// The most updates per request, which is the store's limit.
-pub(super) const MAX_UPDATES: usize = 1_000;
+use crate::engine::store::MAX_UPDATES;
 
 /// The messages of one shard that are on their way back. Their leases are renewed until the store has confirmed.
 #[derive(Default)]

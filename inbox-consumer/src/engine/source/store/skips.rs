@@ -5,7 +5,8 @@
 //!
 //! - The message came from another broker source. It waits for a consumer of that source, however long that takes.
 //! - An enqueued message matches no route, as happens during a rolling deployment. It becomes a dead letter if no
-//!   instance has run it for an hour.
+//!   instance has run it for an hour, and a [probe](inbox_core::for_consumers::queue::Lane::set_probe) shows that none
+//!   is working through its lane.
 //!
 //! A message from our own source that matches no route is not skipped. With `ignore_unknown`, it counts as processed.
 
@@ -13,11 +14,11 @@ use std::time::Duration;
 
 use inbox_core::for_consumers::queue::{Notes, Owner};
 use inbox_core::store::internal::cut_text;
-use inbox_core::{Error, Message, Update, to_ticks};
+use inbox_core::{AfterUpdate, Error, Message, Update, to_ticks};
 
 use crate::broker::publisher::looks_enqueued;
 use crate::engine::job::{Job, log};
-use crate::engine::options::{Options, Sources, Until};
+use crate::engine::options::{Options, Sources, Until, WaitMode};
 use crate::engine::outage::LogThrottle;
 use crate::engine::parts::Parts;
 
@@ -25,6 +26,10 @@ const UNKNOWN_TYPE_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 /// We warn once a skipped message has waited this long. This is also the minimum interval between those warnings.
 const WARN_THRESHOLD: Duration = Duration::from_secs(60);
+
+/// How long a message rests after so many kinds of consumer have skipped it that its lane forgets them. They would
+/// otherwise pass it around without a break.
+const FORGOTTEN_SKIPS_DELAY: Duration = Duration::from_secs(15);
 
 pub(super) enum Skip {
     /// Return the message to the store with this update.
@@ -67,9 +72,11 @@ impl Skips {
         };
         // A consumer that stops when it is drained never runs long enough to reach the threshold.
         let is_overdue = waited >= patience || options.until == Until::Drained;
+        // A backlog shows that some consumer has had the route, and its limit may be why the job waits.
+        let is_expiring = unknown_type.is_some() && !is_backlog && waited >= UNKNOWN_TYPE_TIMEOUT;
+        let shard = &parts.shards[job.shard];
         if let Some(problem) = unknown_type {
-            // A backlog shows that some consumer has had the route, and its limit may be why the job waits.
-            if !is_backlog && waited >= options.wait_mode.apply(UNKNOWN_TYPE_TIMEOUT) {
+            if options.wait_mode == WaitMode::Immediate || is_expiring && shard.lanes.lock().is_unserved(&lane) {
                 let text = format!("{problem}; add one and retry it, or ignore its type with `Routes::ignore`");
                 return Some(Skip::Expired(Error::poison(text)));
             }
@@ -80,18 +87,22 @@ impl Skips {
             warn_other_source(job, source.map_or("", String::as_str));
         }
 
-        let shard = &parts.shards[job.shard];
         shard.lanes.lock().end_sample(&lane);
         parts.counts.skipped_stored(job);
         if let Some(source) = source.filter(|_| !is_backlog) {
             lane.owner = Owner::source(source);
         }
-        lane.skip(&parts.signature);
+        let is_sample = lane.is_skipped_by(&parts.signature);
+        lane.set_probe(false);
+        let mut update = shard.leases.release_of(job.message().lease());
+        if !lane.skip(&parts.signature) {
+            update.then = AfterUpdate::Due(FORGOTTEN_SKIPS_DELAY);
+        }
+        lane.set_probe(is_sample && is_expiring);
         let notes = Notes {
             skipped_at: Some(skipped_at),
             ..notes.clone()
         };
-        let update = shard.leases.release_of(job.message().lease());
         Some(Skip::Move(
             update.lane(lane.without_tenant().to_string()).notes(notes.to_json()),
         ))

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use inbox_core::Take;
 
-use super::returns::MAX_UPDATES;
 use crate::engine::options::{Options, StepMode};
 use crate::engine::scheduler::{Load, Scheduler, Source};
+use crate::engine::store::MAX_UPDATES;
 
 /// One dequeue should keep the handlers busy for about this long.
 const TARGET_DURATION: Duration = Duration::from_millis(40);
