@@ -9,7 +9,7 @@ const RESET_API_LEVEL: u32 = 4;
 /// A snapshot of a durable consumer's configuration and state.
 #[derive(Debug, Clone)]
 pub(super) struct DurableInfo {
-    /// The raw JSON response. The async-nats types lack newer settings, such as `filter_subjects`.
+    /// The raw JSON response. The async-nats types lack newer settings.
     info: Value,
 }
 
