@@ -1,5 +1,7 @@
 //! The migration to schema version 4, while a program of version 3 keeps running its own statements.
 
+use std::time::Duration;
+
 use inbox_core::{AfterUpdate, Inbox, Pending, PendingState, Priority, SchemaVersion, Update, Upkeep};
 use inbox_test_support::OneMessage;
 
@@ -211,6 +213,70 @@ async fn sql_functions_keep_their_calls_and_privileges() {
     let stored = async |name| inbox.find_pending(id(name)).await.unwrap().unwrap();
     assert_eq!(stored("after").await.ordering_key.as_deref(), Some("key"));
     assert_eq!(stored("low").await.priority(), Priority::Low);
+}
+
+#[tokio::test]
+async fn sql_functions_keep_their_security_and_settings() {
+    const SAME: &str = "SELECT count(*) FROM pg_proc a JOIN pg_proc b USING (pronamespace, prosecdef, proconfig) \
+                        WHERE pronamespace = current_schema()::regnamespace AND a.proname = b.proname || '_v1' \
+                        AND a.proargtypes[3] = b.proargtypes[3]";
+    const CUSTOMIZE: &str = r#"
+        ALTER FUNCTION inbox_enqueue(text, text, text, text, text, jsonb, interval) SECURITY DEFINER
+            SET search_path = pg_catalog, "Odd, ""name", pg_temp SET lock_timeout = '7s' SET app.note = 'it''s a=b, c';
+        ALTER FUNCTION inbox_send(text, text, text, bytea, text, jsonb, interval) SET search_path = ''"#;
+    let old = OldProgram::start().await;
+    let (database, role) = (&old.0, &old.0.schema);
+    database.run(CUSTOMIZE).await;
+    old.successor().await.setup().await.unwrap();
+    assert_eq!(database.number(SAME).await, 4);
+
+    // The role has no privileges on the tables.
+    let call = format!(
+        "CREATE ROLE {role}; GRANT USAGE ON SCHEMA {role} TO {role}; SET ROLE {role};
+         SELECT inbox_enqueue('billing', '{}', 's', 'p', priority => 'low'); RESET ROLE",
+        id("definer")
+    );
+    database.run(&call).await;
+    assert_eq!(database.number("SELECT count(*) FROM inbox_pending").await, 1);
+}
+
+#[tokio::test]
+async fn migration_waits_for_overlapping_handlers() {
+    for by_script in [false, true] {
+        let old = OldProgram::start().await;
+        let inbox = old.successor().await;
+        let mut handlers = Vec::new();
+        for millis in [2_000, 2_500] {
+            let mut tx = old.0.observer().await.pool.begin().await.unwrap();
+            let lock = raw_sql("LOCK inbox_pending IN ROW EXCLUSIVE MODE");
+            lock.execute(&mut *tx).await.unwrap();
+            handlers.push((tx, millis));
+        }
+        // Each handler outlasts any shorter attempt, so the table is never free for a migration that only retries.
+        let finish_handlers = async {
+            for (tx, millis) in handlers {
+                let waiting = format!(
+                    "SELECT count(*) FROM pg_locks JOIN pg_stat_activity USING (pid) \
+                     WHERE relation = 'inbox_pending'::regclass AND mode = 'AccessExclusiveLock' AND NOT granted \
+                     AND query_start < clock_timestamp() - interval '{millis} ms'"
+                );
+                while old.0.number(&waiting).await == 0 {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+                tx.commit().await.unwrap();
+            }
+        };
+        let migrate = async {
+            if by_script {
+                old.0.observer().await.run(&inbox.store().setup_sql()).await;
+            } else {
+                inbox.setup().await.unwrap();
+            }
+        };
+        tokio::join!(migrate, finish_handlers);
+        let version = inbox.store().schema_version().await.unwrap();
+        assert_eq!(version, Some(SchemaVersion::CURRENT));
+    }
 }
 
 #[tokio::test]

@@ -527,7 +527,7 @@ DO $inbox_$ BEGIN
 SET LOCAL lock_timeout = '1min';
 PERFORM pg_advisory_xact_lock(452823510904);
 PERFORM FROM pg_class LIMIT 0;
-SET LOCAL lock_timeout = '2s';
+SET LOCAL lock_timeout = '50s';
 IF NOT EXISTS (SELECT FROM pg_attribute WHERE attrelid = to_regclass(E'"inbox_pending"') AND attname = 'lane') THEN
 ALTER TABLE "inbox_pending" ADD COLUMN is_enqueued boolean NOT NULL DEFAULT false,
     ADD COLUMN lane text COLLATE "C" NOT NULL DEFAULT '', ADD COLUMN notes text NOT NULL DEFAULT '';
@@ -758,6 +758,18 @@ BEGIN
         LOOP
             EXECUTE command;
         END LOOP;
+        IF (SELECT prosecdef FROM pg_proc WHERE oid = former) THEN
+            EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER', successor);
+        END IF;
+        FOR command IN
+            SELECT format('ALTER FUNCTION %s SET %I TO %s', successor, option_name, coalesce(list, quote_literal(option_value)))
+            FROM pg_options_to_table((SELECT proconfig FROM pg_proc WHERE oid = former)), LATERAL (
+                SELECT string_agg(quote_literal(coalesce(replace(item[1], '""', '"'), lower(item[2]))), ', ') AS list
+                FROM regexp_matches(option_value, '"((?:[^"]|"")*)"|([^, ]+)', 'g') AS item
+                WHERE option_name IN ('search_path', 'temp_tablespaces')) AS items
+        LOOP
+            EXECUTE command;
+        END LOOP;
         EXECUTE format('ALTER FUNCTION %s RENAME TO %s', former, E'"inbox_enqueue_v1"');
     END IF;
 END;
@@ -786,6 +798,18 @@ BEGIN
                 successor, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
             FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
             WHERE oid IN (former, successor) ORDER BY oid = former
+        LOOP
+            EXECUTE command;
+        END LOOP;
+        IF (SELECT prosecdef FROM pg_proc WHERE oid = former) THEN
+            EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER', successor);
+        END IF;
+        FOR command IN
+            SELECT format('ALTER FUNCTION %s SET %I TO %s', successor, option_name, coalesce(list, quote_literal(option_value)))
+            FROM pg_options_to_table((SELECT proconfig FROM pg_proc WHERE oid = former)), LATERAL (
+                SELECT string_agg(quote_literal(coalesce(replace(item[1], '""', '"'), lower(item[2]))), ', ') AS list
+                FROM regexp_matches(option_value, '"((?:[^"]|"")*)"|([^, ]+)', 'g') AS item
+                WHERE option_name IN ('search_path', 'temp_tablespaces')) AS items
         LOOP
             EXECUTE command;
         END LOOP;
@@ -834,6 +858,18 @@ BEGIN
         LOOP
             EXECUTE command;
         END LOOP;
+        IF (SELECT prosecdef FROM pg_proc WHERE oid = former) THEN
+            EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER', successor);
+        END IF;
+        FOR command IN
+            SELECT format('ALTER FUNCTION %s SET %I TO %s', successor, option_name, coalesce(list, quote_literal(option_value)))
+            FROM pg_options_to_table((SELECT proconfig FROM pg_proc WHERE oid = former)), LATERAL (
+                SELECT string_agg(quote_literal(coalesce(replace(item[1], '""', '"'), lower(item[2]))), ', ') AS list
+                FROM regexp_matches(option_value, '"((?:[^"]|"")*)"|([^, ]+)', 'g') AS item
+                WHERE option_name IN ('search_path', 'temp_tablespaces')) AS items
+        LOOP
+            EXECUTE command;
+        END LOOP;
         EXECUTE format('ALTER FUNCTION %s RENAME TO %s', former, E'"inbox_send_v1"');
     END IF;
 END;
@@ -862,6 +898,18 @@ BEGIN
                 successor, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
             FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
             WHERE oid IN (former, successor) ORDER BY oid = former
+        LOOP
+            EXECUTE command;
+        END LOOP;
+        IF (SELECT prosecdef FROM pg_proc WHERE oid = former) THEN
+            EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER', successor);
+        END IF;
+        FOR command IN
+            SELECT format('ALTER FUNCTION %s SET %I TO %s', successor, option_name, coalesce(list, quote_literal(option_value)))
+            FROM pg_options_to_table((SELECT proconfig FROM pg_proc WHERE oid = former)), LATERAL (
+                SELECT string_agg(quote_literal(coalesce(replace(item[1], '""', '"'), lower(item[2]))), ', ') AS list
+                FROM regexp_matches(option_value, '"((?:[^"]|"")*)"|([^, ]+)', 'g') AS item
+                WHERE option_name IN ('search_path', 'temp_tablespaces')) AS items
         LOOP
             EXECUTE command;
         END LOOP;

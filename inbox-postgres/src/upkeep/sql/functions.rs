@@ -73,6 +73,7 @@ pub(crate) fn install_functions(names: &Names) -> Step {
     }
     Step {
         name: "installing the SQL functions",
+        waits_for_handlers: false,
         is_needed: format!(
             "{} IS NOT NULL AND ({})",
             regclass(&names.pending),
@@ -83,10 +84,12 @@ pub(crate) fn install_functions(names: &Names) -> Step {
     }
 }
 
-/// Returns PL/pgSQL that hands the owner and the privileges of a version 1 function to its successor, if that old
-/// function exists. Both have the same `name`, so we then rename the old one to `retired`.
+/// Returns PL/pgSQL that copies the owner, privileges, `SECURITY DEFINER` and `SET` options of a version 1 function to
+/// its successor, if that old function exists. Both have the same `name`, so we then rename the old one to `retired`.
 ///
 /// Dropping it instead would make running calls fail, and is impossible if a view depends on it.
+///
+/// A setting that lists identifiers needs one literal for each, or the server would read the list as a single name.
 fn supersede(name: &str, payload: &str, retired: &str) -> String {
     let arguments = OLD_ARGUMENTS.replace("{payload}", payload);
     format!(
@@ -105,6 +108,18 @@ BEGIN
                 successor, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END)
             FROM pg_proc, aclexplode(coalesce(proacl, acldefault('f', proowner)))
             WHERE oid IN (former, successor) ORDER BY oid = former
+        LOOP
+            EXECUTE command;
+        END LOOP;
+        IF (SELECT prosecdef FROM pg_proc WHERE oid = former) THEN
+            EXECUTE format('ALTER FUNCTION %s SECURITY DEFINER', successor);
+        END IF;
+        FOR command IN
+            SELECT format('ALTER FUNCTION %s SET %I TO %s', successor, option_name, coalesce(list, quote_literal(option_value)))
+            FROM pg_options_to_table((SELECT proconfig FROM pg_proc WHERE oid = former)), LATERAL (
+                SELECT string_agg(quote_literal(coalesce(replace(item[1], '\"\"', '\"'), lower(item[2]))), ', ') AS list
+                FROM regexp_matches(option_value, '\"((?:[^\"]|\"\")*)\"|([^, ]+)', 'g') AS item
+                WHERE option_name IN ('search_path', 'temp_tablespaces')) AS items
         LOOP
             EXECUTE command;
         END LOOP;

@@ -4,6 +4,7 @@
 //! `setup` and the `setup_sql` script can therefore be interrupted, repeated, and run concurrently.
 
 use std::fmt::Write as _;
+use std::time::Duration;
 
 use inbox_core::SchemaVersion;
 
@@ -15,6 +16,10 @@ use crate::schema::{Names, literal, regclass};
 
 /// The key of the advisory lock that each step takes: "inbox" in ASCII.
 pub(crate) const SETUP_LOCK: i64 = 0x69_6e62_6f78;
+
+/// The longest lock timeout of a step that waits for running handlers. It is close to the default handler timeout, but
+/// below the minute for which a concurrent setup waits for the advisory lock.
+pub(crate) const HANDLER_WAIT: Duration = Duration::from_secs(50);
 
 #[derive(Debug)]
 pub(crate) struct SetupSql {
@@ -31,6 +36,9 @@ pub(crate) struct SetupSql {
 pub(crate) struct Step {
     /// What the step does, as `setup` reports it.
     pub(crate) name: &'static str,
+    /// Whether the step locks a table that old consumers are still using. Their transactions can overlap without a gap,
+    /// so the step only gets its lock by staying in the lock queue until the running handlers finish.
+    pub(crate) waits_for_handlers: bool,
     /// A SQL condition that holds if the step has to run.
     pub(crate) is_needed: String,
     /// A query that does part of the work without locking a table, and returns the number of rows that it handled.
@@ -74,11 +82,16 @@ impl SetupSql {
 
 impl Step {
     pub(crate) fn for_script(&self) -> String {
+        let seconds = if self.waits_for_handlers {
+            HANDLER_WAIT.as_secs()
+        } else {
+            2
+        };
         // The dummy read of `pg_class` refreshes the session's catalog cache, so that it sees objects created while it
         // waited for the lock.
         let block = block(&format!(
             "SET LOCAL lock_timeout = '1min';\nPERFORM pg_advisory_xact_lock({SETUP_LOCK});\n\
-             PERFORM FROM pg_class LIMIT 0;\nSET LOCAL lock_timeout = '2s';\n\
+             PERFORM FROM pg_class LIMIT 0;\nSET LOCAL lock_timeout = '{seconds}s';\n\
              IF {} THEN\n{}\nEND IF;",
             self.is_needed, self.statements
         ));
@@ -105,6 +118,7 @@ fn save_version(table: &str) -> String {
 fn create_schema(schema: &str) -> Step {
     Step {
         name: "creating the schema",
+        waits_for_handlers: false,
         is_needed: format!("to_regnamespace({}) IS NULL", literal(schema)),
         chunk: None,
         statements: format!("CREATE SCHEMA IF NOT EXISTS {schema};"),
@@ -133,6 +147,7 @@ fn create_records(names: &Names, partitions: u16) -> Step {
     }
     Step {
         name: "creating the table of records",
+        waits_for_handlers: false,
         is_needed: format!("{} IS NULL", regclass(table)),
         chunk: None,
         statements: format!(
@@ -165,6 +180,7 @@ fn create_pending(names: &Names) -> Step {
     let pending = &names.pending;
     Step {
         name: "creating the table of pending messages",
+        waits_for_handlers: false,
         is_needed: format!("{} IS NULL", regclass(pending)),
         chunk: None,
         statements: format!(
@@ -226,6 +242,7 @@ fn create_checkpoints(names: &Names) -> Step {
     );
     Step {
         name: "creating the table of checkpoints",
+        waits_for_handlers: false,
         is_needed: format!("NOT {}", has_checkpoints(names)),
         chunk: None,
         statements: block(&format!(
@@ -243,6 +260,7 @@ fn due_time_indexes(names: &Names) -> String {
 fn index_running(names: &Names) -> Step {
     Step {
         name: "indexing running messages",
+        waits_for_handlers: false,
         is_needed: format!("NOT {}", has_running_index(names)),
         chunk: None,
         statements: Index::Running.create(names),
@@ -259,6 +277,7 @@ fn add_hint(names: &Names) -> Step {
     let pending = &names.pending;
     Step {
         name: "indexing pending messages",
+        waits_for_handlers: false,
         is_needed: format!("NOT {}", has_hint(names)),
         chunk: None,
         statements: format!(
@@ -291,6 +310,7 @@ fn add_lanes(names: &Names) -> Step {
     let pending = &names.pending;
     Step {
         name: "adding lanes",
+        waits_for_handlers: true,
         is_needed: format!("NOT {}", has_lanes(names)),
         chunk: None,
         statements: format!(
@@ -318,6 +338,7 @@ fn add_answers(names: &Names) -> Step {
     let table = &names.table;
     Step {
         name: "adding the column for answers",
+        waits_for_handlers: false,
         is_needed: has_old_records(names),
         chunk: None,
         statements: format!(
@@ -384,6 +405,7 @@ WHERE p.state = 'leased'"
     let all = delete_and_claim("");
     Step {
         name: "moving dead letters",
+        waits_for_handlers: false,
         is_needed: format!("{} IS NOT NULL", regclass(&dead_letters)),
         chunk: Some(format!("{some}, parked AS ({park}) SELECT count(*) FROM letters")),
         statements: format!("LOCK TABLE {dead_letters};\n{all}\n{park};\nDROP TABLE {dead_letters};"),
