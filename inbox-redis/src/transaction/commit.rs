@@ -23,7 +23,7 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
         return Box::pin(tx.unwatch()).await;
     }
     tx.effects.cmd_iter().try_for_each(check_allowed)?;
-    let watch = ErrorWatch::of(&tx);
+    let watch = ErrorWatch::of(&mut tx);
     let mut commands = Pipeline::new();
     for command in watch
         .iter()
@@ -53,7 +53,9 @@ pub(crate) async fn commit(mut tx: RedisTx) -> Result<()> {
         exec => return Err(exec_error(&mut tx, &commands, &effects, &replies, &exec)),
     };
     tx.connection.unbind();
-    let marked = watch.filter(|_| results.pop() != Some(Reply::Nil));
+    // The watch is only a safeguard, so an error from either of its scripts does not fail the commit.
+    results[..effects.start].fill(Reply::Nil);
+    let marked = watch.filter(|_| results.pop() == Some(Reply::Int(1)));
     let has_effects = has_effects(&tx, &commands, &effects, &results);
     let consequence = if has_effects {
         "Redis has run the other commands"

@@ -1,5 +1,6 @@
 //! [`ErrorWatch`], which marks a commit's records as unfinished inside its own `EXEC` if a command fails.
 
+use inbox_core::Key;
 use redis::{Cmd, cmd};
 
 use super::RedisTx;
@@ -8,51 +9,71 @@ use super::RedisTx;
 ///
 /// Only the client sees the replies of an `EXEC`. If it exits or loses its connection first, it cannot undo a failed
 /// commit, and the messages would count as processed. No other client runs during an `EXEC`, so a changed count belongs
-/// to this commit. The scripts do nothing for a user who may not run `INFO`.
+/// to this commit. The scripts do nothing without `INFO`.
 pub(super) struct ErrorWatch {
     scratch: String,
-    /// The keys of the claimed messages' records.
-    records: Vec<String>,
+    /// The keys of the claimed messages' records, followed by the keys of `answers`.
+    keys: Vec<String>,
+    answers: Vec<ReplacedAnswer>,
+}
+
+/// An answer that the commit replaces. An earlier transaction wrote its record.
+pub(super) struct ReplacedAnswer {
+    pub(super) key: Key,
+    pub(super) previous: Vec<u8>,
+    pub(super) new: Vec<u8>,
 }
 
 impl ErrorWatch {
-    /// Returns `None` if the commit has no handler's commands that could fail, or no record to mark.
-    pub(super) fn of(tx: &RedisTx) -> Option<Self> {
+    /// Returns `None` if the commit has no handler's commands that could fail, or nothing to mark or restore.
+    pub(super) fn of(tx: &mut RedisTx) -> Option<Self> {
         if tx.effects.is_empty() {
             return None;
         }
-        let keys = &tx.guards.db.keys;
+        let mut answers = std::mem::take(&mut tx.replaced_answers);
+        // A change to a pending message can write or delete the answer too.
+        answers.retain(|answer| !tx.pending.contains_key(&answer.key));
+        let names = &tx.guards.db.keys;
         let is_claimed =
-            |record: &&String| tx.pending.is_empty() || keys.parse_record(record).is_some_and(|key| !tx.parks(&key));
+            |record: &&String| tx.pending.is_empty() || names.parse_record(record).is_some_and(|key| !tx.parks(&key));
         let records = tx.records.iter().map(|record| &record.key);
-        let records: Vec<String> = records.filter(is_claimed).cloned().collect();
-        (!records.is_empty()).then(|| Self {
-            scratch: keys.probe.clone(),
-            records,
+        let mut keys: Vec<String> = records.filter(is_claimed).cloned().collect();
+        keys.extend(answers.iter().map(|answer| names.answer(&answer.key)));
+        (!keys.is_empty()).then(|| Self {
+            scratch: names.probe.clone(),
+            keys,
+            answers,
         })
     }
 
     pub(super) fn start(&self) -> Cmd {
-        self.call(include_str!("lua/count_errors.lua"), &self.records[..1])
+        let mut start = eval(include_str!("lua/count_errors.lua"), &self.keys[..1]);
+        start.arg(&self.scratch);
+        start
     }
 
-    /// Returns the commit's last command, whose reply is nil unless it has marked the records.
+    /// Returns the commit's last command. It replies with 1 if it has marked the records and restored the answers.
     pub(super) fn end(&self) -> Cmd {
-        self.call(include_str!("lua/mark_on_error.lua"), &self.records)
+        let mut end = eval(include_str!("lua/mark_on_error.lua"), &self.keys);
+        end.arg(&self.scratch);
+        for answer in &self.answers {
+            end.arg(&answer.previous);
+        }
+        end
     }
 
-    /// Returns the command that removes the marks. The counts also include errors that a handler's script has caught.
+    /// Returns the command that reverts [`end`](Self::end). The counts also include errors that a handler's script has
+    /// caught.
     pub(super) fn unmark(&self) -> Cmd {
-        self.call(include_str!("lua/unmark.lua"), &self.records)
+        let mut unmark = eval(include_str!("lua/unmark.lua"), &self.keys);
+        for answer in &self.answers {
+            unmark.arg(&answer.previous).arg(&answer.new);
+        }
+        unmark
     }
+}
 
-    /// These scripts go without `common.lua`, because nearly every commit sends their text.
-    fn call(&self, script: &str, keys: &[String]) -> Cmd {
-        cmd("EVAL")
-            .arg(script)
-            .arg(keys.len())
-            .arg(keys)
-            .arg(&self.scratch)
-            .take()
-    }
+/// These scripts go without `common.lua`, because nearly every commit sends their text.
+fn eval(script: &str, keys: &[String]) -> Cmd {
+    cmd("EVAL").arg(script).arg(keys.len()).arg(keys).take()
 }

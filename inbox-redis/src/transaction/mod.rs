@@ -17,6 +17,7 @@ use inbox_core::{Error, ErrorKind};
 use redis::{Cmd, FromRedisValue, Pipeline, ToRedisArgs, cmd};
 use tokio::sync::OwnedSemaphorePermit;
 
+use self::error_watch::ReplacedAnswer;
 pub(crate) use self::guard::{Guards, with_keys};
 pub use self::replicas::WaitFor;
 use crate::connection::Connection;
@@ -59,6 +60,7 @@ pub struct RedisTx {
     effects: Pipeline,
     pub(crate) records: Vec<NewRecord>,
     changes: Vec<Change>,
+    replaced_answers: Vec<ReplacedAnswer>,
     /// The groups whose messages this transaction processes. Empty unless the builder has set a retention.
     pub(crate) groups: Vec<ConsumerGroup>,
     /// This transaction's uncommitted changes to pending messages: the new message without its payload, or `None` for a
@@ -99,6 +101,7 @@ impl RedisTx {
             effects: Pipeline::new(),
             records: Vec::new(),
             changes: Vec::new(),
+            replaced_answers: Vec::new(),
             groups: Vec::new(),
             pending: HashMap::new(),
             ordering_keys: HashSet::new(),
@@ -133,13 +136,23 @@ impl RedisTx {
         let db = Arc::clone(&self.guards.db);
         let record = db.keys.record(key.group(), key.id());
         let mut undos = Vec::new();
+        let mut replaced = None;
         let is_own = self.pending.contains_key(key) || self.records.iter().any(|own| own.key == record);
         if !is_own && !self.effects.is_empty() {
             let get = Cmd::get(db.keys.answer(key));
             let previous: Option<Vec<u8>> = self.connection.run(&get, "look up an answer").await?;
-            let undo = |previous| db.script_for(lua!("undo_answer"), key).arg(answer).arg(previous);
-            undos.extend(previous.map(|previous| (key.clone(), undo(previous))));
+            if let Some(previous) = previous {
+                let undo = db.script_for(lua!("undo_answer"), key).arg(answer).arg(&previous);
+                undos.push((key.clone(), undo));
+                replaced = Some(ReplacedAnswer {
+                    key: key.clone(),
+                    previous,
+                    new: answer.to_vec(),
+                });
+            }
         }
+        self.replaced_answers.retain(|earlier| earlier.key != *key);
+        self.replaced_answers.extend(replaced);
         self.change(set, undos);
         Ok(())
     }

@@ -9,7 +9,7 @@ use inbox_core::{
 };
 use inbox_redis::redis::cmd;
 use inbox_redis::{RedisInbox, RedisTx};
-use inbox_test_servers::Fault;
+use inbox_test_servers::{Fault, Redis};
 use inbox_test_support::OneMessage;
 
 use crate::lanes::{from_lane, park};
@@ -201,6 +201,58 @@ async fn failed_commit_does_not_replace_the_answer_of_an_earlier_record() {
     });
     assert!(respond.await.unwrap_err().may_have_effects());
     assert_eq!(inbox.find_answer(id("a")).await.unwrap().unwrap(), b"running");
+}
+
+#[tokio::test]
+async fn failed_commit_does_not_replace_an_answer_if_the_reply_is_lost() {
+    let database = Database::new().await;
+    let inbox = &database.inbox;
+    let reserve = inbox.process(id("a"), async |tx| inbox.write_answer(tx, id("a"), b"running").await);
+    assert_eq!(reserve.await.unwrap(), Outcome::Processed(()));
+    let (proxy, url) = proxy_before(&database.url);
+    let crashed = database.inbox_with(RedisInbox::builder(), &url).await;
+    let mut tx = crashed.store().begin().await.unwrap();
+    assert!(crashed.try_claim(&mut tx, id("successor")).await.unwrap().is_new());
+    pay_and_fail(&database, &mut tx).unwrap();
+    crashed.write_answer(&mut tx, id("a"), b"paid").await.unwrap();
+    proxy.disturb(Fault::LoseAnswer);
+    let error = crashed.store().commit(tx).await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
+
+    let redelivery = database.process(inbox, "successor").await;
+    assert!(redelivery.unwrap_err().may_have_effects());
+    assert_eq!(inbox.find_answer(id("a")).await.unwrap().unwrap(), b"running");
+    assert_eq!(database.count_effects("a").await, 1);
+}
+
+#[tokio::test]
+async fn answer_is_replaced_despite_an_error_that_a_script_catches() {
+    const SCRIPT: &str = "redis.call('INCR', KEYS[1]) redis.pcall('LPUSH', KEYS[1], 1)";
+    let database = Database::new().await;
+    let inbox = &database.inbox;
+    let reserve = inbox.process(id("a"), async |tx| inbox.write_answer(tx, id("a"), b"running").await);
+    assert_eq!(reserve.await.unwrap(), Outcome::Processed(()));
+    let respond = inbox.process(id("successor"), async |tx| {
+        tx.pipe().cmd("EVAL").arg((SCRIPT, 1, database.effect("a")));
+        inbox.write_answer(tx, id("a"), b"paid").await
+    });
+    assert_eq!(respond.await.unwrap(), Outcome::Processed(()));
+    assert_eq!(inbox.find_answer(id("a")).await.unwrap().unwrap(), b"paid");
+}
+
+#[tokio::test]
+async fn server_without_info_commits_and_reports_failed_commands() {
+    let without = ["--rename-command", "INFO", ""];
+    let server = Redis::start(&[&Redis::DURABLE[..], &without].concat());
+    let database = Database::on(&server.url()).await;
+    let inbox = &database.inbox;
+    assert_eq!(database.process(inbox, "b").await.unwrap(), Outcome::Processed(()));
+    assert!(matches!(database.process(inbox, "b").await, Ok(Outcome::Duplicate(_))));
+    assert_eq!(database.count_effects("b").await, 1);
+
+    let error = push_to_a_string(&database, inbox).await;
+    assert!(error.to_string().contains("LPUSH"), "{error}");
+    assert!(database.process(inbox, "a").await.unwrap_err().may_have_effects());
 }
 
 #[tokio::test]

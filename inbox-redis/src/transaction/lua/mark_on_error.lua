@@ -1,11 +1,14 @@
--- Keys: records. Argument: the scratch key. Marks the records and returns 1 if the error counts have changed.
+-- Keys: records, then answers. Arguments: the scratch key, then the previous value of each answer.
+-- If the error counts have changed, marks the records, restores the answers and returns 1. Never fails.
 local before = redis.pcall('GET', ARGV[1])
 if type(before) ~= 'string' or before == '' then return end
-local has_failed = before ~= '#' .. redis.call('INFO', 'errorstats')
+local counts = redis.pcall('INFO', 'errorstats')
 redis.pcall('DEL', ARGV[1])
-if not has_failed then return end
-for _, key in ipairs(KEYS) do
-  local value = redis.call('GET', key)
-  if value then redis.call('SET', key, value .. ' unfinished', 'KEEPTTL') end
+if type(counts) ~= 'string' or before == '#' .. counts then return end
+local records = #KEYS - #ARGV + 1
+for i = 1, records do
+  local value = redis.pcall('GET', KEYS[i])
+  if type(value) == 'string' then redis.pcall('SET', KEYS[i], value .. ' unfinished', 'KEEPTTL') end
 end
+for i = 2, #ARGV do redis.pcall('SET', KEYS[records + i - 1], ARGV[i], 'XX', 'KEEPTTL') end
 return 1
