@@ -5,6 +5,7 @@ use inbox_core::{Error, ErrorKind, Result};
 use sqlx::MySqlPool;
 use sqlx::mysql::{MySqlConnectOptions, MySqlSslMode};
 
+use crate::connection::statement_log;
 use crate::error;
 use crate::store::MySqlInbox;
 
@@ -14,13 +15,16 @@ impl MySqlInbox {
     /// Connects to a [URL](Self::parse_url) such as `mysql://user:password@host/database`, and creates a store like
     /// [`new`](Self::new). The [pool](Self::pool) has sqlx's defaults, and opens up to 10 connections.
     ///
+    /// If sqlx's statement log would go straight to a `log` logger, it is off for this pool. Statements can contain
+    /// ordering keys and error texts.
+    ///
     /// # Errors
     ///
     /// Returns the errors of [`parse_url`](Self::parse_url), [`ErrorKind::Denied`] if the server rejects the user or
     /// requires TLS that the connection lacks, and [`ErrorKind::Unavailable`] if the TLS handshake fails or the server
     /// does not respond within 30 seconds.
     pub async fn connect(url: &str) -> Result<Self> {
-        match MySqlPool::connect_with(Self::parse_url(url)?).await {
+        match MySqlPool::connect_with(statement_log::off_if_bypassing(Self::parse_url(url)?)).await {
             Ok(pool) => Ok(Self::new(pool)),
             // Nobody else is using the pool yet, so it cannot be exhausted.
             Err(error @ sqlx::Error::PoolTimedOut) => {

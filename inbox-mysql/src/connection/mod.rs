@@ -114,7 +114,7 @@ impl Connections {
     }
 
     fn spares(&self) -> &MySqlPool {
-        let connect_options = (*self.pool.connect_options()).clone();
+        let connect_options = statement_log::off_if_bypassing((*self.pool.connect_options()).clone());
         let spares = self.spares.get_or_init(|| {
             // Clone the main pool's options, so that the application's hooks also run on spare connections.
             self.pool

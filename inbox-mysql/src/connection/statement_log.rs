@@ -8,6 +8,8 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::LazyLock;
 
+use sqlx::ConnectOptions;
+use sqlx::mysql::MySqlConnectOptions;
 use tracing::level_filters::LevelFilter;
 use tracing::{Dispatch, Event, Metadata, Subscriber, dispatcher, span};
 
@@ -22,6 +24,15 @@ pub(crate) fn bypasses_tracing() -> bool {
     } else {
         false
     })
+}
+
+/// Turns the statement log off if it [bypasses `tracing`](bypasses_tracing). For the pools that the store opens.
+pub(crate) fn off_if_bypassing(options: MySqlConnectOptions) -> MySqlConnectOptions {
+    if bypasses_tracing() {
+        options.disable_statement_logging()
+    } else {
+        options
+    }
 }
 
 /// Runs `statements`, and discards the `tracing` events that they emit.

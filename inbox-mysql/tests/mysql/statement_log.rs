@@ -5,14 +5,14 @@ use std::process::Command;
 use std::task::Poll;
 use std::time::Duration;
 
-use inbox_core::{NewMessage, Timer, Transactions};
+use inbox_core::{Inbox, NewMessage, Timer, Transactions};
 use inbox_mysql::sqlx::{ConnectOptions, Connection, Row, raw_sql};
 use inbox_test_support::{Logs, OneMessage, eventually};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 use tracing::Level;
 
-use crate::database::{Database, Server, WAITING_PARKS, id};
+use crate::database::{Database, Server, Store, WAITING_PARKS, id};
 use crate::messages::{HOUR, waiting};
 
 const SECRET: &str = "4111-1111-1111-1111";
@@ -145,6 +145,26 @@ async fn no_level_logs_content_without_a_tracing_subscriber() {
         assert!(stored.payload == sent.payload, "{}", sent.original_id);
         assert_eq!((stored.subject, stored.headers), (sent.subject, sent.headers));
     }
+}
+
+#[tokio::test]
+async fn own_pool_logs_no_ordering_key_without_a_tracing_subscriber() {
+    let test = "own_pool_logs_no_ordering_key_without_a_tracing_subscriber";
+    let Some(url) = in_own_process(test, log::LevelFilter::Debug) else {
+        return;
+    };
+    let database = Database::on(&url, 1).await;
+    let (server, _) = url.rsplit_once('/').unwrap();
+    let store = Store::connect(&format!("{server}/{}", database.name)).await.unwrap();
+    let inbox = Inbox::new(store, "billing").unwrap();
+    inbox.setup().await.unwrap();
+    let mut tx = inbox.store().pool().begin().await.unwrap();
+    inbox.enqueue(&mut tx, message("a").ordering_key(SECRET)).await.unwrap();
+    tx.commit().await.unwrap();
+
+    database.run("DO \"the application's own\"").await;
+    assert_has_no_secret(&LOGGER.0.lock());
+    assert!(inbox.find_pending(id("a")).await.unwrap().is_some());
 }
 
 /// Binding the contents needs a prepared statement, and sqlx cannot recover if it is canceled while preparing one.
