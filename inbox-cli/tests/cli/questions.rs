@@ -1,18 +1,19 @@
 //! An operator asks about a billing service's jobs: what happened to them, why they failed, and what is waiting.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use inbox::for_consumers::record_resolution;
 use inbox::postgres::{PostgresInbox, sqlx::PgPool};
 use inbox::sqlite::{SqliteInbox, SqliteTx};
 use inbox::{
     BoxError, Cancellation, Consumer, Failed, Inbox, Message, MessageId, NewMessage, Pending, PendingMessage,
-    PendingState, Priority, Route, Routes, Transactions, Upkeep,
+    PendingState, Priority, Resolution, Route, Routes, Transactions, Upkeep,
 };
 use inbox_test_support::Wait;
 use serde_json::{Value, json};
+use tokio::task::block_in_place;
 
-use crate::store::Store;
+use crate::store::{Store, dead};
 
 const HOUR: Duration = Duration::from_hours(1);
 const BRIEFLY: Duration = Duration::from_millis(1);
@@ -190,37 +191,32 @@ async fn on_postgres() {
     ask(&cli, PostgresInbox::builder(pool).table(&cli.table).build().unwrap()).await;
 }
 
-/// A failure handler's own commit also stores the resolution, although the message goes on to be a dead letter.
+/// On MySQL and Redis, a failure handler can commit in part. That stores the resolution, and leaves a dead letter.
 #[tokio::test(flavor = "multi_thread")]
 async fn retry_replaces_a_committed_resolution() {
-    static IS_FIXED: AtomicBool = AtomicBool::new(false);
-    async fn bill(_: &mut SqliteTx, _: String) -> Result<(), BoxError> {
-        Ok(IS_FIXED.load(Ordering::SeqCst).then_some(()).ok_or("HTTP 503")?)
-    }
-    async fn commit_and_fail(tx: &mut SqliteTx, _: Failed<String>) -> Result<(), BoxError> {
-        tx.execute_batch("COMMIT")?;
-        Err("no refund".into())
-    }
     let cli = Store::sqlite();
+    let mut letter = dead("invoice-1", "no refund");
+    letter.notes = PendingMessage::EFFECTS_NOTE.into();
+    let id = letter.message.id;
+    block_in_place(|| cli.park("billing", vec![letter]));
     let store = SqliteInbox::builder().table(&cli.table).open(cli.path("inbox.db"));
     let inbox = Inbox::new(store.await.unwrap(), "billing").unwrap();
-    let job = NewMessage::new("invoice-1", "x").unwrap().subject("invoice");
-    let id = job.message.id;
-    let mut tx = inbox.store().begin().await.unwrap();
-    inbox.enqueue(&mut tx, job).await.unwrap();
+    let (mut tx, handled) = (
+        inbox.store().begin().await.unwrap(),
+        Resolution::FailureHandled(Vec::new()),
+    );
+    record_resolution(&inbox, &mut tx, id, &handled).await.unwrap();
     inbox.store().commit(tx).await.unwrap();
-    let routes = Routes::new(()).on("invoice", bill).or_else(commit_and_fail);
-    let consumer = Consumer::from_store(inbox.clone()).attempts(1).run_parallel(routes);
-    tokio::spawn(async { consumer.await.unwrap() });
-
-    let pending = async || inbox.find_pending(id).await.unwrap();
-    let is_dead = async || pending().await.is_some_and(|job| job.may_have_effects());
-    Wait::seconds(60).eventually("a dead letter", is_dead).await;
     assert_eq!(show(&cli, "invoice-1").1["state"], "dead");
-    IS_FIXED.store(true, Ordering::SeqCst);
+
     cli.shell("pending retry invoice-1 --effects-checked --no-wait")
         .success();
-    let has_ended = async || pending().await.is_none();
+    let routes = Routes::new(())
+        .on("orders.created", succeed::<SqliteTx>)
+        .or_else(give_up::<SqliteTx>);
+    let consumer = Consumer::from_store(inbox.clone()).run_parallel(routes);
+    tokio::spawn(async { consumer.await.unwrap() });
+    let has_ended = async || inbox.find_pending(id).await.unwrap().is_none();
     Wait::seconds(60).eventually("the retry", has_ended).await;
     assert_eq!(show(&cli, "invoice-1").1["resolution"], "processed");
 }

@@ -64,6 +64,7 @@ fn export_shows_whole_timers() {
     let expected = json!({
         "group": "billing", "name": "remind", "message_id": "remind-1", "subject": "overdue", "ordering_key": "ann",
         "headers": [["Tenant", "shop"]], "payload": {"base64": "/w=="}, "request": "cancel", "error": "",
+        "priority": "normal",
     });
     assert_eq!(store.shell("timers export --group billing").json(), [expected]);
     assert_eq!(store.shell("timers --limit 0 export").json().len(), 2);
