@@ -311,7 +311,7 @@ fn due(pending: &PendingMessage, at: SystemTime) -> Markup {
     html! {
         @if pending.is_throttled() {
             h2 { "Waiting for a limit" }
-            p { "It starts when the rate limit or concurrency limit of its route has room." }
+            p { "It starts when a consumer with its route is running, and the route's limits have room." }
         } @else if pending.is_skipped() {
             h2 { "Waiting for a consumer that can run it" }
             p {

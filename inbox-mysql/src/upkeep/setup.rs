@@ -104,7 +104,9 @@ impl MySqlInbox {
     async fn change_schema(&self, statement: String, wait: u64) -> Result<()> {
         let mut conn = self.sessions.acquire().await?;
         conn.close_on_drop(); // so that the setting does not stay
-        let changed = script::try_run(&mut conn, vec![format!("SET lock_wait_timeout = {wait}"), statement]).await;
+        // A table copy cannot resume, so MariaDB's statement timeout would abort it at every start.
+        let settings = format!("SET lock_wait_timeout = {wait} /*M!, max_statement_time = 0 */");
+        let changed = script::try_run(&mut conn, vec![settings, statement]).await;
         changed.map_err(|error| error::of_setup(error, &self.setup_sql()))?;
         Ok(())
     }

@@ -10,8 +10,8 @@ use inbox_core::store::UnfinishedEnqueues;
 use inbox_core::{
     Acquired, Checkpoint, CheckpointRows, CheckpointSwap, Checkpoints, Claim, ConsumerGroup, Delivery, Error,
     ErrorKind, InboxStore, Key, Lease, MemoryInbox, MemoryTx, MessageId, Pending, PendingChange, PendingCounts,
-    PendingMessage, PendingState, Purge, Purged, Record, RecordAges, Result, Revision, Take, Taken, Update, Transactions, Upkeep,
-    async_trait,
+    PendingMessage, PendingState, Purge, Purged, Record, RecordAges, Result, Revision, Take, Taken, Transactions,
+    Update, Upkeep, async_trait,
 };
 use parking_lot::Mutex;
 
