@@ -261,6 +261,13 @@ impl Options {
         lacks_handler && self.step_for(self.policy_for(message).as_deref()) == StepMode::None
     }
 
+    /// Returns whether a route's concurrency limit, if it has one, leaves workers that other routes could use. A
+    /// consumer-wide rate limit would stop those routes too.
+    pub(crate) fn leaves_workers_free(&self, concurrency_limit: Option<usize>) -> bool {
+        let limit = concurrency_limit.map(|index| &self.policies.concurrency_limits[index]);
+        self.rate.is_none() && limit.is_some_and(|limit| limit.max_running < self.concurrency)
+    }
+
     /// Returns the longest timeout of any step or handler.
     pub(crate) fn max_timeout(&self) -> Duration {
         self.handler_timeout.max(self.policies.max_timeout.unwrap_or_default())

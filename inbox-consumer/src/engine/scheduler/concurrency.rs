@@ -53,7 +53,7 @@ impl ConcurrencyLimiter {
     ///
     /// Always `false` for a job that must run alone because it may cause crashes. Such a job waits for all other jobs
     /// to finish anyway.
-    pub(crate) fn is_full(&self, job: &Job) -> bool {
+    pub(super) fn is_full(&self, job: &Job) -> bool {
         let limit_index = job.concurrency_limit().filter(|_| job.batch_limit != BatchLimit::Alone);
         limit_index.is_some_and(|limit_index| self.routes[limit_index].is_full())
     }

@@ -362,7 +362,7 @@ impl<'p> StoreSource<'p> {
                 IntakeResult::Run(job) => {
                     if job.ticket.is_from_backlog {
                         contents.from_backlogs += 1;
-                    } else if scheduler.limiter.is_full(&job) {
+                    } else if self.parts.options.leaves_workers_free(job.concurrency_limit()) {
                         contents.blocked += 1;
                     } else {
                         contents.others += 1;

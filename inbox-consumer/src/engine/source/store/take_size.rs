@@ -39,7 +39,8 @@ const TAKES_PER_BYTE_LIMIT: usize = 4;
 /// The numbers of jobs that a dequeue returned.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Contents {
-    /// The jobs that need no worker now: they went straight to another lane, or wait for a concurrency limit.
+    /// The jobs that went straight to another lane, and those that a concurrency limit keeps from using all workers. Small
+    /// dequeues can be too slow to reach that limit, and the spare workers would then never get to other routes' jobs.
     pub(super) blocked: usize,
     /// The jobs that a backlog's quota allowed. They say nothing about a flood in another lane.
     pub(super) from_backlogs: usize,
