@@ -192,7 +192,8 @@ impl World {
         self.verdict.demand(kind, has_passed, || format!("{id} waits at {now}"));
     }
 
-    /// After the last crash, a neighbour waits for at most one lease, plus the reruns of messages that had started.
+    /// After the last crash, a neighbour waits for at most one lease, plus the reruns of messages that had started. A
+    /// rerun in isolation first waits for the videos that are running when that lease expires.
     async fn check_wait(&mut self, id: &str, began: Instant) {
         while self.effects_of(id) == 0 && self.verdict.violations.is_empty() {
             let is_in_time = {
@@ -202,7 +203,10 @@ impl World {
                     .reruns
                     .iter()
                     .map(|run| run.end - run.start.max(since).min(run.end));
-                since.elapsed() <= LEASE + PASS + reruns.sum::<Duration>()
+                let expiry = since + LEASE;
+                let running = truth.runs.iter().filter(|run| run.start <= expiry + SECOND);
+                let idle = running.map(|run| run.end).fold(expiry, Instant::max);
+                Instant::now() <= idle + PASS + reruns.sum::<Duration>()
             };
             let now = self.service.database.now();
             self.verdict.demand("a short wait after crashes", is_in_time, || {

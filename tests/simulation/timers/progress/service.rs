@@ -100,6 +100,8 @@ pub(super) struct Truth {
     processes: usize,
     /// When the steps of messages that had been interrupted ran again.
     pub(super) reruns: Vec<Range<Instant>>,
+    /// When the other videos ran.
+    pub(super) runs: Vec<Range<Instant>>,
     pub(super) fates: BTreeMap<String, Fate>,
     pub(super) crashes: Vec<Instant>,
     pub(super) is_disk_full: bool,
@@ -266,8 +268,11 @@ async fn step(message: Message, application: &Application) -> Result<(), BoxErro
             fate.failures += 1;
             return Err("simulation: the first attempt fails".into());
         }
+        let run = Instant::now()..Instant::now() + duration;
         if fate.interruptions > 0 {
-            truth.reruns.push(Instant::now()..Instant::now() + duration);
+            truth.reruns.push(run);
+        } else if message.subject == "video" {
+            truth.runs.push(run);
         }
     }
     sleep(duration).await;
