@@ -54,7 +54,7 @@ pub(crate) async fn run<S: Ledger>(arguments: &Arguments, role: &Role) -> Result
                 retention: settings.retention,
                 has_checkpoints: !arguments.no_checkpoints,
                 has_failure_handler: arguments.failure_handlers,
-                job_rate: (arguments.jobs && group.is_ordered()).then(|| arguments.rate.get().into()),
+                job_rate: (arguments.jobs && group.is_ordered()).then(|| arguments.rate.get()),
                 shutdown: shutdown.clone(),
             };
             let span = tracing::info_span!("consumer", process, group = group.name());

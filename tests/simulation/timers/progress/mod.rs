@@ -72,6 +72,7 @@ pub(crate) async fn run() -> Verdict {
     }
     let warnings = Box::pin(events(Level::WARN, "", world.check_reports())).await;
     world.check_waits(&warnings);
+    world.verdict.trace.append(&mut world.service.truth.lock().timeline);
     world.verdict
 }
 

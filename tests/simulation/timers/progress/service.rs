@@ -104,6 +104,8 @@ pub(super) struct Truth {
     pub(super) runs: Vec<Range<Instant>>,
     pub(super) fates: BTreeMap<String, Fate>,
     pub(super) crashes: Vec<Instant>,
+    /// When processes died and videos ran, to explain a failure.
+    pub(super) timeline: Vec<String>,
     pub(super) is_disk_full: bool,
     /// Whether an operator has made room for the huge reports.
     pub(super) is_disk_enlarged: bool,
@@ -236,6 +238,8 @@ impl Service {
         let running = self.messages(PendingState::Running).await;
         let mut truth = self.truth.lock();
         truth.crashes.push(Instant::now());
+        let now = self.database.now();
+        truth.timeline.push(format!("{now}: process {process} dies"));
         for message in running {
             let before = earlier.iter().find(|before| before.id == message.id);
             let is_starting = message.attempt > before.map_or(0, |before| before.attempt);
@@ -273,6 +277,11 @@ async fn step(message: Message, application: &Application) -> Result<(), BoxErro
             truth.reruns.push(run);
         } else if message.subject == "video" {
             truth.runs.push(run);
+        }
+        if message.subject == "video" {
+            let (now, attempt) = (application.service.database.now(), message.attempt);
+            let entry = format!("{now}: attempt {attempt} of {id} runs for {duration:?}");
+            truth.timeline.push(entry);
         }
     }
     sleep(duration).await;
