@@ -570,6 +570,12 @@ impl Scheduler {
         };
         match job.not_before {
             Some(time) if now.is_none_or(|now| now < time) => drop(self.delayed.insert((time, job.arrival), entry)),
+            _ if job.start_mark.is_some() && job.batch_limit == BatchLimit::Alone => {
+                self.ready[Source::Store]
+                    .entry(job.shard)
+                    .or_default()
+                    .insert_isolated(entry);
+            }
             _ => self.ready[Source::of(job)]
                 .entry(job.shard)
                 .or_default()
