@@ -36,8 +36,13 @@ fn seeds_or(count: u64) -> Range<u64> {
 
 /// Runs a script and the end of each history, which purges and replays everything.
 pub(crate) fn check(setting: Setting, seeds: u64, script: impl AsyncFn(&mut World) + Copy) -> Tally {
+    check_seeds(setting, seeds_or(seeds), script)
+}
+
+/// Like [`check`], for a script that needs the timing of these seeds.
+pub(crate) fn check_seeds(setting: Setting, seeds: Range<u64>, script: impl AsyncFn(&mut World) + Copy) -> Tally {
     let mut tally = Tally::default();
-    for seed in seeds_or(seeds) {
+    for seed in seeds {
         let verdict = simulate(seed, async {
             World::with(setting, Random::new(seed)).await.follow(script).await
         });
