@@ -53,13 +53,17 @@ impl SessionDefaults {
         Ok(())
     }
 
-    /// Returns a `SET LOCAL` statement, ending in a semicolon, that lowers the idle timeout to `limit`. Returns an
-    /// empty string if the server's timeout is unknown or at least as strict.
+    /// Returns a `SET LOCAL` statement, ending in a semicolon, that lowers the idle timeout to `limit`, rounded up to
+    /// whole seconds. Returns an empty string if the server's timeout is unknown or at least as strict.
     pub(crate) fn lower_to(&self, limit: Duration) -> String {
-        let is_lower = self.0.lock().is_some_and(|cached| limit < cached.idle_limit);
-        match i32::try_from(limit.as_millis()) {
-            // Use at least 1 ms, because PostgreSQL treats 0 as no timeout.
-            Ok(milliseconds) if is_lower => format!("SET LOCAL {SETTING} = {}; ", milliseconds.max(1)),
+        // A limit that derives from a deadline varies from call to call, and `pg_stat_statements` keeps an entry for
+        // each distinct `SET`. Use at least 1 s, because PostgreSQL treats 0 as no timeout.
+        let milliseconds = limit.as_millis().max(1).next_multiple_of(1000);
+        let is_lower = |cached: Cached| milliseconds < cached.idle_limit.as_millis();
+        match i32::try_from(milliseconds) {
+            Ok(milliseconds) if self.0.lock().is_some_and(is_lower) => {
+                format!("SET LOCAL {SETTING} = {milliseconds}; ")
+            }
             _ => String::new(),
         }
     }

@@ -48,7 +48,7 @@ async fn assert_works(inbox: &Inbox<Store>) {
 async fn role_of_an_old_database_works_without_checkpoints_until_it_gets_the_table_and_privileges() {
     let database = Database::new(1).await;
     let role = &database.schema;
-    database.run(RELEASED).await;
+    create_without_checkpoints(&database).await;
     let create = format!(
         "CREATE ROLE {role} LOGIN PASSWORD '{role}'; GRANT USAGE ON SCHEMA {role} TO {role}; \
          GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA {role} TO {role}"
@@ -83,7 +83,7 @@ async fn role_of_an_old_database_works_without_checkpoints_until_it_gets_the_tab
 #[tokio::test]
 async fn checkpoints_stay_in_the_schema_of_their_records() {
     let (empty, old, other) = (Database::new(1).await, Database::new(1).await, Database::new(1).await);
-    old.run(RELEASED).await;
+    create_without_checkpoints(&old).await;
     other.inbox().await;
     let path = format!("{},{},{}", empty.schema, old.schema, other.schema);
     let store = Store::new(pool(old.options().options([("search_path", path)]), 1).await);
@@ -207,4 +207,11 @@ async fn old_messages_without_a_record_need_no_claim() {
         inbox.store().may_have_records(inbox.group(), &ids).await.unwrap(),
         [id("b")]
     );
+}
+
+/// Creates the tables of a release that had no checkpoints, and migrates only those.
+async fn create_without_checkpoints(database: &Database) {
+    database.run(RELEASED).await;
+    database.inbox().await;
+    database.run("DROP TABLE inbox_checkpoints").await;
 }

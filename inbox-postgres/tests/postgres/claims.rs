@@ -102,7 +102,6 @@ async fn store_uses_a_small_fixed_set_of_statements() {
         server.stop(inbox_test_servers::Stop::Fast);
         server.start_again();
     });
-    // A second connection would open only under load, and its setup statements would count.
     let database = Database::on(&server.url(), 1).await;
     database.run("CREATE EXTENSION pg_stat_statements").await;
     let inbox = database.inbox().await;
