@@ -80,10 +80,7 @@ impl<S: Transactions + Pending + Upkeep> Group<S> {
 
     async fn waiting(&self) -> usize {
         let waiting = self.inbox.list_pending(PendingState::Waiting, None, 999).await.unwrap();
-        waiting
-            .iter()
-            .filter(|pending| pending.error.contains("rate limit"))
-            .count()
+        waiting.iter().filter(|pending| pending.is_throttled()).count()
     }
 }
 

@@ -88,6 +88,7 @@ fn message_behind_a_key_or_a_limit_is_not_overdue() {
     let (mut limited, mut lane) = (waiting("limited", ""), Lane::default());
     lane.owner = Owner::route("mails");
     limited.lane = lane.to_string();
+    limited.message.attempt = 0;
     let messages = vec![
         with_key("a", waiting("retry", "no answer")),
         with_key("a", waiting("behind-retry", "")),

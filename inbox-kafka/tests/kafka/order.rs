@@ -156,6 +156,7 @@ async fn retry_that_was_stored_without_a_key_still_runs() {
     send(&topic, ["17 payment"]).await;
     assert!(inbox.retry_checked(id).await.unwrap());
     consumer(topic.broker(), &inbox, 2)
+        .adopt_source(format!("Kafka topic {}", old.name))
         .run(fail_each_order_once)
         .await
         .unwrap();
