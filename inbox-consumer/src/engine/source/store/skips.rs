@@ -65,13 +65,13 @@ impl Skips {
         let waited = Duration::from_secs(now.abs_diff(skipped_at));
         let mut lane = job.pending.read_lane();
         let is_backlog = matches!(lane.owner, Owner::Route(_));
-        let patience = if is_backlog {
+        let warn_after = if is_backlog {
             UNKNOWN_TYPE_TIMEOUT
         } else {
             WARN_THRESHOLD
         };
         // A consumer that stops when it is drained never runs long enough to reach the threshold.
-        let is_overdue = waited >= patience || options.until == Until::Drained;
+        let is_overdue = waited >= warn_after || options.until == Until::Drained;
         // A backlog shows that some consumer has had the route, and its limit may be why the job waits.
         let is_expiring = unknown_type.is_some() && !is_backlog && waited >= UNKNOWN_TYPE_TIMEOUT;
         let shard = &parts.shards[job.shard];
