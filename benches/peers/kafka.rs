@@ -26,7 +26,6 @@ pub(crate) async fn for_each_group(address: &str, topic: &str, read: impl AsyncF
 
 pub(crate) async fn in_batches<P: Driver>(kafka: Kafka, inbox: Billing<P>, total: u32, size: usize) -> Result {
     let consumer = Consumer::new(kafka, inbox)
-        .unordered()
         .batch(size)
         .concurrency(3)
         .prefetch(4 * size);
