@@ -40,7 +40,11 @@ def cases(stack: ExitStack, ours: str) -> list[Comparison]:
     for role in "consumer", "relay":
         for keys in 0, KEYS:
             command: Command = [ours, "sqlx", role, SECONDS, keys]
-            baselines = [Contender("ours without a snapshot", lasting(postgres, command, has_snapshot=False))]
+            if earlier := os.environ.get("EARLIER"):
+                before = lasting(postgres, [earlier, *command[1:]], has_snapshot=True)
+                baselines = [Contender("earlier, with a snapshot", before)]
+            else:
+                baselines = [Contender("ours without a snapshot", lasting(postgres, command, has_snapshot=False))]
             if (role, keys) == ("consumer", 0) and AWA.exists():
                 awa = lasting(postgres, [AWA, "default:record", "lasting", SECONDS], has_snapshot=True)
                 baselines.append(Contender("Awa with a snapshot", awa))
