@@ -23,4 +23,7 @@ pub enum Risk {
     SplitBrain,
     /// An effect on one node can commit without its record on another node, and then repeats.
     NonAtomicCommit,
+    /// The clients of a public API on the database, such as Supabase's, can use the inbox's tables. They can then read
+    /// payloads, and add, drop or repeat messages.
+    PublicAccess,
 }
