@@ -264,6 +264,17 @@ impl<B: Broker, S: Transactions> Consumer<B, S> {
         self
     }
 
+    /// Lets this consumer share its group with consumers of other [sources](Broker::source), such as another queue,
+    /// topic or subscription. Call this on each of them.
+    ///
+    /// A group processes each message id once. **If an event reaches two of the sources, only one consumer processes
+    /// it**, and the other acks a duplicate. By default, a consumer therefore fails to start while a consumer of
+    /// another source runs on its inbox or a clone. If each must process the event, use [`Inbox::for_group`] instead.
+    pub const fn share_group(mut self) -> Self {
+        self.options.shares_group = true;
+        self
+    }
+
     /// Also runs the stored messages, such as retries, that came from another broker source.
     ///
     /// A stored message normally waits for a consumer of its [source](inbox_core::PendingMessage::source), because

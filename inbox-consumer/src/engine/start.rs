@@ -21,7 +21,7 @@ use crate::engine::waits::{blocked_keys, clock_steps, expired_leases};
 /// Rejects invalid settings and warns about questionable ones.
 ///
 /// Keep the returned guard while the consumer runs. It records which broker source the consumer reads, so that we can
-/// warn if another consumer of the same group in this process reads a different one.
+/// reject another consumer of the same group in this process that reads a different one.
 pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<Option<Reading>> {
     let options = &parts.options;
     let needs_pending = options.ordering_key.is_some() || options.is_leased() || options.sources == Sources::Store;
@@ -44,10 +44,8 @@ pub(crate) fn check(parts: &Parts, extensions: &[Box<dyn Extension>]) -> Result<
              is at risk"
         );
     }
-    Ok(parts
-        .broker
-        .source()
-        .map(|source| for_consumers::reading(inbox, &source)))
+    let register = |source: String| for_consumers::reading(inbox, &source, options.shares_group);
+    parts.broker.source().map(register).transpose()
 }
 
 /// Logs the group, source and main settings of a consumer or relay.

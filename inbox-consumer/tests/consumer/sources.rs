@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use inbox_consumer::{Broker, Committed, Consumer, Fetched, IdSource, MemoryBroker, Route, Routes};
-use inbox_core::{BoxError, Message, PendingState, Result, async_trait};
+use inbox_core::{BoxError, ErrorKind, Message, PendingState, Result, async_trait};
 use inbox_test_support::warnings;
 use tokio::time::sleep;
 
@@ -68,6 +68,40 @@ fn consumer(
     Consumer::new(Queue(name, broker), inbox.clone()).backoff(2 * SECOND, 2 * SECOND)
 }
 
+/// Runs a consumer of the queue `name` for a minute. Every queue gets the same three events.
+async fn subscribe(inbox: &Billing, name: &'static str, shares_group: bool) -> Result<()> {
+    let consumer = consumer(inbox, name, 3).until(sleep(MINUTE));
+    let consumer = if shares_group { consumer.share_group() } else { consumer };
+    let run = consumer.run_parallel(Routes::new(name).on("paid", handle));
+    Box::pin(run).await.map(drop)
+}
+
+#[tokio::test(start_paused = true)]
+async fn second_source_of_a_group_is_rejected_before_it_acks_a_fanned_out_event() {
+    for (first_shares, second_shares) in [(false, false), (true, false), (false, true)] {
+        let inbox = billing();
+        let mail = async {
+            sleep(MINUTE / 2).await;
+            let error = subscribe(&inbox, "mail", second_shares).await.unwrap_err();
+            assert_eq!(error.kind(), ErrorKind::InvalidInput);
+            for words in ["(invoices; mail)", "`Inbox::for_group`", "`Consumer::share_group`"] {
+                assert!(error.to_string().contains(words), "{error}");
+            }
+            subscribe(&inbox.for_group("mail")?, "mail", false).await
+        };
+        tokio::try_join!(subscribe(&inbox, "invoices", first_shares), mail).unwrap();
+        assert_eq!(effects(&inbox), [["invoices"; 3], ["mail"; 3]].concat());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn consumers_of_one_source_and_their_successor_need_no_option() {
+    let inbox = billing();
+    tokio::try_join!(subscribe(&inbox, "old", false), subscribe(&inbox, "old", false)).unwrap();
+    subscribe(&inbox, "new", false).await.unwrap();
+    assert_eq!(effects(&inbox), ["old"; 3]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn no_consumer_runs_or_drops_the_retries_of_another_source() {
     for route in [Route::subject("paid"), Route::subject("paid").concurrency(1)] {
@@ -75,14 +109,11 @@ async fn no_consumer_runs_or_drops_the_retries_of_another_source() {
         let routes = |name| Routes::new(name).on(route.clone(), handle);
         let dropping = Routes::new("dropping").on("shipped", handle).ignore_unknown();
         let end = || sleep(20 * SECOND);
+        let sharing = |name, messages| consumer(&inbox, name, messages).share_group().until(end());
         let counts = tokio::try_join!(
-            consumer(&inbox, "payments", 100)
-                .until(end())
-                .run_parallel(routes("payments")),
-            consumer(&inbox, "refunds", 0)
-                .until(end())
-                .run_parallel(routes("refunds")),
-            consumer(&inbox, "parcels", 0).until(end()).run_parallel(dropping),
+            sharing("payments", 100).run_parallel(routes("payments")),
+            sharing("refunds", 0).run_parallel(routes("refunds")),
+            sharing("parcels", 0).run_parallel(dropping),
             Consumer::from_store(inbox.clone())
                 .until(end())
                 .run_parallel(routes("jobs")),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use inbox_consumer::{Consumer, DeliveryOrder, MemoryBroker, Outbox};
+use inbox_consumer::{Consumer, MemoryBroker, Outbox};
 use inbox_core::{ErrorKind, Inbox, NewMessage, Result, Transactions};
 use inbox_test_support::warnings;
 use tokio::time::sleep;
@@ -60,24 +60,6 @@ async fn consumer_that_was_there_first_leaves_the_messages_of_an_outbox() {
 async fn name_of_an_outbox_alone_only_warns() {
     let run = async { intrude(&Setup::new()).await.unwrap() };
     assert_eq!(warnings("code=group_named_like_outbox", run).await.len(), 1);
-}
-
-#[tokio::test(start_paused = true)]
-async fn consumers_of_one_group_warn_if_their_sources_differ() {
-    let setup = Setup::new();
-    let run = |order| async { crate::brokers::consumer(&setup, order, 1).run(handle).await.unwrap() };
-    let lines = warnings("code=group_has_multiple_sources", async {
-        tokio::join!(run(DeliveryOrder::Kept), run(DeliveryOrder::Kept));
-        run(DeliveryOrder::Unknown).await;
-        tokio::join!(run(DeliveryOrder::Kept), run(DeliveryOrder::Unknown));
-    });
-    let [line] = &lines.await[..] else {
-        panic!("expected one warning")
-    };
-    assert!(
-        line.contains("with Kept order") && line.contains("with Unknown order"),
-        "{line}"
-    );
 }
 
 #[tokio::test(start_paused = true)]

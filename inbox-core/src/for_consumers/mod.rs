@@ -253,10 +253,12 @@ pub fn wakeups<S: Transactions>(inbox: &Inbox<S>) -> watch::Receiver<Wakeup> {
 
 /// Registers that a consumer of this inbox reads from `source`, such as a topic or a stream.
 ///
-/// Logs a warning if another consumer of the same group reads from a different source. Only consumers that use this
-/// inbox or a clone of it are compared.
-pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str) -> Reading {
-    inbox.registry.register_source(inbox.group(), source)
+/// # Errors
+///
+/// Returns [`InvalidInput`](crate::ErrorKind::InvalidInput) if another consumer of the same group reads from a
+/// different source, unless both set `shares_group`. Only consumers that use this inbox or a clone of it are compared.
+pub fn reading<S: Transactions>(inbox: &Inbox<S>, source: &str, shares_group: bool) -> Result<Reading> {
+    inbox.registry.register_source(inbox.group(), source, shares_group)
 }
 
 fn deadline<S: Transactions>(inbox: &Inbox<S>) -> Deadline {

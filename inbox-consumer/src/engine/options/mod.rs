@@ -44,6 +44,8 @@ pub(crate) struct Policies {
 pub(crate) struct Options {
     pub(crate) sources: Sources,
     pub(crate) adopted: Adopted,
+    /// Set by `Consumer::share_group`.
+    pub(crate) shares_group: bool,
     pub(crate) group: GroupKind,
     pub(crate) batch: usize,
     pub(crate) handler_input: HandlerInput,
@@ -180,6 +182,7 @@ impl Default for Options {
         Self {
             sources: Sources::BrokerAndStore,
             adopted: Adopted::Sources(Vec::new()),
+            shares_group: false,
             group: GroupKind::Handlers,
             batch: 1,
             handler_input: HandlerInput::Message,
