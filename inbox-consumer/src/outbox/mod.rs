@@ -114,9 +114,8 @@ impl<S: Transactions> Outbox<S> {
     /// [subject](NewMessage::subject).
     ///
     /// The id is derived from the outbox's group, the id of `cause`, and `name`. **Give each follow-up of one cause its
-    /// own name**, such as `invoice` or `item-3`. If a handler sends two different follow-ups with one name,
-    /// [`send`](Self::send) fails. **Names must also be unique across consumer groups that share the outbox.**
-    /// Otherwise, the second group's follow-up is skipped as a duplicate, with only the warning `follow_up_differs`.
+    /// own name**, such as `invoice` or `item-3`, also across consumer groups that share the outbox. If two different
+    /// follow-ups have one name, [`send`](Self::send) fails for the second.
     ///
     /// `cause` may be processed again, for example after a database restore, and send the follow-up a second time. The
     /// id is then the same, so the outbox recognizes the duplicate even if its payload differs, for example in a

@@ -5,10 +5,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use inbox_consumer::{Consumer, ConsumerCounts, MemoryBroker, Outbox};
-use inbox_core::{BoxError, Enqueued, Error, Message, MessageId, NewMessage, Transactions};
-use inbox_test_support::{all_events, has_code};
+use inbox_core::{BoxError, Error, Message, MessageId, NewMessage, Transactions};
 use metrics_exporter_prometheus::PrometheusBuilder;
-use tracing::Level;
 
 use crate::outbox::{event, outbox_with};
 use crate::store::{Setup, Tx, handle};
@@ -243,36 +241,6 @@ fn privilege_that_only_retries_need_is_an_outage_until_the_repair() {
         assert_eq!(consumer.await.unwrap().unwrap().failed, 2);
         assert_eq!(outages(), 0);
     });
-}
-
-#[test]
-fn follow_up_that_differs_from_that_of_another_group_is_counted_and_identified_with_one_warning() {
-    let (events, text) = record(async {
-        let inbox = billing().for_group("shared-events").unwrap();
-        let outbox = Outbox::new(&inbox).unwrap();
-        let order = Message::new(MessageId::new("order-17").unwrap(), "");
-        let send_all = async {
-            for (group, payload) in [("a", "billed"), ("b", "billed"), ("c", "shipped"), ("d", "mailed")] {
-                let event = outbox.follow_up_as(&order, "event", payload).subject("events");
-                let inbox = inbox.for_group(group).unwrap();
-                let outcome = inbox.process(order.id, async |tx| {
-                    let sent = outbox.send(tx, event.clone()).await?;
-                    assert_eq!(sent == Enqueued::New, group == "a");
-                    Ok::<_, BoxError>(())
-                });
-                assert!(outcome.await.unwrap().may_acknowledge());
-            }
-        };
-        all_events(Box::pin(send_all)).await
-    });
-    let text = text.replace("shared-events-outbox", "billing");
-    assert_eq!(sum(&text, "inbox_id_conflicts_total", ""), 2);
-    let levels: Vec<Level> = events
-        .iter()
-        .filter(|(_, fields)| has_code(fields, "code=follow_up_differs") && fields.contains_key("message_id"))
-        .map(|(level, _)| *level)
-        .collect();
-    assert_eq!(levels, [Level::WARN, Level::INFO]);
 }
 
 #[test]

@@ -151,6 +151,69 @@ async fn follow_up_may_differ_when_its_cause_runs_again() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn follow_up_with_the_name_that_another_group_has_used_fails_its_handler() {
+    for groups in [["billing", "shipping"], ["shipping", "billing"]] {
+        let mut setup = Setup::new();
+        let outbox = Outbox::new(&setup.inbox).unwrap();
+        let consume = async |setup: &Setup, name: &str| {
+            let run = setup.consumer().attempts(1).run(async |tx, order| {
+                let event = outbox
+                    .follow_up_as(order, name, "")
+                    .subject(setup.inbox.group().as_str());
+                outbox.send(tx, event).await?;
+                handle(tx, order).await
+            });
+            run.await.unwrap();
+        };
+        for group in groups {
+            setup.inbox = setup.inbox.for_group(group).unwrap();
+            setup.publish(["order-17"]);
+            consume(&setup, "event").await;
+        }
+        let dead = setup.find("order-17").await.unwrap();
+        assert!(dead.error.contains("across consumer groups"), "{}", dead.error);
+        assert_eq!(setup.store().effects().len(), 1);
+
+        assert!(setup.inbox.retry_checked(dead.message.id).await.unwrap());
+        consume(&setup, "renamed").await;
+        let events = outbox.inbox().list_pending(None, None, 9).await.unwrap();
+        let mut subjects: Vec<&str> = events.iter().map(|event| &*event.message.subject).collect();
+        subjects.sort_unstable();
+        assert_eq!(subjects, ["billing", "shipping"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn follow_up_is_compared_with_that_of_version_0_1_or_of_the_applications_own_transaction() {
+    let setup = Setup::new();
+    let outbox = Outbox::new(&setup.inbox).unwrap();
+    let order = Message::new(MessageId::new("order-17").unwrap(), "");
+    let event = |name: &str, time: &str| outbox.follow_up_as(&order, name, time).subject("events");
+    let mut tx = setup.store().begin().await.unwrap();
+    // Version 0.1 recorded a follow-up like any other message.
+    let old = NewMessage::from(event("old", "9:00").message);
+    for sent in [old, event("old", "9:00"), event("own", "9:00")] {
+        outbox.send(&mut tx, sent).await.unwrap();
+    }
+    assert!(outbox.send(&mut tx, event("old", "9:01")).await.is_err());
+    setup.store().commit(tx).await.unwrap();
+
+    let outcome = setup.inbox.process(order.id, async |tx| {
+        for (name, time, expected) in [
+            ("old", "9:01", Ok(Enqueued::Duplicate)),
+            ("own", "9:00", Ok(Enqueued::Duplicate)),
+            ("own", "9:01", Err(ErrorKind::PayloadMismatch)),
+        ] {
+            let sent = outbox.send(tx, event(name, time)).await;
+            assert_eq!(sent.map_err(|error| error.kind()), expected);
+        }
+        Ok::<_, BoxError>(())
+    });
+    assert!(outcome.await.unwrap().may_acknowledge());
+    assert_eq!(outbox.inbox().count_pending().await.unwrap().waiting, 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn follow_ups_with_one_name_are_rejected_in_the_applications_own_transaction() {
     let setup = Setup::new();
     let outbox = Outbox::new(&setup.inbox).unwrap();

@@ -1,12 +1,10 @@
 //! [`Enqueuing`]: detects id conflicts, where a different message already has the id of a new message.
 
-use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use super::running_handler::is_handled;
 use crate::error::{Error, ErrorKind, Result};
-use crate::follow_ups::{self, Earlier};
+use crate::follow_ups;
 use crate::message::ConsumerGroup;
 use crate::store::types::{Enqueued, NewMessage, PendingMessage};
 use crate::telemetry::meter;
@@ -15,8 +13,8 @@ use crate::telemetry::meter;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ConflictsWith {
     AnyOther,
-    /// For a follow-up, which may rightly differ when its cause runs again.
-    OtherOfThisRun,
+    /// For a follow-up, which may rightly differ when its cause runs again. See [`follow_ups`].
+    OtherFollowUp,
     Nothing,
 }
 
@@ -37,13 +35,18 @@ impl Enqueuing {
         let conflicts_with = if message.is_first_wins() {
             ConflictsWith::Nothing
         } else if message.is_follow_up() {
-            ConflictsWith::OtherOfThisRun
+            ConflictsWith::OtherFollowUp
         } else {
             ConflictsWith::AnyOther
         };
-        let content = message.fingerprint();
+        let (content, is_follow_up) = (message.fingerprint(), message.is_follow_up());
         let (mut pending, delay) = message.into_pending(group);
-        pending.content = Some(content);
+        pending.content = Some(if is_follow_up {
+            follow_ups::fingerprint(content)
+        } else {
+            content
+        });
+        pending.is_follow_up = is_follow_up;
         pending.message.continue_trace(None);
         Self {
             pending,
@@ -60,7 +63,7 @@ impl Enqueuing {
     pub fn finish(&self, result: Result<Enqueued>) -> Result<Enqueued> {
         let mismatch = match result {
             Ok(Enqueued::New) => {
-                if self.conflicts_with == ConflictsWith::OtherOfThisRun {
+                if self.conflicts_with == ConflictsWith::OtherFollowUp {
                     follow_ups::record_stored(&self.pending, self.delay);
                 }
                 return Ok(Enqueued::New);
@@ -71,7 +74,7 @@ impl Enqueuing {
         };
         let conflict = match self.conflicts_with {
             ConflictsWith::AnyOther => mismatch.or_else(|| self.handled_id_conflict()),
-            ConflictsWith::OtherOfThisRun => self.follow_up_conflict(mismatch.is_some()),
+            ConflictsWith::OtherFollowUp => self.follow_up_conflict(mismatch.is_some()),
             ConflictsWith::Nothing => None,
         };
         conflict.map_or(Ok(Enqueued::Duplicate), |conflict| {
@@ -92,19 +95,14 @@ impl Enqueuing {
         })
     }
 
-    fn follow_up_conflict(&self, differs_from_record: bool) -> Option<Error> {
-        let advice = match follow_ups::record_skipped(&self.pending, self.delay) {
-            Earlier::DifferentInThisRun => "give each follow-up of a message its own name, such as `item-3`",
-            // The record may have been written by the caller's own transaction, and skipping would then lose an event.
-            Earlier::Unknown if differs_from_record => {
-                "give each follow-up of a message its own name or, if the message is only running again, call \
-                 `NewMessage::first_wins`"
-            }
-            Earlier::NoneDifferentInThisRun if differs_from_record => {
-                self.report_differing_follow_up();
-                return None;
-            }
-            Earlier::Unknown | Earlier::NoneDifferentInThisRun => return None,
+    fn follow_up_conflict(&self, contradicts_record: bool) -> Option<Error> {
+        let advice = if follow_ups::record_skipped(&self.pending, self.delay) {
+            "give each follow-up of a message its own name, such as `item-3`"
+        } else if contradicts_record {
+            "give each follow-up of a message its own name, also across consumer groups that share an outbox, or, if \
+             it only repeats the first, call `NewMessage::first_wins`"
+        } else {
+            return None;
         };
         let PendingMessage { group, message, .. } = &self.pending;
         let text = format!(
@@ -112,34 +110,5 @@ impl Enqueuing {
             message.origin
         );
         Some(Error::new(ErrorKind::PayloadMismatch, text))
-    }
-
-    /// Reports a follow-up that differs from the one that another run has stored. That run may have been a repeat of
-    /// this one, or the handler of another consumer group, and the record does not say which.
-    fn report_differing_follow_up(&self) {
-        static WARNED: Mutex<BTreeSet<ConsumerGroup>> = Mutex::new(BTreeSet::new());
-        let PendingMessage { group, message, .. } = &self.pending;
-        meter::id_conflict(group);
-        let is_first = WARNED
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(group.clone());
-        if is_first {
-            tracing::warn!(
-                code = "follow_up_differs",
-                %group, message_id = %message.id, origin = message.origin,
-                help = "No action is needed if its cause was only processed again. If consumer groups share this \
-                        outbox and use the same name, the event is lost: give it its own name, and send it again. \
-                        Logged once per outbox; each later message gets an `info` line with this code.",
-                "skipped a follow-up message because another handler run has sent a different one with its name"
-            );
-        } else {
-            // Nothing else identifies the message, and an operator may have to resend it.
-            tracing::info!(
-                code = "follow_up_differs",
-                %group, message_id = %message.id, origin = message.origin,
-                "skipped another follow-up message that differs from an earlier one with its name"
-            );
-        }
     }
 }

@@ -19,7 +19,7 @@ pub fn handling<F: Future>(
     ids: Vec<MessageId>,
     handler: F,
 ) -> impl Future<Output = F::Output> + use<F> {
-    HANDLED.scope((group.clone(), ids), follow_ups::track(handler))
+    HANDLED.scope((group.clone(), ids), follow_ups::track(group, handler))
 }
 
 /// Returns the group and id of the message that the current handler is processing. Returns `None` outside a handler, or

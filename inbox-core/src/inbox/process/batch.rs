@@ -259,7 +259,7 @@ impl<S: Transactions> Inbox<S> {
                     self.handler_error(cause)
                 })
             };
-            let result = deadline.wait(follow_ups::track(run)).await;
+            let result = deadline.wait(follow_ups::track(self.group(), run)).await;
             if let Err(mut failure) = self.commit_or_roll_back(tx, result, deadline).await {
                 failure.failed_positions = failed.iter().filter_map(|index| new.get(*index).copied()).collect();
                 match failure.remains {

@@ -122,7 +122,7 @@ impl<S: Transactions> Inbox<S> {
                     let _time = meter::time(self.group(), "handle");
                     handler(&mut tx).await.map_err(|error| self.handler_error(error))
                 };
-                let result = deadline.wait(follow_ups::track(run)).await;
+                let result = deadline.wait(follow_ups::track(self.group(), run)).await;
                 self.commit_or_roll_back(tx, result, deadline)
                     .await
                     .map(Outcome::Processed)

@@ -9,6 +9,7 @@ use super::{Lane, Notes, PendingMessage, PendingState, Priority};
 use crate::Transactions;
 use crate::claim::Processed;
 use crate::error::{Error, ErrorKind, Result};
+use crate::follow_ups;
 use crate::message::headers::is_trace_header;
 use crate::message::{ConsumerGroup, Fingerprint, Key, Message, MessageId};
 
@@ -298,6 +299,9 @@ impl Enqueued {
     /// transaction must still be usable after this error.
     pub fn duplicate_of(message: &PendingMessage, record: Processed) -> Result<Self> {
         match (record.fingerprint, message.content) {
+            (Some(stored), Some(given)) if message.is_follow_up && follow_ups::repeats(given, stored) => {
+                Ok(Self::Duplicate)
+            }
             (Some(stored), Some(given)) if stored.contradicts(given) => Err(Error::new(
                 ErrorKind::PayloadMismatch,
                 format!(

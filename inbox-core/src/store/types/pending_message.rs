@@ -47,6 +47,8 @@ pub struct PendingMessage {
     /// A hash of the content, used to detect a different message with the same id. Only set while the message is being
     /// enqueued.
     pub(crate) content: Option<Fingerprint>,
+    /// Whether `content` is a [follow-up's fingerprint](crate::follow_ups::fingerprint).
+    pub(crate) is_follow_up: bool,
 }
 
 impl PendingMessage {
@@ -64,6 +66,7 @@ impl PendingMessage {
             available_at: None,
             blocks_key: false,
             content: None,
+            is_follow_up: false,
         }
     }
 
