@@ -246,6 +246,8 @@ impl Timeline {
                     continue;
                 }
                 Content::Schedule(_) => continue,
+                // A deferred request is coalesced again after its job's timer has fired.
+                Content::Timer { .. } if RunRequest::of(&row).is_some() => continue,
                 Content::Timer { .. } if slot.request.is_some() => self.now,
                 Content::Timer { message, at: None } => self.remember(&row, self.now + message.delay),
                 Content::Timer { at: Some(time), .. } => between(start, *time),

@@ -9,8 +9,9 @@
 //! Requests do not share a row, because they would block each other on its lock. Dequeuing also skips locked rows, so a
 //! steady stream of requests could keep the job from running.
 //!
-//! A job has only one timer. A request that this timer cannot serve, such as one with another subject, is dropped with
-//! a warning.
+//! A job has only one timer. A request that this timer cannot serve, because it has another subject or a later time, is
+//! *deferred*: its row stays, and is dequeued again at its due time. A timer that gives way to an earlier request
+//! becomes a deferred request too, unless the earlier run serves it.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -18,10 +19,15 @@ use std::time::{Duration, SystemTime};
 use inbox_core::for_consumers::timers::{Content, Slot, whole};
 use inbox_core::for_consumers::{self};
 use inbox_core::operators::TimerRequest;
+use inbox_core::store::Due;
 use inbox_core::{Key, NewMessage, PendingMessage, PendingState, Result};
 
 use super::slots::Slots;
 use crate::engine::store::{AnyTx, begin_own, with_store_timeout};
+
+/// The shortest time for which a request is deferred. A request that is already due would otherwise be dequeued in a
+/// busy loop until the job's timer has fired.
+const MIN_DEFERRAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct RunRequest {
     pub(super) snapshot: PendingMessage,
@@ -49,17 +55,12 @@ enum NextRun {
     },
 }
 
-/// The result of coalescing run requests: the job timers to set, and the requests that must be dropped.
+/// The result of coalescing run requests.
 #[derive(Default)]
-struct Changes<'r> {
+struct Changes {
     updates: Vec<TimerUpdate>,
-    dropped: Vec<DroppedRequest<'r>>,
-}
-
-struct DroppedRequest<'r> {
-    name: &'r str,
-    run: Run,
-    next_subject: String,
+    /// The new rows of the deferred requests.
+    deferred: BTreeMap<Key, (Slot, Due)>,
 }
 
 /// A new timer for a job.
@@ -104,6 +105,14 @@ impl Run {
         self.subject() == subject && (self.due <= whole(start) || !self.message.delay.is_zero())
     }
 
+    fn to_slot(&self, name: &str) -> Slot {
+        let content = Content::Timer {
+            message: self.message.clone(),
+            at: Some(self.due),
+        };
+        Slot::new(name.into(), content)
+    }
+
     /// Returns the sort key for choosing a job's next run: the earliest due time wins. On a tie, a run without a delay
     /// wins, because it has the stricter requirement. It must not start early, whereas a run with a delay may.
     const fn rank(&self) -> (SystemTime, Duration) {
@@ -112,8 +121,8 @@ impl Run {
 }
 
 impl Slots<'_> {
-    /// Merges `Inbox::request_run` requests into one timer per job, and deletes the requests, in one transaction. Does
-    /// nothing if any of these rows has changed concurrently.
+    /// Merges `Inbox::request_run` requests into one timer per job, and deletes or defers the requests, in one
+    /// transaction. Does nothing if any of these rows has changed concurrently.
     pub(crate) async fn coalesce(&self, requests: &[RunRequest], now: SystemTime) -> Result<()> {
         let mut jobs: BTreeMap<&str, Vec<&Run>> = BTreeMap::new();
         for request in requests {
@@ -124,29 +133,10 @@ impl Slots<'_> {
             self.plan_job(name, wanted, now, &mut changes).await?;
         }
         let mut tx = begin_own(self.inbox).await?;
-        let written = self.write_coalesced(&mut tx, requests, changes.updates).await;
+        let written = self.write_coalesced(&mut tx, requests, changes).await;
         if !matches!(written, Ok(true)) {
             let _ = for_consumers::roll_back(self.inbox, tx).await;
             return written.map(drop);
-        }
-        // Log dropped requests before the commit. If we logged afterward, a crash or a lost commit response would drop
-        // them silently.
-        for DroppedRequest {
-            name,
-            run,
-            next_subject,
-        } in changes.dropped
-        {
-            tracing::warn!(
-                code = "run_request_dropped",
-                group = %self.inbox.group(), name, subject = run.subject(), next_subject,
-                due = %humantime::format_rfc3339_millis(run.due),
-                help = "The run of `subject` requested for `due` will not happen, so request it under another name if \
-                        you need it. Each job `name` keeps only one next run; use a separate name for each subject and \
-                        each time.",
-                "dropped a request to run a background job, because its next run has another subject or an earlier \
-                 time"
-            );
         }
         for_consumers::commit(self.inbox, tx).await
     }
@@ -154,14 +144,9 @@ impl Slots<'_> {
     /// Decides when the job `name` runs next, and adds the result to `changes`.
     ///
     /// Requests in `wanted` that can share an already enqueued run need nothing more. The job's timer is set to the
-    /// earliest remaining request, unless the timer is already set to an earlier time.
-    async fn plan_job<'r>(
-        &self,
-        name: &'r str,
-        mut wanted: Vec<&Run>,
-        now: SystemTime,
-        changes: &mut Changes<'r>,
-    ) -> Result<()> {
+    /// earliest remaining request, unless the timer is already set to an earlier time. Whatever that run does not serve
+    /// is deferred.
+    async fn plan_job(&self, name: &str, mut wanted: Vec<&Run>, now: SystemTime, changes: &mut Changes) -> Result<()> {
         let key = Slot::of_job(self.inbox.group(), name)?;
         let snapshot = with_store_timeout(self.inbox, self.store.find_pending(&key)).await?;
         let mut timer = None;
@@ -174,18 +159,13 @@ impl Slots<'_> {
         let Some(next) = runs.clone().min_by_key(|run| run.rank()) else {
             return Ok(());
         };
-        let dropped = runs.filter(|run| !run.is_served_by(next.subject(), next.due.max(now)));
-        changes.dropped.extend(dropped.map(|run| DroppedRequest {
-            name,
-            run: run.clone(),
-            next_subject: next.subject().into(),
-        }));
+        for run in runs.filter(|run| !run.is_served_by(next.subject(), next.due.max(now))) {
+            let request = Slot::of_request(self.inbox.group(), run.message.message.id)?;
+            let due = Due::At(whole(run.due.max(now + MIN_DEFERRAL)));
+            changes.deferred.insert(request, (run.to_slot(name), due));
+        }
         if timer.as_ref().is_none_or(|timer| next.rank() < timer.rank()) {
-            let content = Content::Timer {
-                message: next.message.clone(),
-                at: Some(next.due),
-            };
-            let slot = Slot::new(name.into(), content);
+            let slot = next.to_slot(name);
             changes.updates.push(TimerUpdate { key, snapshot, slot });
         }
         Ok(())
@@ -217,16 +197,13 @@ impl Slots<'_> {
         })
     }
 
-    /// Deletes the requests and writes the job timers. Returns `false` if any of these rows has changed since it was
-    /// read.
-    async fn write_coalesced(
-        &self,
-        tx: &mut AnyTx,
-        requests: &[RunRequest],
-        updates: Vec<TimerUpdate>,
-    ) -> Result<bool> {
+    /// Deletes or defers the requests, and writes the job timers. Returns `false` if any of these rows has changed
+    /// since it was read.
+    async fn write_coalesced(&self, tx: &mut AnyTx, requests: &[RunRequest], changes: Changes) -> Result<bool> {
+        let Changes { updates, mut deferred } = changes;
         for RunRequest { snapshot, .. } in requests {
-            let previous = self.replace(tx, &snapshot.key(), None).await?;
+            let key = snapshot.key();
+            let previous = self.replace(tx, &key, deferred.remove(&key)).await?;
             if !has_same_content(previous.as_ref(), Some(snapshot)) {
                 return Ok(false);
             }
@@ -237,6 +214,10 @@ impl Slots<'_> {
             if !has_same_content(previous.as_ref(), snapshot.as_ref()) {
                 return Ok(false);
             }
+        }
+        // The remaining deferred requests were job timers until now.
+        for (key, request) in deferred {
+            self.replace(tx, &key, Some(request)).await?;
         }
         Ok(true)
     }

@@ -6,10 +6,8 @@ use std::time::{Duration, SystemTime};
 use inbox_consumer::{MemoryBroker, Routes, TestKit};
 use inbox_core::operators::TimerRequest;
 use inbox_core::{BoxError, Cancellation, ErrorKind, Message, PendingState, Timer, Transactions};
-use inbox_test_support::{Fields, events};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
-use tracing::Level;
 
 use crate::route_policies::message;
 use crate::store::Tx;
@@ -167,74 +165,99 @@ async fn kit_gathers_requests_until_their_delay_has_passed() {
     assert_eq!(runs, [0, 1, 1, 2]);
 }
 
-/// Runs a process beside `script`, and returns its warnings of dropped requests. A run's effect is its subject.
-async fn dropped(inbox: &Billing, subjects: &[&str], script: impl Future<Output = ()>) -> Vec<Fields> {
-    async fn note(tx: &mut Tx, payload: String, _: &Billing, run: &Message) -> Result<(), BoxError> {
-        if payload == "bad" {
-            return Err("test failure".into());
-        }
-        let subject = run.subject.clone();
-        tx.apply(|effects| effects.push(subject));
-        Ok(())
+/// Writes a run's subject and payload as its effect.
+async fn note(tx: &mut Tx, payload: String, _: &Billing, run: &Message) -> Result<(), BoxError> {
+    if payload == "bad" {
+        return Err("test failure".into());
     }
-    let routes = subjects
-        .iter()
-        .fold(Routes::new(inbox.clone()), |routes, subject| routes.on(*subject, note));
-    let consumer = process(inbox, &MemoryBroker::new()).backoff(MINUTE, MINUTE);
-    let run = consumer.until(sleep(5 * MINUTE)).run_parallel(routes);
-    let both = async {
-        tokio::join!(run, script).0.unwrap();
-    };
-    events(Level::WARN, "code=run_request_dropped", Box::pin(both)).await
+    let effect = format!("{} {payload}", run.subject);
+    tx.apply(|effects| effects.push(effect));
+    Ok(())
 }
 
-/// Returns the warnings after two requests. Without a pause, one round gathers both.
-async fn dropped_of(inbox: &Billing, [first, second]: [Timer; 2], pause: Duration) -> Vec<Fields> {
+fn routes(inbox: &Billing) -> Routes<Tx, Billing> {
+    Routes::new(inbox.clone()).on("reindex", note).on("thumbnail", note)
+}
+
+/// Runs a process beside `script`, for five minutes.
+async fn consume(inbox: &Billing, script: impl Future<Output = ()>) {
+    let consumer = process(inbox, &MemoryBroker::new()).backoff(MINUTE, MINUTE);
+    let run = consumer.until(sleep(5 * MINUTE)).run_parallel(routes(inbox));
+    tokio::join!(Box::pin(run), script).0.unwrap();
+}
+
+/// Makes two requests, and returns the effects after 90 seconds and at the end. Without a pause, the consumer dequeues
+/// both requests together.
+async fn runs_of(inbox: &Billing, [first, second]: [Timer; 2], pause: Duration) -> [Vec<String>; 2] {
+    let mut early = Vec::new();
     let script = async {
         request(inbox, first).await;
         if !pause.is_zero() {
             sleep(pause).await;
         }
         request(inbox, second).await;
+        sleep(90 * SECOND).await;
+        early = effects(inbox);
     };
-    dropped(inbox, &["reindex", "thumbnail"], script).await
+    consume(inbox, script).await;
+    assert_nothing_is_left(inbox).await;
+    [early, effects(inbox)]
+}
+
+fn thumbnail() -> Timer {
+    Timer::new("reindex-17", "small").unwrap().subject("thumbnail")
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_for_another_subject_is_dropped_with_a_warning() {
+async fn request_for_another_subject_gets_its_own_run() {
     let early = || job().after(MINUTE);
-    let late = || job().subject("thumbnail").after(2 * MINUTE);
+    let late = || thumbnail().after(2 * MINUTE);
     for pause in [Duration::ZERO, 5 * SECOND] {
         for jobs in [[early(), late()], [late(), early()]] {
+            let [first, all] = runs_of(&billing(), jobs, pause).await;
+            assert_eq!(first, ["reindex 17"]);
+            assert_eq!(all, ["reindex 17", "thumbnail small"]);
+        }
+        let [mut first, all] = runs_of(&billing(), [job(), thumbnail()], pause).await;
+        assert_eq!(first, all);
+        first.sort();
+        assert_eq!(first, ["reindex 17", "thumbnail small"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_for_a_later_time_gets_its_own_run_but_a_delay_is_served() {
+    let start = SystemTime::UNIX_EPOCH + 1_800_000_000 * SECOND;
+    let later = || job().at(start + 2 * MINUTE);
+    for pause in [Duration::ZERO, 5 * SECOND] {
+        for (jobs, expected) in [
+            ([later(), job()], [1, 2]),
+            ([job().after(MINUTE), later()], [1, 2]),
+            ([job().after(SECOND).at(start + 2 * MINUTE), job()], [1, 2]),
+            ([later(), later()], [0, 1]),
+            ([job().after(2 * MINUTE), job()], [1, 1]),
+        ] {
             let inbox = billing();
-            let warnings = dropped_of(&inbox, jobs, pause).await;
-            assert_eq!(effects(&inbox), ["reindex"]);
-            assert_eq!(warnings.len(), 1);
-            let named = ["name", "subject", "next_subject"].map(|field| &*warnings[0][field]);
-            assert_eq!(named, ["reindex-17", "thumbnail", "reindex"]);
+            inbox.store().set_clock(start);
+            assert_eq!(runs_of(&inbox, jobs, pause).await.map(|runs| runs.len()), expected);
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn request_for_a_later_time_is_dropped_with_a_warning_but_a_delay_is_served() {
-    let start = SystemTime::UNIX_EPOCH + 1_800_000_000 * SECOND;
-    let later = || job().at(start + 2 * MINUTE);
-    for pause in [Duration::ZERO, 5 * SECOND] {
-        for (jobs, is_dropped) in [
-            ([later(), job()], true),
-            ([job().after(MINUTE), later()], true),
-            ([job().after(SECOND).at(start + 2 * MINUTE), job()], true),
-            ([later(), later()], false),
-            ([job().after(2 * MINUTE), job()], false),
-        ] {
-            let inbox = billing();
-            inbox.store().set_clock(start);
-            let warnings = dropped_of(&inbox, jobs, pause).await;
-            let times: Vec<_> = warnings.iter().map(|warning| &*warning["due"]).collect();
-            assert_eq!(times, is_dropped.then_some("2027-01-15T08:02:00.000Z").as_slice());
-            assert_eq!(effects(&inbox), ["reindex"]);
+async fn deferred_requests_share_a_run() {
+    for has_kit in [false, true] {
+        let inbox = billing();
+        request(&inbox, job().after(MINUTE)).await;
+        for _ in 0..5 {
+            request(&inbox, thumbnail().after(2 * MINUTE)).await;
         }
+        if has_kit {
+            TestKit::new(&inbox, routes(&inbox)).advance(5 * MINUTE).await.unwrap();
+        } else {
+            consume(&inbox, async {}).await;
+        }
+        assert_eq!(effects(&inbox), ["reindex 17", "thumbnail small"]);
     }
 }
 
@@ -251,7 +274,7 @@ async fn newer_requests_outlast_a_run_that_has_failed_or_has_lost_its_route() {
             let waiting = inbox.list_pending(PendingState::Waiting, None, 9).await.unwrap();
             assert!(inbox.discard(waiting[0].message.id).await.unwrap());
         };
-        assert_eq!(dropped(&inbox, &["reindex"], script).await, []);
-        assert_eq!(effects(&inbox), ["reindex"]);
+        consume(&inbox, script).await;
+        assert_eq!(effects(&inbox), ["reindex 17"]);
     }
 }

@@ -73,9 +73,8 @@ impl<S: InboxStore> Inbox<S> {
     /// Runs use the job's name as their ordering key, so they never commit concurrently. Requests never block each
     /// other, and cannot be cancelled. Job names and timer names are separate namespaces.
     ///
-    /// **Use a separate name for each subject and each [due time](Timer::at).** A name has only one upcoming run, which
-    /// gets the subject and due time of the earliest request. A consumer drops requests with a different subject or a
-    /// later time, and logs a warning for each.
+    /// A run serves only requests with its subject, and none whose [due time](Timer::at) is still to come. The other
+    /// requests get later runs. An operator can list those, but can run or cancel only a job's next run.
     ///
     /// ```
     /// use inbox_core::{Inbox, MemoryInbox, Timer, Transactions};

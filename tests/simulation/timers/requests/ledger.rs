@@ -1,17 +1,12 @@
 //! [`Ledger`]: what has become of the requests, and the laws about that.
 
-use std::collections::{BTreeMap, HashSet};
-use std::fmt;
+use std::collections::HashSet;
 use std::sync::Arc;
 
 use inbox_core::{BoxError, Message, MessageId, PendingMessage};
 use parking_lot::Mutex;
-use tracing::field::Field;
-use tracing::{Event, Level, Metadata, Subscriber};
-use tracing_subscriber::Layer;
-use tracing_subscriber::layer::Context;
 
-use crate::database::{Database, Effect, Request, Time, Trace, time_of};
+use crate::database::{Database, Effect, Request, Time, Trace};
 use crate::history::Verdict;
 
 /// The position among the failed attempts follows.
@@ -30,14 +25,6 @@ struct State {
     retried: HashSet<MessageId>,
     /// Dead letters, and the decisions of operators.
     given_up: Vec<Trace>,
-    warnings: Vec<Trace>,
-}
-
-/// What may become of a request in a history.
-#[derive(Clone, Copy)]
-pub(super) struct Allowed {
-    pub(super) giving_up: bool,
-    pub(super) dropping: bool,
 }
 
 pub(super) fn name_of(run: &Message) -> &str {
@@ -95,7 +82,7 @@ impl Ledger {
         self.state.lock().given_up.push(trace);
     }
 
-    pub(super) fn judge(&self, allowed: Allowed) -> Verdict {
+    pub(super) fn judge(&self, may_give_up: bool) -> Verdict {
         let effects = self.database.shards[0].store().state(Clone::clone);
         let state = self.state.lock();
         let mut verdict = Verdict::default();
@@ -106,10 +93,10 @@ impl Ledger {
                     let has_run = effects
                         .iter()
                         .any(|effect| matches!(effect, Effect::Served { start, .. } if fits(start)));
-                    let has_trace = has_run || state.given_up.iter().chain(&state.warnings).any(fits);
+                    let has_trace = has_run || state.given_up.iter().any(fits);
                     let details = || format!("effect {position}, {request:?}, has none");
                     verdict.demand("a trace of each request", has_trace, details);
-                    if !allowed.giving_up && !allowed.dropping {
+                    if !may_give_up {
                         verdict.demand("a run after the last request", has_run, details);
                     }
                 }
@@ -119,11 +106,6 @@ impl Ledger {
                 _ => {}
             }
         }
-        if !allowed.dropping {
-            verdict.demand("no needless warning", state.warnings.is_empty(), || {
-                format!("{:?}", state.warnings)
-            });
-        }
         let lines = effects
             .iter()
             .enumerate()
@@ -132,9 +114,6 @@ impl Ledger {
         verdict
             .trace
             .extend(state.given_up.iter().map(|trace| format!("given up: {trace:?}")));
-        verdict
-            .trace
-            .extend(state.warnings.iter().map(|trace| format!("dropped: {trace:?}")));
         verdict
     }
 }
@@ -155,25 +134,4 @@ fn judge_run(start: &Trace, runs_at_start: usize, earlier: &[Effect], verdict: &
     verdict.demand("no more runs than requests", runs < requests, || {
         format!("{name} has another run after {runs} for {requests} requests")
     });
-}
-
-/// Collects the warnings of dropped requests.
-pub(super) struct Warnings(pub(super) Arc<Ledger>);
-
-impl<S: Subscriber> Layer<S> for Warnings {
-    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
-        *metadata.level() == Level::WARN && metadata.fields().field("next_subject").is_some()
-    }
-
-    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
-        let mut fields = BTreeMap::new();
-        event.record(&mut |field: &Field, value: &dyn fmt::Debug| {
-            fields.insert(field.name(), format!("{value:?}").replace('"', ""));
-        });
-        let due = time_of(humantime::parse_rfc3339(&fields["due"]).unwrap());
-        let trace = self
-            .0
-            .trace(&fields["name"], &fields["subject"], due.max(self.0.database.now()));
-        self.0.state.lock().warnings.push(trace);
-    }
 }

@@ -13,9 +13,8 @@ use parking_lot::Mutex;
 use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
-use tracing_subscriber::layer::SubscriberExt;
 
-use self::ledger::{Allowed, Ledger, Warnings, count_runs, name_of};
+use self::ledger::{Ledger, count_runs, name_of};
 use crate::SECOND;
 use crate::database::{Database, Effect, Link, Request, Shard, Trace, Tx, millis, pick, system_time, time_of};
 use crate::history::Verdict;
@@ -47,7 +46,7 @@ struct Version {
 
 struct World {
     database: Arc<Database>,
-    ledger: Arc<Ledger>,
+    ledger: Ledger,
     hazards: Vec<Hazard>,
     /// A step reads the database, and then takes up to this many milliseconds.
     longest_step: u64,
@@ -87,7 +86,7 @@ impl World {
         let mut hazards = vec![Subjects, Times, Failures, Operator, Deployments];
         hazards.retain(|_| !is_plain && fastrand::bool());
         Self {
-            ledger: Arc::new(Ledger::new(&database)),
+            ledger: Ledger::new(&database),
             database,
             longest_step: pick(&[10, 500, 5_000]),
             version: Mutex::new(Version {
@@ -265,8 +264,6 @@ impl World {
 
 pub(crate) async fn run() -> Verdict {
     let world = Arc::new(World::new());
-    let warnings = Warnings(Arc::clone(&world.ledger));
-    let _logs = inbox_test_support::set_subscriber(tracing_subscriber::registry().with(warnings));
     let longest_pause = pick(&[0, 300, 4_000]);
     let mut processes: Vec<_> = (0..3).map(|_| world.start()).collect();
     let requesting = async {
@@ -285,10 +282,8 @@ pub(crate) async fn run() -> Verdict {
     let is_cap_removed = has_had_cap && !processes.iter().any(|process| process.has_cap);
     world.settle(if is_cap_removed { 780 } else { 180 }).await;
     assert!(processes.iter().all(|process| !process.task.is_finished()));
-    let mut verdict = world.ledger.judge(Allowed {
-        giving_up: world.has(Hazard::Operator) || world.has(Hazard::Deployments),
-        dropping: world.has(Hazard::Subjects) || world.has(Hazard::Times) || world.has(Hazard::Deployments),
-    });
+    let may_give_up = world.has(Hazard::Operator) || world.has(Hazard::Deployments);
+    let mut verdict = world.ledger.judge(may_give_up);
     let left = world.runs(PendingState::Waiting).await;
     verdict
         .trace
