@@ -7,6 +7,7 @@ use std::time::{Duration, SystemTime};
 use futures_util::{StreamExt, stream};
 use inbox_core::for_consumers::meter;
 use inbox_core::for_consumers::timers::{Content, Slot};
+use inbox_core::operators::TimerRequest;
 use inbox_core::store::internal::fitting;
 use inbox_core::{AfterUpdate, Error, PendingMessage, Result, RetryPolicy, Take, Update};
 
@@ -26,9 +27,15 @@ const BATCH_SIZE: u32 = 100;
 /// How many concurrent lookups check whether the messages of already fired timers are still pending.
 const LOOKUP_CONCURRENCY: usize = 2;
 
-/// How many times we put an overdue schedule back in the queue before we conclude that no consumer declares it any
-/// more, and delete it. This takes about an hour. A consumer that does declare the schedule resets the count.
-const MAX_UNDECLARED_RELEASES: u32 = 2_400;
+/// How many times we put an overdue schedule back in the queue before we warn that no running consumer declares it.
+/// This takes about an hour. A consumer that does declare the schedule resets the count.
+const RELEASES_UNTIL_UNDECLARED: u32 = 2_400;
+/// The count at which we delete an undeclared schedule, a week after the warning.
+///
+/// A schedule that was removed from the code looks like one whose process is down. The week outlasts an outage. Keeping
+/// the row forever would make a schedule that returns months later catch up on all those months.
+const RELEASES_UNTIL_REMOVED: u32 = RELEASES_UNTIL_UNDECLARED + 7 * 24;
+const UNDECLARED_RELEASE_DELAY: Duration = Duration::from_secs(60 * 60);
 /// How many times we put an overdue schedule back in the queue before we delete it, if the schedules seem to have moved
 /// to another shard. They may really have just moved to this shard, and the wait gives this process time to notice.
 const MAX_MOVED_RELEASES: u32 = 10;
@@ -160,11 +167,25 @@ impl Slots<'_> {
     }
 
     async fn release_undeclared(&self, row: &PendingMessage) -> Result<()> {
-        if row.message.attempt < MAX_UNDECLARED_RELEASES {
-            let reason = "it waits for a consumer that declares it, and is removed after an hour without one";
-            return self.release(row, reason, RELEASE_DELAY.pause_after(1)).await;
+        const REASON: &str = "it waits for a consumer that declares it, and is removed after a week without one";
+        let releases = row.message.attempt;
+        if releases < RELEASES_UNTIL_UNDECLARED {
+            return self.release(row, REASON, RELEASE_DELAY.pause_after(1)).await;
         }
-        let Content::Schedule(stored) = Slot::read(row)?.content else {
+        let slot = Slot::read(row)?;
+        if releases < RELEASES_UNTIL_REMOVED && slot.request != Some(TimerRequest::Cancel) {
+            if releases == RELEASES_UNTIL_UNDECLARED {
+                tracing::warn!(
+                    code = "schedule_undeclared",
+                    group = %self.inbox.group(), schedule = row.message.original_id,
+                    help = "Start a consumer that defines the schedule within a week, or it is removed with its missed \
+                            runs. No action is needed if it was removed from the code on purpose. Logged once.",
+                    "a cron schedule is overdue because no running consumer defines it; its runs wait for one"
+                );
+            }
+            return self.release(row, REASON, UNDECLARED_RELEASE_DELAY).await;
+        }
+        let Content::Schedule(stored) = slot.content else {
             return Ok(());
         };
         let first = stored.next.filter(|next| *next <= taken_at(row));
@@ -177,7 +198,7 @@ impl Slots<'_> {
                 %group, schedule, times,
                 help = "No action is needed if the schedule was removed from the code on purpose. Otherwise, deploy a \
                         consumer that defines it. `times` is the number of dropped runs.",
-                "removed a cron schedule that no running consumer has defined for an hour; its missed runs are dropped"
+                "removed a cron schedule that no running consumer defines; its missed runs are dropped"
             );
         }
         Ok(())

@@ -46,6 +46,15 @@ async fn deploy(inbox: &Billing, schedule: Option<&Schedule>, time: Duration) {
     tokio::join!(run(), run());
 }
 
+/// Runs processes without the schedule for 90 minutes, and then once an hour, which keeps a long test fast.
+async fn deploy_without_schedule(inbox: &Billing, hours: u32) {
+    deploy(inbox, None, 90 * MINUTE).await;
+    for _ in 0..hours {
+        sleep(HOUR).await;
+        deploy(inbox, None, 5 * SECOND).await;
+    }
+}
+
 /// Returns the times of the runs, in minutes after `start`.
 fn minutes(inbox: &Billing, start: SystemTime) -> Vec<u64> {
     let since = |text: &String| humantime::parse_rfc3339(text).unwrap().duration_since(start).unwrap();
@@ -82,13 +91,40 @@ async fn deployment_changes_and_removes_a_schedule() {
         (Some("every 4m"), hour + 20 * MINUTE)
     );
 
-    let dropped = events(Level::WARN, "code=schedule_removed", deploy(&inbox, None, 90 * MINUTE)).await;
+    let removal = async {
+        deploy_without_schedule(&inbox, 7 * 24 - 2).await;
+        assert_eq!(inbox.timers(9, 9).await.unwrap().len(), 1);
+        deploy(&inbox, None, 3 * HOUR).await;
+    };
+    let dropped = events(Level::WARN, "code=schedule_removed", Box::pin(removal)).await;
     assert!(
-        matches!(&dropped[..], [only] if only["times"].parse::<u32>().unwrap() >= 15),
+        matches!(&dropped[..], [only] if only["times"].parse::<u32>().unwrap() >= 7 * 24 * 15),
         "{dropped:?}"
     );
     assert_eq!(minutes(&inbox, hour), [12, 16]);
     assert_nothing_is_left(&inbox).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn schedule_catches_up_after_a_weekend_without_its_process_unless_it_was_canceled() {
+    for is_canceled in [false, true] {
+        let (inbox, hour) = at_ten_past().await;
+        let schedule = Schedule::every("report", 20 * MINUTE).unwrap();
+        deploy(&inbox, Some(&schedule), MINUTE).await;
+        let weekend = Box::pin(deploy_without_schedule(&inbox, 60));
+        assert_eq!(warnings("code=schedule_undeclared", weekend).await.len(), 1);
+        if is_canceled {
+            inbox
+                .request_timer("report", TimerRequest::Cancel)
+                .await
+                .unwrap()
+                .unwrap();
+            deploy(&inbox, None, 80 * MINUTE).await;
+        }
+        deploy(&inbox, Some(&schedule), MINUTE).await;
+        let missed = (20..=61 * 60 + 40).step_by(20).filter(|_| !is_canceled);
+        assert_eq!(minutes(&inbox, hour), missed.collect::<Vec<u64>>());
+    }
 }
 
 #[tokio::test(start_paused = true)]
