@@ -207,8 +207,8 @@ groups:
           runbook: runbooks/id-conflicts.md
           summary: "{{ $labels.messaging_consumer_group_name }}: different messages have the same id"
           description: >-
-            The later ones were not enqueued or sent. First, find the error in the application's log or dead letters, or
-            the warning "follow_up_differs". Then give each message its own id.
+            The later ones were not enqueued or sent. First, find the error in the application's log or dead letters.
+            Then give each message its own id.
 
       - alert: InboxDifferingDuplicates
         expr: >-
